@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import shutil
+import subprocess
+import uuid
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import httpx
 import pytest
 import yaml
 from celery import Celery
-from harness import WAIT_TIMEOUT, LocalCluster, eventually
+from harness import BIN, ENVIRONMENT, WAIT_TIMEOUT, LocalCluster, eventually
 from playwright.sync_api import Error as PlaywrightError
 from playwright.sync_api import Page, sync_playwright
+from ports import free_ports
 
+from clusterkit.runtime._builtin.drill import DRILL
 from clusterkit.runtime._builtin.probe import PROBE
 from clusterkit.runtime._config.node_name import logical
 
@@ -58,7 +64,7 @@ def page(login: tuple[str, str, str]) -> Iterator[Page]:
 @pytest.mark.core
 def test_requires_the_password(login: tuple[str, str, str]) -> None:
     url, user, _ = login
-    for path in ("/", "/workers", "/tasks", "/broker", "/api/workers", "/api/tasks"):
+    for path in ("/", "/workers", "/tasks", "/broker", "/failures", "/api/workers", "/api/tasks"):
         assert httpx.get(url + path, trust_env=False).status_code == 401
         assert httpx.get(url + path, auth=(user, "wrong"), trust_env=False).status_code == 401
 
@@ -163,6 +169,83 @@ def test_broker_page_shows_queue_metrics(page: Page, cluster: LocalCluster) -> N
         eventually(
             functools.partial(has_metrics, name), what=f"the metrics of {name}", cluster=cluster, every=0.5
         )
+
+
+def search(page: Page, cluster: LocalCluster, words: str, number: int) -> None:
+    """Search the open page of failures until it lists ``number`` messages."""
+
+    def listed() -> bool:
+        page.get_by_role("searchbox").fill(words)
+        with page.expect_navigation():
+            page.get_by_role("button", name="Search").click()
+        return page.get_by_role("table", name="Messages").locator("tbody tr").count() == number
+
+    eventually(listed, what=f"{number} messages match {words}", cluster=cluster, every=0.5)
+
+
+def test_failures_page_shows_an_escaped_traceback_and_retries_the_task(
+    page: Page, cluster: LocalCluster, app: Celery
+) -> None:
+    mark = uuid.uuid4().hex
+    result = app.send_task("tasks.probes.fail", [f"<img id=injected> {mark}"])
+    result.get(timeout=WAIT_TIMEOUT, propagate=False)
+    first = result.date_done
+    page.goto("/workers")
+    page.get_by_role("link", name="Failures").click()
+    search(page, cluster, f"runtimeerror {mark}", 1)
+    page.locator("summary", has_text=f"<img id=injected> {mark}").click()
+    page.get_by_text("raise RuntimeError(message)").wait_for()
+    assert not page.locator("#injected").count()
+    assert page.request.post("/failures", form={"id": result.id}).status == 403, "no XSRF token"
+    page.get_by_role("button", name="Retry").click()
+    page.get_by_text("The task was sent again.").wait_for()
+    eventually(lambda: app.AsyncResult(result.id).date_done not in {None, first}, what="it has run again")
+    search(page, cluster, mark, 1)
+
+
+def test_failures_page_shows_a_dead_letter_without_its_hidden_arguments(
+    page: Page, cluster: LocalCluster, app: Celery
+) -> None:
+    result = app.send_task("no.such.task", ["s3cret"], argsrepr="(***)", queue="default")
+    try:
+        page.goto("/failures")
+        page.get_by_role("link", name="Dead letters").click()
+        search(page, cluster, f"{result.id} NotRegistered ***", 1)
+        assert "s3cret" not in page.content()
+        search(page, cluster, f"{result.id} s3cret", 0)
+    finally:
+        cluster.make("dlq-drop", f"ID={result.id}", "YES=1")
+
+
+@pytest.mark.long
+def test_read_only_flower_under_a_prefix_lists_failures_but_refuses_a_retry(
+    cluster: LocalCluster, app: Celery, login: tuple[str, str, str], tmp_path: Path
+) -> None:
+    (port,), folder, options = free_ports(1), cluster.home / "flower", tmp_path / "viewer.py"
+    changes = f"port = {port}\nread_only = True\nurl_prefix = 'view'\npersistent = False\n"
+    options.write_text((folder / "flower.py").read_text() + changes)
+    command = [str(BIN / "celery"), "--app", "clusterkit.runtime.app:app", "flower", f"--conf={options}"]
+    result = app.send_task(DRILL, ["flower", 0, 0, "memory_error"])
+    with (
+        subprocess.Popen(
+            command, env=ENVIRONMENT | {"CLUSTERKIT_CONFIG": str(folder / "cluster.json")}
+        ) as flower,
+        httpx.Client(base_url=f"http://127.0.0.1:{port}", auth=login[1:], timeout=60, trust_env=False) as web,
+    ):
+
+        def listing() -> str:
+            with contextlib.suppress(httpx.ConnectError):
+                return web.get("/view/failures").text
+            return ""
+
+        try:
+            eventually(lambda: result.id in listing(), what="the page lists the failure", every=0.5)
+            assert 'href="/view/failures?' in listing()
+            assert "Retry</button>" not in listing()
+            refused = web.post("/view/failures", data={"id": result.id, "_xsrf": web.cookies["_xsrf"]})
+            assert (refused.status_code, "can retry tasks" in refused.text) == (403, True)
+        finally:
+            flower.terminate()
 
 
 def opens(page: Page, path: str) -> bool:

@@ -52,7 +52,8 @@ WORKS: dict[str, set[str]] = {
     "producer-web": {"publish a task", "publish a delayed task"},
     "revoker": {"publish a task", "publish a delayed task", "publish to another queue", "revoke a task"},
     "scheduler": {"publish a task", "publish a delayed task", "publish to another queue"},
-    "flower": {"command all workers"},
+    "flower": {"command all workers", "read dead letters"},
+    "retry": {"publish a task", "publish to another queue", "read dead letters"},
     "monitor": set(),
     # What a worker needs, plus what RabbitMQ cannot separate from that: the permission to declare a queue
     # also allows deleting it.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import yaml
 from ansible.parsing.dataloader import DataLoader
@@ -18,14 +19,21 @@ def options(**instance: Any) -> dict[str, Any]:
     variables: dict[str, Any] = yaml.safe_load((ROLE / "defaults" / "main.yml").read_text(encoding="utf-8"))
     variables |= {
         "__flower_state": "/srv/demo/flower/state",
+        "__flower_retry_config": "/srv/demo/flower/retry.json",
         "flower_broker_api": "https://flower:x@h7.lab.internal:443/broker-api/",
         "instance": {"name": "flower-viewer", "port": 5555, "users": {"viewer": "xyzzy"}, **instance},
     }
     text = trust_as_template((ROLE / "templates" / "flower.py.j2").read_text(encoding="utf-8"))
     rendered = Templar(loader=loader, variables=variables).template(text, escape_backslashes=False)
     found: dict[str, Any] = {}
-    exec(compile(rendered, "flower.py", "exec"), {}, found)  # noqa: S102 - as Flower does
-    return found
+    with mock.patch("clusterkit.runtime.services.failure_page.install") as install:
+        exec(compile(rendered, "flower.py", "exec"), {}, found)  # noqa: S102 - as Flower does
+    return found | {"page": install.call_args.args}
+
+
+def test_only_the_administrators_instance_gets_the_credentials_for_retries() -> None:
+    assert options()["page"] == ("/srv/demo/flower/retry.json",)
+    assert options(read_only=True)["page"] == ()
 
 
 def test_passwords_may_contain_special_characters() -> None:

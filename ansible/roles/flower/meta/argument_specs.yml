@@ -27,6 +27,10 @@ argument_specs:
         type: dict
         required: true
         description: Content of the cluster file with Flower's credentials.
+      flower_retry_file:
+        type: dict
+        required: true
+        description: Content of the cluster file with which an instance that is not read-only retries failed tasks.
       flower_broker_api:
         type: str
         required: true

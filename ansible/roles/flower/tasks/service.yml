@@ -11,7 +11,7 @@
     service_directories:
       - path: "{{ __flower_directory }}"
       - path: "{{ __flower_state }}"
-    service_files: "{{ [__flower_cluster] + __flower_made | map(attribute='file') }}"
+    service_files: "{{ [__flower_cluster, __flower_retry] + __flower_made | map(attribute='file') }}"
 
 # Not a handler, which would run only at the end of the play.
 - name: Wait until Flower responds # noqa: no-handler

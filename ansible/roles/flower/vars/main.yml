@@ -1,6 +1,7 @@
 ---
 __flower_directory: "{{ flower_home }}/flower"
 __flower_config: "{{ __flower_directory }}/cluster.json"
+__flower_retry_config: "{{ __flower_directory }}/retry.json"
 __flower_state: "{{ __flower_directory }}/state"
 # In a container, the environment is the release's directory `helpers`. In check mode, it may not be installed yet.
 __flower_places: >-
@@ -13,3 +14,6 @@ __flower_environment:
 __flower_cluster:
   path: "{{ __flower_config }}"
   content: "{{ flower_cluster_file | to_nice_json }}"
+__flower_retry:
+  path: "{{ __flower_retry_config }}"
+  content: "{{ flower_retry_file | to_nice_json }}"

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.state.secrets import Secrets
 
 #: Roles whose cluster file is copied to hosts. Producer and operator files stay on the control machine.
-ROLES_ON_HOSTS: Final = ("worker", "scheduler", "flower")
+ROLES_ON_HOSTS: Final = ("worker", "scheduler", "flower", "retry")
 #: Subdirectory of the state directory for the files of the inventory's producers.
 _PRODUCERS: Final = "producers"
 #: Sentinel's master name for the replicated result store.

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.runtime._config import counters, schedule_keys
-from clusterkit.runtime._store import revokes
+from clusterkit.runtime._store import rejections, revokes, settled
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster, Producer
@@ -97,8 +97,16 @@ _ROLES: Final = (
     ),
     ResultAcl(
         "flower",
-        "Reads results and metrics, revokes and aborts tasks",
-        f"{_CLIENT} {_READER} +info {_REVOKER} ({_METRICS} +get +mget +exists +zrange)",
+        "Reads results, metrics and the reasons of dead letters, revokes and aborts tasks",
+        f"{_CLIENT} {_READER} +info {_REVOKER} ({_METRICS} +get +mget +exists +zrange)"
+        f" (~{rejections.PREFIX}* +mget)",
+        _FIND_MASTER,
+    ),
+    ResultAcl(
+        "retry",
+        "Deletes the failure of a task that the administrator's Flower retries; cannot store a result",
+        f"{_CONNECTION} (~{_RESULTS} +get +del) (~{settled.PREFIX}* +set)"
+        f" (~{_RESULTS} ~{settled.PREFIX}* +eval)",
         _FIND_MASTER,
     ),
     ResultAcl(

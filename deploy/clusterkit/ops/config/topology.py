@@ -111,6 +111,13 @@ def matrix(cluster: Cluster) -> tuple[Permissions, ...]:
             cluster.queues,
         ),
         _flower(),
+        Permissions(
+            "retry",
+            "Used by the administrator's Flower to retry failed tasks and dead letters",
+            write=_names(EXCHANGE),
+            read=_names(_KEPT),
+            routing_keys={EXCHANGE: _names(_either(cluster.queues))},
+        ),
         # On 3.10 the HTTP API lists queues only for users with vhost permissions, even empty ones.
         Permissions("monitor", "Used for metrics and health checks; cannot read messages", ("monitoring",)),
     )
@@ -158,11 +165,12 @@ def _flower() -> Permissions:
     own_events = rf"{_EVENTS}\.{_UUID}"
     return Permissions(
         "flower",
-        "Used by Flower and `celery inspect` for events, control commands and metrics; cannot send tasks",
+        "Used by Flower and `celery inspect` for events, control commands and metrics, and to list failed"
+        " tasks and dead letters; cannot send tasks",
         ("monitoring",),
         configure=_names(_EVENTS, own_events, _PIDBOX, _REPLIES, reply_queue),
         write=_names(own_events, _PIDBOX, reply_queue),
-        read=_names(_EVENTS, own_events, _REPLIES, reply_queue),
+        read=_names(_EVENTS, own_events, _REPLIES, reply_queue, _KEPT),
     )
 
 

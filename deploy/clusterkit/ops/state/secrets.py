@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
 
-Role = Literal["operator", "worker", "producer", "revoker", "scheduler", "flower", "monitor"]
+Role = Literal["operator", "worker", "producer", "revoker", "scheduler", "flower", "retry", "monitor"]
 ResultRole = Literal[
-    "operator", "worker", "producer", "revoker", "scheduler", "flower", "replication", "sentinel"
+    "operator", "worker", "producer", "revoker", "scheduler", "flower", "retry", "replication", "sentinel"
 ]
 FlowerRole = Literal["admin", "viewer"]
 

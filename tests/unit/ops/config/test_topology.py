@@ -196,6 +196,8 @@ ALLOWED = {
     ("flower", "configure"): ["celeryev", f"celeryev.{UUID}", "celery.pidbox", f"{UUID}.reply.celery.pidbox"],
     ("flower", "write"): ["celery.pidbox", f"celeryev.{UUID}"],
     ("flower", "read"): ["celeryev", "reply.celery.pidbox", f"{UUID}.reply.celery.pidbox"],
+    ("retry", "write"): ["celery"],
+    ("retry", "read"): ["celery.dead", "celery.failed"],
     ("operator", "configure"): ["anything"],
 }
 FORBIDDEN = {
@@ -225,7 +227,10 @@ FORBIDDEN = {
     ("scheduler", "read"): ["cpu"],
     ("flower", "configure"): ["cpu", "celery", "celery.dead"],
     ("flower", "write"): ["celery", "celery_delayed_27", "celeryev", "amq.default", "reply.celery.pidbox"],
-    ("flower", "read"): ["cpu", "celery.dead", "celery.pidbox"],
+    ("flower", "read"): ["cpu", "celery.dead.notices", "celery.pidbox"],
+    ("retry", "configure"): ["cpu", "celery.failed"],
+    ("retry", "write"): ["amq.default", "celery.pidbox", "celery.failed", "celery_delayed_27"],
+    ("retry", "read"): ["cpu", "celeryev"],
     ("monitor", "configure"): ["cpu", "amq.gen-1"],
     ("monitor", "write"): ["celery", "amq.default"],
     ("monitor", "read"): ["cpu", "celery.dead"],
@@ -243,6 +248,9 @@ def test_permissions_match_only_the_names_a_role_needs(cluster: Cluster, role: s
 
 def test_publishers_are_restricted_to_queue_routing_keys(cluster: Cluster) -> None:
     for permissions in matrix(cluster):
+        if permissions.role == "retry":
+            assert permissions.routing_keys == {"celery": "^((default|cpu|io))$"}
+            continue
         if permissions.role not in {"producer", "revoker", "scheduler"}:
             assert not any(
                 re.search(keys, key) for keys in permissions.routing_keys.values() for key in ("", "cpu")
@@ -278,6 +286,7 @@ def test_only_administrators_and_monitors_may_use_the_http_api(cluster: Cluster)
         "revoker": (),
         "scheduler": (),
         "flower": ("monitoring",),
+        "retry": (),
         "monitor": ("monitoring",),
     }
 

@@ -72,7 +72,7 @@ def test_every_user_gets_a_password_of_its_own(path: Path) -> None:
     assert tuple(secrets.results) == RESULT_ROLES
     assert tuple(secrets.flower) == FLOWER_ROLES == ("admin", "viewer")
     everything = passwords(secrets)
-    assert len(set(everything)) == len(everything) == 19
+    assert len(set(everything)) == len(everything) == 21
     assert all(re.fullmatch(r"[A-Za-z0-9]{32}", one) for one in everything)
 
 

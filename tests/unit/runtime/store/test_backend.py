@@ -407,6 +407,11 @@ REFUSED: dict[str, list[tuple[Any, ...]]] = {
     "producer-blind": [("GET", "celery-taskset-meta-x")],
     "producer-sensor": [("SET", "celery-taskset-meta-x", 1), ("DEL", "celery-taskset-meta-x.s")],
     "flower": [("DEL", "celery-task-meta-x"), ("SET", "celery-taskset-meta-x", 1)],
+    "retry": [
+        ("SET", "celery-task-meta-x", "forged"),
+        ("SET", "clusterkit:executions:x", 1),
+        ("ZADD", revokes.KEY, 1, "x"),
+    ],
     "revoker": [
         ("SET", "celery-task-meta-x", "forged"),
         ("PUBLISH", "celery-task-meta-x", "forged"),

@@ -1,0 +1,279 @@
+"""A page in Flower that lists failed tasks and dead letters, and lets an administrator retry them.
+
+Flower's configuration file calls `install`. The page is rendered on the server and has no script of its own,
+so it needs no exception in the proxy's content security policy. Tornado's templates escape every value.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import re
+from collections import deque
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from http import HTTPStatus
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import urlencode
+
+import flower.urls
+from amqp.exceptions import AccessRefused, AMQPError
+from flower.views import BaseHandler
+from kombu.exceptions import OperationalError
+from tornado import template, web
+
+from clusterkit.runtime._compat import registry
+from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.runtime._publish import connecting
+from clusterkit.runtime._queues.dead_message import DEAD, FAILURES, DeadLetter, Groups, Source, readable
+from clusterkit.runtime._queues.messages import Publisher, SoleReader
+from clusterkit.runtime._queues.replay import Destination, Results, with_reasons
+from clusterkit.runtime.errors import BadInputError, ClusterkitError, ClusterUnreachableError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from celery import Celery
+    from kombu import Connection
+
+logger = logging.getLogger(__name__)
+
+#: The number of messages, and of groups, on the page.
+_SHOWN, _GROUPS = 100, 20
+_CONNECT_TIMEOUT: Final = 10.0  # seconds
+#: The directory of a release's packages, which would fill most of a traceback's column.
+_ENVIRONMENT: Final = re.compile(r'(?<=File ")/[^"\n]*/site-packages/')
+_SOURCES: Final = {source.command: source for source in (FAILURES, DEAD)}
+#: One thread, so that the requests of one Flower take turns without polling the broker.
+_reading: Final = ThreadPoolExecutor(1)
+
+_LINK: Final = """
+<li class="nav-item">
+  <a class="nav-link{% if active_tab == 'failures' %} active{% end %}"
+    href="{{ reverse_url('failures') }}">Failures</a>
+</li>
+"""
+_PAGE: Final = """
+{% extends "base.html" %}
+{% block title %}Failures · Flower{% end %}
+{% block navbar %}{% module Template("navbar.html", active_tab="failures") %}{% end %}
+{% block container %}
+<div class="page-section">
+  <div class="d-flex flex-wrap gap-3 justify-content-between mb-3">
+    <nav class="nav nav-pills">
+      {% for one in sources %}
+      <a class="nav-link{% if one == source %} active{% end %}"
+        href="{{ link(one) }}">{{ one.noun.capitalize() }}s</a>
+      {% end %}
+    </nav>
+    <form class="d-flex gap-2" method="get" role="search">
+      <input type="hidden" name="source" value="{{ source.command }}">
+      <input class="form-control" type="search" name="q" value="{{ query }}" size="40" aria-label="Search"
+        placeholder="Task, ID, queue, error, arguments or traceback">
+      <button class="btn btn-outline-secondary">Search</button>
+    </form>
+  </div>
+  {% if problem %}<div class="alert alert-danger" role="alert">{{ problem }}</div>{% end %}
+  {% if retried %}<div class="alert alert-success" role="status">The task was sent again.</div>{% end %}
+  {% if found and not found.rows %}<p>No {{ source.noun }}s{% if query %} match{% end %}.</p>{% end %}
+  {% if found and found.rows %}
+  <table class="table table-sm mb-4" aria-label="Counts by error">
+    <thead><tr><th>Count</th><th>Error</th><th>Task</th><th>Last (UTC)</th></tr></thead>
+    <tbody>
+      {% for group in groups %}
+      <tr>
+        <td>{{ group.count }}</td>
+        <td><a href="{{ link(source, text(group.kind + ' ' + group.task)) }}">{{ text(group.kind) }}</a></td>
+        <td class="text-break">{{ text(group.task) }}</td>
+        <td>{{ group.last[:19].replace("T", " ") }}</td>
+      </tr>
+      {% end %}
+    </tbody>
+  </table>
+  <p>The newest {{ len(found.rows) }} of {{ found.groups.total }}. To retry many at once, run
+    <code>make {{ "failed-retry" if source.command == "failed" else "dlq-replay" }}</code>.</p>
+  <table class="table" aria-label="Messages" style="table-layout: fixed">
+    <thead><tr>
+      <th style="width: 12rem">Time (UTC)</th><th style="width: 30%">Task</th><th>Error</th>
+      <th style="width: 5.5rem"></th>
+    </tr></thead>
+    <tbody>
+      {% for row in found.rows %}
+      <tr>
+        <td>{{ row["time"] }}</td>
+        <td class="text-break">{{ row["task"] }} <code>{{ row["arguments"] }}</code>
+          <div class="small text-secondary">{{ row["id"] }}<br>{{ row["queue"] }} {{ row["node"] }}</div></td>
+        <td class="text-break">
+          {% if row["traceback"] %}
+          <details><summary>{{ row["error"] }}</summary>
+            <pre class="small mt-2 mb-0" style="white-space: pre-wrap">{{ row["traceback"] }}</pre></details>
+          {% else %}{{ row["error"] }}{% end %}
+        </td>
+        <td>
+          {% if may_retry %}
+          <form method="post" action="{{ link(source, query) }}">{% module xsrf_form_html() %}
+            <button class="btn btn-sm btn-primary" name="id" value="{{ row['id'] }}">Retry</button>
+          </form>
+          {% end %}
+        </td>
+      </tr>
+      {% end %}
+    </tbody>
+  </table>
+  {% end %}
+</div>
+{% end %}
+"""
+
+
+@dataclass
+class Found:
+    """The counts of all messages that match a search, and the texts of the newest ones."""
+
+    groups: Groups = field(default_factory=Groups)
+    rows: deque[dict[str, str]] = field(default_factory=lambda: deque(maxlen=_SHOWN))
+
+
+def search(app: Celery, source: Source, query: str) -> Found:
+    """Return the messages of ``source`` whose visible texts contain each word of ``query``, in any case.
+
+    Raises:
+        ClusterkitError: the broker is unreachable or refuses, or a command is reading the queue.
+    """
+    found, words = Found(), query.casefold().split()
+    with _connected(app) as connection, SoleReader(connection, source.queue) as reader:
+        messages = map(DeadLetter.of, reader.messages(reader.ready))
+        for dead in with_reasons(app.conf.clusterkit_cluster_file, messages, logger.warning):
+            row = _row(dead)
+            text = " ".join([dead.kind, *row.values()]).casefold()
+            if all(word in text for word in words):
+                found.groups.add(dead)
+                found.rows.appendleft(row)
+    return found
+
+
+def _row(dead: DeadLetter) -> dict[str, str]:
+    texts = {"id": dead.name, "task": dead.task, "queue": dead.queue, "node": dead.node, "error": dead.error}
+    return {name: readable(text) for name, text in texts.items()} | {
+        "time": f"{dead.died:%Y-%m-%d %H:%M:%S}" if dead.died else "",
+        "arguments": dead.shown_arguments,
+        "traceback": "\n".join(map(readable, _ENVIRONMENT.sub("", dead.traceback).splitlines())),
+    }
+
+
+def retry(app: Celery, file: ClusterFile, source: Source, name: str) -> None:
+    """Send the messages of ``source`` with the id ``name`` to their queues, as the user of ``file``.
+
+    Raises:
+        ClusterkitError: as for `search`; or there is no such message, or it cannot be sent.
+    """
+    with (
+        Results(file, logger.warning) as results,
+        _connected(app, file.broker_url) as connection,
+        _connected(app, file.broker_url) as publishing,
+        SoleReader(connection, source.queue) as reader,
+    ):
+        found = [one for one in map(DeadLetter.of, reader.messages(reader.ready)) if one.name == name]
+        if not found:
+            raise BadInputError(f"there is no {source.noun} {name!r} any more")
+        publisher = Publisher(publishing, file)
+        for dead in found:
+            # Flower does not know the release's tasks. A worker dead-letters an unknown one.
+            if reason := Destination({dead.task}, file.queues).skip_reason(dead):
+                raise BadInputError(f"cannot retry {name!r}: {reason}", next_step="use the command line")
+            results.resend(dead, dead.queue, publisher, reader)
+
+
+@contextlib.contextmanager
+def _connected(app: Celery, url: str | None = None) -> Iterator[Connection]:
+    connection = app.connection_for_write(url, heartbeat=0)
+    try:
+        connecting.connect(connection, _CONNECT_TIMEOUT)
+        yield connection
+    except AccessRefused as error:
+        raise ClusterUnreachableError(
+            f"the broker refused: {error}", next_step="run make cluster-up to update its users"
+        ) from error
+    except (OSError, AMQPError, OperationalError) as error:
+        raise ClusterUnreachableError(
+            f"the broker is not responding: {error!r}", next_step="check make cluster-status"
+        ) from error
+    finally:
+        connection.collect()  # requeues the messages that were read
+
+
+class FailuresView(BaseHandler):
+    """Serves the page, and handles its Retry buttons."""
+
+    def initialize(self, retry_file: ClusterFile | None) -> None:
+        """Take the credentials for retries. A read-only Flower has none."""
+        self._retry_file = None if self.application.options.read_only else retry_file
+
+    def check_xsrf_cookie(self) -> None:
+        """Require the form's token. With a password login, Flower checks only the request's origin."""
+        super().check_xsrf_cookie()
+        web.RequestHandler.check_xsrf_cookie(self)
+
+    @web.authenticated
+    async def get(self) -> None:
+        """Show the messages that match the search."""
+        await self._show("")
+
+    @web.authenticated
+    async def post(self) -> None:
+        """Retry one task, then show the page again."""
+        if self._retry_file is None:
+            raise web.HTTPError(HTTPStatus.FORBIDDEN, "Only the administrator's Flower can retry tasks")
+        source, name = self._source(), self.get_body_argument("id", strip=False)
+        try:
+            await asyncio.wrap_future(_reading.submit(retry, self.capp, self._retry_file, source, name))
+        except ClusterkitError as error:
+            self.set_status(HTTPStatus.CONFLICT)
+            await self._show(_explained(error))
+            return
+        logger.info("retried the %s %r", source.noun, name)
+        link = self._link(source, self.get_query_argument("q", ""))
+        self.redirect(f"{link}&retried=1", status=HTTPStatus.SEE_OTHER)
+
+    def _source(self) -> Source:
+        return _SOURCES.get(self.get_query_argument("source", ""), FAILURES)
+
+    def _link(self, source: Source, query: str = "") -> str:
+        return f"{self.reverse_url('failures')}?{urlencode({'source': source.command, 'q': query})}"
+
+    async def _show(self, problem: str) -> None:
+        source, query, found = self._source(), self.get_query_argument("q", ""), None
+        try:
+            found = await asyncio.wrap_future(_reading.submit(search, self.capp, source, query))
+        except ClusterkitError as error:
+            self.set_status(HTTPStatus.SERVICE_UNAVAILABLE)
+            problem = problem or _explained(error)
+        values: dict[str, Any] = {
+            "sources": _SOURCES.values(),
+            "source": source,
+            "query": query,
+            "found": found,
+            "groups": found.groups.largest_first()[:_GROUPS] if found else [],
+            "problem": readable(problem),
+            "retried": self.get_query_argument("retried", ""),
+            "may_retry": self._retry_file is not None,
+        }
+        self.set_header("Cache-Control", "no-store")
+        self.render("failures.html", link=self._link, text=readable, **values)
+
+
+def _explained(error: ClusterkitError) -> str:
+    return f"{error}. Next: {error.next_step}" if error.next_step else str(error)
+
+
+def install(retry_file: str = "") -> None:
+    """Add the page to Flower, before it starts. ``retry_file`` is the cluster file of the user `retry`."""
+    registry.apply(registry.Role.DEAD_LETTER_READER)
+    folder = Path(flower.urls.settings["template_path"])
+    templates = {path.name: path.read_text(encoding="utf-8") for path in folder.glob("*.html")}
+    templates["navbar.html"] = templates["navbar.html"].replace("</ul>", f"{_LINK}</ul>", 1)
+    flower.urls.settings["template_loader"] = template.DictLoader(templates | {"failures.html": _PAGE})
+    options = {"retry_file": ClusterFile.load(retry_file) if retry_file else None}
+    flower.urls.handlers.insert(0, web.url("/failures", FailuresView, options, name="failures"))
