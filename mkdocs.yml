@@ -65,6 +65,7 @@ nav:
           - howto/routing.md
           - howto/schedule.md
           - howto/rates.md
+          - howto/pause.md
           - howto/revoke.md
           - howto/outbox.md
           - howto/bulk.md

@@ -40,6 +40,8 @@ def main() -> None:
     countdown = options.countdown
     result = app.send_task(options.task, args, kwargs, queue=options.queue or queue, countdown=countdown)
     print(f"submitted task {result.id}", file=sys.stderr)
+    if paused := client.pause_of(app, options.queue or queue):
+        print(f"the task waits until its queue is resumed: {paused}", file=sys.stderr)
     print(json.dumps(client.wait(result, timeout=options.timeout)) if options.wait else result.id)
 
 

@@ -25,6 +25,7 @@ from celery.result import AsyncResult, GroupResult, ResultSet
 from kombu.exceptions import OperationalError
 
 from clusterkit.runtime._compat import internals
+from clusterkit.runtime._config import pauses
 from clusterkit.runtime._config.app_choices import COPY_RESULT
 from clusterkit.runtime._config.cluster_file import (
     CONFIG_VARIABLE,
@@ -35,7 +36,7 @@ from clusterkit.runtime._config.cluster_file import (
 from clusterkit.runtime._publish import connecting
 from clusterkit.runtime._setup import configure, is_configured, join
 from clusterkit.runtime._store import backend
-from clusterkit.runtime._store.connection import describe_store, ping_store
+from clusterkit.runtime._store.connection import describe_store, ping_store, store_client
 from clusterkit.runtime.errors import (
     IN_CHECKOUT,
     BadInputError,
@@ -56,7 +57,7 @@ if TYPE_CHECKING:
 
     from kombu import Connection
 
-__all__ = ["ScriptApp", "connect", "find_file", "known_tasks", "queue_of", "restore", "wait"]
+__all__ = ["ScriptApp", "connect", "find_file", "known_tasks", "pause_of", "queue_of", "restore", "wait"]
 
 #: Seconds between polls for a result.
 POLL_INTERVAL = 0.1
@@ -250,6 +251,19 @@ def queue_of(app: Celery, task: str) -> str:
         f"the cluster's release has no task {task!r}",
         next_step=hint + _list_advice(app.conf.clusterkit_cluster_file),
     )
+
+
+def pause_of(app: Celery, queue: str) -> str:
+    """Return a sentence that says who paused `queue`, when and why. `app` must come from `connect`.
+
+    Return "" if the queue is not paused, if the result store does not answer, or if this producer may not
+    read results.
+    """
+    try:
+        with store_client(app.conf.clusterkit_cluster_file, retry_for=0) as store:
+            return str(pauses.read(store, [queue]).get(queue, ""))
+    except redis.exceptions.RedisError:
+        return ""
 
 
 def restore(app: Celery, group_id: str) -> GroupResult:

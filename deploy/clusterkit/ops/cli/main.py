@@ -285,6 +285,7 @@ def _probe(cluster: str, deadline: float, *, as_json: bool) -> None:
                 "complete": probes.complete,
                 "answers_ms": probes.answers,
                 "missing": probes.missing,
+                "paused": probes.paused,
                 "drained": [asdict(mark) for mark in drain_marks.marks(loaded)],
             }
         )
@@ -595,6 +596,8 @@ def submit(
         default = client.queue_of(celery, task)
         result = celery.send_task(task, positional, keywords, queue=queue or default, countdown=countdown)
         typer.echo(f"submitted task {result.id}", err=True)
+        if paused := client.pause_of(celery, queue or default):
+            typer.echo(f"the task waits until its queue is resumed: {paused}", err=True)
         # The default hint names a script that only a checkout has.
         state = f"make cluster-logs CLUSTER={quote(cluster)} TASK={result.id} shows the task's state"
         resume = state if resources.INSTALLED else ""

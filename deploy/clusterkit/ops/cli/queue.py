@@ -1,4 +1,4 @@
-"""The ``clusterkit queue`` commands, which dump a queue to a file, load such a file, or remove a queue."""
+"""The ``clusterkit queue`` commands, which pause, dump, load or remove a queue."""
 
 from __future__ import annotations
 
@@ -7,13 +7,16 @@ from typing import Annotated
 
 import typer
 
+from clusterkit.ops.cli import pause
 from clusterkit.ops.cli.console import print_json, print_line, stderr
 from clusterkit.ops.cli.options import ClusterName, Json, command_group, load_deployed
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.ops.common.progress import Progress
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
-commands = command_group("Dump, load and remove queues.")
+commands = command_group("Pause, resume, dump, load and remove queues.")
+commands.command()(pause.pause)
+commands.command()(pause.resume)
 
 
 @commands.command()

@@ -109,7 +109,7 @@ QUEUES: Final = Table[QueueRates](
             "consumers",
             11,
             lambda queue: queue.consumers,
-            lambda queue: str(queue.consumers),
+            lambda queue: "paused" if queue.paused else str(queue.consumers),
             lambda queue: queue.lacks_consumer,
         ),
         Column("in/s", 8, lambda queue: queue.publish_rate, lambda queue: _rate(queue.publish_rate)),

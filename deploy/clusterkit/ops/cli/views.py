@@ -52,6 +52,7 @@ def show(status: Status, console: Console) -> None:
     for name, text in _facts(status):
         _print(console, name, text)
     show_drained(status.drained, console)
+    _show_paused(status, console)
     for line in leak_lines(status.nodes):
         _print(console, "stuck", line, "yellow")
     for remark in status.remarks:
@@ -117,6 +118,11 @@ def show_drained(marks: Iterable[DrainMark], console: Console) -> None:
     """Print each host that `cluster drain` took out of service, and the user who ran the command."""
     for mark in marks:
         _print(console, "drained", str(mark), "yellow")
+
+
+def _show_paused(status: Status, console: Console) -> None:
+    for pause in status.paused:  # not with `_print`, which would convert a command in the reason
+        console.print(Text.assemble((f"{'paused':9}", "yellow"), f" {pause}"), soft_wrap=True)
 
 
 def _service_table(status: Status) -> Table:
@@ -282,6 +288,8 @@ def show_probes(probes: Probes, console: Console) -> None:
             table.add_row(queue, node, f"{milliseconds:.0f} ms")
         for node in probes.busy.get(queue, ()):
             table.add_row(queue, node, "busy with tasks")
+        for node in probes.paused.get(queue, ()):
+            table.add_row(queue, node, "paused")
         for node in probes.missing.get(queue, ()):
             table.add_row(queue, node, "[red]none[/]")
     console.print(table)
@@ -293,8 +301,7 @@ def show_deployed(cluster: Cluster, deployed: Deployed, console: Console) -> Non
         f"Cluster {cluster.name}", "node", "pool", "slots", "queues", "probes answered in", right=("slots",)
     )
     for node in (node for node in deployed.nodes if not node.retiring):
-        took = (deployed.probes.answers[queue].get(node.name) for queue in node.queues)
-        answers = ("busy with tasks" if one is None else f"{one:.0f} ms" for one in took)
+        answers = (_answer(deployed.probes, queue, node.name) for queue in node.queues)
         table.add_row(node.name, node.pool, str(node.concurrency), ", ".join(node.queues), ", ".join(answers))
     console.print(table)
     for name, url in urls.pages(cluster).items():
@@ -302,6 +309,12 @@ def show_deployed(cluster: Cluster, deployed: Deployed, console: Console) -> Non
     changes = f"{deployed.changes} changes" if deployed.changes else "no change"
     _print(console, "up", f"{changes}, {deployed.seconds:.0f} s, release {deployed.release}", "green")
     show_next(cluster, "cluster-status", console)
+
+
+def _answer(probes: Probes, queue: str, node: str) -> str:
+    if (milliseconds := probes.answers[queue].get(node)) is not None:
+        return f"{milliseconds:.0f} ms"
+    return "paused" if queue in probes.paused else "busy with tasks"
 
 
 def show_next(cluster: Cluster, status: str, console: Console) -> None:

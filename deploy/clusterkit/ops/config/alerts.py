@@ -37,6 +37,8 @@ _FULL_IN: Final = 4 * 3600
 CERTIFICATE_DAYS: Final[dict[Severity, int]] = {"ticket": 30, "page": 3}
 #: Longest acceptable queue wait with the default profile, in seconds.
 LONG_WAIT: Final = 600
+#: Matches the paused queues. An alert that excludes them still fires if an older exporter lacks the metric.
+_PAUSED: Final = "clusterkit_queue_paused == 1"
 #: Highest acceptable ratios of failures, and of retries plus redeliveries, to starts of one task name.
 FAILURE_RATIO: Final = 0.25
 RETRY_RATIO: Final = 0.5
@@ -127,11 +129,20 @@ def _queue_alerts(cluster: Cluster) -> Iterator[Alert]:
     yield Alert(
         "ClusterkitBacklogGrows",
         "ticket",
-        f"min_over_time({ready}[10m]) > max_over_time({ready}[10m] offset 1h)",
+        f"min_over_time({ready}[10m]) > max_over_time({ready}[10m] offset 1h) unless on (queue) {_PAUSED}",
         "2h",
         "the backlog of queue {{ $labels.queue }} keeps growing",
         "{{ $value | humanize }} tasks are waiting. Workers have been falling behind for over 2 hours.",
         cluster.make("cluster-metrics"),
+    )
+    yield Alert(
+        "ClusterkitQueuePausedLong",
+        "ticket",
+        _PAUSED,
+        "4h",
+        "queue {{ $labels.queue }} has been paused for 4 hours",
+        "None of its tasks runs until the queue is resumed.",
+        status,
     )
     yield Alert(
         "ClusterkitDeadLetters",
@@ -193,6 +204,7 @@ def _unconsumed(queues: str, workers: str) -> str:
     """
     return (
         f"clusterkit_queue_messages_ready{queues} > 0 and clusterkit_queue_consumers{queues} == 0"
+        f" unless on (queue) {_PAUSED}"
         f" unless on () sum(clusterkit_worker_busy_slots{workers}) >= sum(clusterkit_worker_slots{workers})"
     )
 
@@ -216,7 +228,8 @@ def _idle(workers: str, queues: str) -> str:
         f"min by (node) (clusterkit_worker_slots{workers} - clusterkit_worker_busy_slots{workers}) > 0"
         f" unless sum by (node) (increase(clusterkit_tasks_started_total{workers}[10m])) > 0"
         " and on (node) clusterkit_node_consuming == 1"
-        f" and on () max(min_over_time(clusterkit_queue_messages_ready{queues}[10m])) > 0"
+        f" and on () max(min_over_time(clusterkit_queue_messages_ready{queues}[10m])"
+        f" unless on (queue) {_PAUSED}) > 0"
     )
 
 

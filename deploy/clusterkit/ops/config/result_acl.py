@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from clusterkit.runtime._config import counters, schedule_keys
+from clusterkit.runtime._config import counters, pauses, schedule_keys
 from clusterkit.runtime._store import rejections, revokes, settled
 
 if TYPE_CHECKING:
@@ -39,10 +39,10 @@ _FIND_MASTER: Final = f"{_CONNECTION} +sentinel|masters +sentinel|get-master-add
 _CLIENT: Final = f"{_CONNECTION} {_TRANSACTION} +wait"
 #: Sends chords, saves groups and cancels an executor's calls. An ACL cannot require an expiry with SET.
 _CHORDS: Final = f"(~{_GROUPS} &{_GROUPS} +set +setex +del +expire +publish)"
-#: Waits for results, and restores groups.
+#: Waits for results, restores groups, and learns that a task waits because its queue is paused.
 _READER: Final = (
     f"~{_RESULTS} &{_RESULTS} +get +mget +exists {_SUBSCRIBE}"
-    f" (~{_GROUPS} +get +mget +exists) (~{_REVOKED} +exists +zmscore)"
+    f" (~{_GROUPS} +get +mget +exists) (~{_REVOKED} +exists +zmscore) (~{pauses.PREFIX}* +mget)"
 )
 #: Deletes results. The store does not know which producer a result belongs to.
 _FORGET: Final = f"(~{_RESULTS} +del)"

@@ -102,9 +102,18 @@ def queue_nearly_full(facts: Facts) -> Iterator[Symptom]:
             continue
         if queue["name"] == DEAD_LETTERS:
             fix = f"{facts.cluster.make('dlq-list')}, then dlq-replay or dlq-drop"
+        elif queue["name"] in facts.paused:
+            fix = facts.cluster.make("queue-resume", QUEUE=queue["name"])
         else:
             fix = f"add worker processes, or raise `max_length` and run {facts.cluster.make('cluster-up')}"
         yield Symptom(f"queue {queue['name']} is nearly full", f"{ready:,} of {limit:,} messages", fix)
+
+
+@rule(Severity.NOTE, "docs/howto/pause.md")
+def queue_paused(facts: Facts) -> Iterator[Symptom]:
+    """Report paused queues. Their tasks do not run, and a queue that fills up refuses its producers."""
+    for queue, pause in facts.paused.items():
+        yield Symptom(f"queue {queue} is paused", pause, facts.cluster.make("queue-resume", QUEUE=queue))
 
 
 @rule(Severity.WARNING, "https://www.rabbitmq.com/docs/access-control")

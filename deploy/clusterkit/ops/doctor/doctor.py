@@ -23,6 +23,7 @@ RULES: Final[tuple[Rule, ...]] = (
     broker.replicas_down,
     broker.broker_near_limit,
     broker.queue_nearly_full,
+    broker.queue_paused,
     workers.unknown_node,
     workers.time_limit_too_long,
     workers.time_limit_near,

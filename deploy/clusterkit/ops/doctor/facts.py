@@ -21,6 +21,7 @@ from clusterkit.ops.operations import baseline, prepare, schedule
 from clusterkit.ops.remote import queue_problems, schedule_problems, session
 from clusterkit.ops.state import audit, keystore
 from clusterkit.ops.state import secrets as secret_store
+from clusterkit.runtime._config import pauses
 from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._config.node_name import logical
 from clusterkit.runtime._store.connection import RETRY_TIMEOUT, store_client
@@ -109,6 +110,8 @@ class Facts:
     """(problem, next step) for schedule entries that are not being sent."""
     members_down: dict[str, list[str]] = field(default_factory=dict)
     """Running broker node -> the quorum queues whose member on it is down."""
+    paused: dict[str, str] = field(default_factory=dict)
+    """Paused queue -> who paused it, when and why."""
 
     @cached_property
     def nodes(self) -> tuple[Worker, ...]:
@@ -224,6 +227,7 @@ def _query_store(cluster: Cluster) -> dict[str, Any]:
             return {
                 "store": {"used_memory": store.info("memory")["used_memory"], **store.config_get(*_SETTINGS)},
                 "schedule": [entry.fields for entry in schedule.read(store)],
+                "paused": {name: str(one) for name, one in pauses.read(store, cluster.queues).items()},
                 "schedule_problems": tuple(map(astuple, schedule_problems.check(cluster, store))),
             }
     except RedisError as error:

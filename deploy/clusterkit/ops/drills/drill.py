@@ -250,9 +250,10 @@ def _must_be_healthy(cluster: Cluster, report: Callable[[str], None]) -> None:
 
 def _problems(cluster: Cluster) -> tuple[str, ...]:
     try:
-        return session.status_of(cluster).problems
+        status = session.status_of(cluster)
     except AWAY as error:
         return (str(error),)
+    return (*status.problems, *map(str, status.paused))  # a paused queue's tasks would count as lost
 
 
 def _wait_for_health(cluster: Cluster, report: Callable[[str], None]) -> tuple[str, ...]:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING, Final
 
-from clusterkit.ops.drills import context, disks, fault_actions, message_faults
+from clusterkit.ops.drills import context, disks, fault_actions, message_faults, paused_queues
 from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.errors import BadInputError
 
@@ -238,6 +238,13 @@ class Fault(Enum):
         "only idle processes exit; no task starts twice",
         fault_actions.scale_down,
         obstacle=_prefork,
+    )
+    PAUSE = Spec(
+        "queues-paused",
+        "every queue is paused, all worker nodes are replaced twice, and the queues are resumed",
+        "publishing goes on; no task starts during the pause, and none starts twice",
+        paused_queues.paused,
+        obstacle=_no_loss,
     )
     MEMORY_ERROR = Spec(
         "memory-error",

@@ -19,6 +19,7 @@ from clusterkit.ops.queues.shovel import Shovel
 from clusterkit.ops.remote import playbook, queue_problems, session
 from clusterkit.ops.state import releases
 from clusterkit.ops.state.lock import audited, cluster_lock
+from clusterkit.runtime._config import pauses
 from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._config.failure_record import FAILED
 from clusterkit.runtime._config.node_name import logical
@@ -89,6 +90,8 @@ def check(old: Cluster, new: Cluster, *, schedule_only: bool = False, force: boo
         if not (force or schedule_only):
             reasons += _connected_producers(old, new, broker)
     reasons += _store_problems(old, new)
+    if not schedule_only:
+        reasons += _missing_pauses(old, new)
     if old.outbox and new.outbox:
         reasons.append(f"both clusters relay an outbox; remove `outbox` from {new.name} until after the move")
     if reasons:
@@ -156,6 +159,16 @@ def _store_problems(old: Cluster, new: Cluster) -> Iterator[str]:
     free = max(_MAX_MEMORY_SHARE * new_info["maxmemory"] - new_info["used_memory"], 0) / 1e6
     if new_info["maxmemory"] and needed > free:
         yield f"its result store has {free:,.0f} MB free, but the results need {needed:,.0f} MB"
+
+
+def _missing_pauses(old: Cluster, new: Cluster) -> Iterator[str]:
+    with _both_stores(old, new) as (source, target):
+        missing = pauses.read(source, old.queues).keys() - pauses.read(target, new.queues).keys()
+    for queue in sorted(missing):
+        yield (
+            f"it would run the tasks of the paused queue {queue}: run"
+            f" {new.make('queue-pause', QUEUE=queue, REASON='moved')}, or resume the queue on {old.name}"
+        )
 
 
 @contextlib.contextmanager

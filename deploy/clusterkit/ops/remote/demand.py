@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 from redis.exceptions import RedisError
 
 from clusterkit.ops.remote import session
-from clusterkit.runtime._config import counters
+from clusterkit.runtime._config import counters, pauses
 from clusterkit.runtime._config.node_name import logical
 from clusterkit.runtime.errors import ClusterUnreachableError
 
@@ -86,10 +86,14 @@ def reports(cluster: Cluster) -> dict[str, Report]:
     try:
         found = counters.read(session.operator_app(cluster).backend.client)
     except RedisError as error:
-        raise ClusterUnreachableError(
-            f"the result store does not answer: {error}", next_step=cluster.make("cluster-status")
-        ) from error
+        raise _unreachable(cluster, error) from error
     return {name: report for name, report in found.items() if not report.final}
+
+
+def _unreachable(cluster: Cluster, error: RedisError) -> ClusterUnreachableError:
+    return ClusterUnreachableError(
+        f"the result store does not answer: {error}", next_step=cluster.make("cluster-status")
+    )
 
 
 def watch(cluster: Cluster) -> list[Demand]:
@@ -112,7 +116,13 @@ def watch(cluster: Cluster) -> list[Demand]:
 def _sample(cluster: Cluster) -> Sample:
     with session.monitor(cluster) as broker:
         waiting = {name: queue.ready for name, queue in broker.queues().items()}
-    return Sample(time.monotonic(), waiting, reports(cluster))
+    found = reports(cluster)
+    try:
+        paused = pauses.read(session.operator_app(cluster).backend.client, cluster.queues)
+    except RedisError as error:
+        raise _unreachable(cluster, error) from error
+    # More hosts would not shorten a paused queue.
+    return Sample(time.monotonic(), waiting | dict.fromkeys(paused, 0), found)
 
 
 def of(node: str, queues: Iterable[str], samples: Sequence[Sample]) -> Demand:

@@ -25,9 +25,12 @@ if __name__ == "__main__":  # before the large imports; see ansible/bin/ansible-
 
 from amqp.exceptions import NotFound, ResourceLocked
 from kombu.exceptions import OperationalError
+from redis.exceptions import RedisError
 
+from clusterkit.ops.remote.pauses import UNSUPPORTED
 from clusterkit.runtime import client
 from clusterkit.runtime._builtin.probe import PROBE
+from clusterkit.runtime._config import pauses
 from clusterkit.runtime.errors import ClusterkitError
 
 if TYPE_CHECKING:
@@ -44,6 +47,7 @@ _POLL_INTERVAL: Final = 0.1
 #: Probe tasks per idle node and check; the broker spreads them round-robin over a queue's consumers.
 _PROBES: Final = 4
 _IDLE: Final = "consumes its queues, but has not started a task"
+_IGNORES_PAUSE: Final = f"{UNSUPPORTED}; resume its queues first"
 
 
 @dataclass(frozen=True)
@@ -73,6 +77,7 @@ def wait(app: Celery, pairs: Iterable[Pair], deadline: float = DEADLINE) -> dict
     """Wait up to ``deadline`` seconds for new workers to be ready. Map each unready worker to the reason.
 
     A worker is ready when it consumes its queues and has started a task. Idle workers are sent test tasks.
+    A worker whose queues are all paused need not start a task. One that ignores a pause fails at once.
     """
     pending = {pair.new: pair for pair in pairs}
     reasons = dict.fromkeys(pending, "does not answer")
@@ -87,6 +92,8 @@ def wait(app: Celery, pairs: Iterable[Pair], deadline: float = DEADLINE) -> dict
             except transient as error:
                 connection.collect()
                 reasons.update(dict.fromkeys(pending, f"cannot be queried: {error}"))
+            if _IGNORES_PAUSE in reasons.values():
+                return {name: _IGNORES_PAUSE for name in pending if reasons[name] == _IGNORES_PAUSE}
             # A node that just got its first probes is usually ready at once. Otherwise back off, because
             # each check sends probe tasks to idle nodes.
             if pending and not any(reasons[name] == _IDLE != before[name] for name in pending):
@@ -119,14 +126,27 @@ def _check_nodes(
     for name, found in stats.items():
         pair = pending[name]
         missing = set(pair.queues) - {queue["name"] for queue in queues.get(name, ())}
-        if missing:
+        state = found.get(pauses.STATS)
+        usable = [queue for queue in pair.queues if not state or queue not in state["paused"]]
+        if not state and _has_pause(app, pair):
+            reasons[name] = _IGNORES_PAUSE
+        elif state and not state["known"]:
+            reasons[name] = "cannot read the paused queues from the result store"
+        elif missing:
             reasons[name] = f"does not consume {', '.join(sorted(missing))}"
-        elif not found.get("total"):
+        elif usable and not found.get("total"):
             reasons[name] = _IDLE
             for _ in range(_PROBES):
-                app.send_task(PROBE, queue=pair.queues[0], ignore_result=True)
+                app.send_task(PROBE, queue=usable[0], ignore_result=True)
         else:
             del pending[name]
+
+
+def _has_pause(app: Celery, pair: Pair) -> bool:
+    try:
+        return bool(pauses.read(app.backend.client, pair.queues))
+    except RedisError:  # the health check after the handover looks again
+        return False
 
 
 def main(arguments: list[str]) -> int:
@@ -139,7 +159,8 @@ def main(arguments: list[str]) -> int:
         return 1
     failed = wait(app, pairs_of(*described))
     for name, reason in failed.items():
-        message = f"{name} {reason} after {DEADLINE:.0f} s; no running node was stopped"
+        after = "" if reason == _IGNORES_PAUSE else f" after {DEADLINE:.0f} s"
+        message = f"{name} {reason}{after}; no running node was stopped"
         print(message, file=sys.stderr)  # noqa: T201 - as above
         print(f"worker-{name.partition('@')[0]}")  # noqa: T201 - as above
     return 1 if failed else 0

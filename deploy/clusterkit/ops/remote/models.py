@@ -41,6 +41,8 @@ class NodeStatus:
     """Autosizing: bounds, slots needed, and the reason and Unix time of the size (``_worker.resize``)."""
     degraded: dict[str, Any] = field(default_factory=dict)
     """An untested Celery's version (``celery``) and the guarantees that do not hold (``suspended``)."""
+    pauses: dict[str, Any] = field(default_factory=dict)
+    """What the node knows of paused queues (``_worker.pause``); empty if it cannot pause a queue."""
 
     @property
     def answers(self) -> bool:

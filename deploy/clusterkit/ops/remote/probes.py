@@ -2,6 +2,7 @@
 
 A probe can wait for hours behind a backlog or long tasks, and hosts are often added in just that situation.
 A deployment therefore also counts a worker node as healthy if the node is running the app's own tasks.
+A paused queue gets no probes. Its nodes must confirm the pause instead.
 """
 
 from __future__ import annotations
@@ -14,8 +15,9 @@ from typing import TYPE_CHECKING, Any
 
 from amqp.exceptions import MessageNacked
 
+from clusterkit.ops.remote.pauses import ask, obstacle
 from clusterkit.runtime._builtin.probe import PROBE
-from clusterkit.runtime._config import counters
+from clusterkit.runtime._config import counters, pauses
 from clusterkit.runtime._config.node_name import logical
 from clusterkit.runtime.errors import PublishTimeoutError
 
@@ -41,6 +43,8 @@ class Probes:
     missing: dict[str, list[str]] = field(default_factory=dict)
     busy: dict[str, list[str]] = field(default_factory=dict)
     """Queue -> nodes that did not answer because they are busy with other tasks."""
+    paused: dict[str, list[str]] = field(default_factory=dict)
+    """Paused queue -> nodes that have confirmed the pause."""
 
     @property
     def complete(self) -> bool:
@@ -50,7 +54,7 @@ class Probes:
     def describe_missing(self) -> list[str]:
         """Return a line per node that did not answer."""
         return [
-            f"{node} did not answer on queue {queue}"
+            f"{node} did not {'confirm the pause of' if queue in self.paused else 'answer on'} queue {queue}"
             for queue, nodes in self.missing.items()
             for node in nodes
         ]
@@ -90,7 +94,7 @@ def probe(  # noqa: PLR0913 - options by name
 
 class _Run:
     def __init__(self, app: Celery, cluster: Cluster, but: Collection[str]) -> None:
-        self._app = app
+        self._app, self._nodes = app, len(cluster.expected_nodes())
         self._missing: dict[str, set[str]] = defaultdict(set)
         for name, node in cluster.expected_nodes():
             for queue in node.queues:
@@ -106,15 +110,26 @@ class _Run:
         return sum(map(len, self._missing.values()))
 
     def send(self) -> None:
+        paused = pauses.read(self._app.backend.client, self._missing)  # each time: a pause needs no lock
+        self._confirm([queue for queue in paused if self._missing[queue]])
         for queue, nodes in self._missing.items():
             try:
-                for _ in range(0 if queue in self._full else 2 * len(nodes)):
+                for _ in range(0 if queue in self._full or queue in paused else 2 * len(nodes)):
                     result = self._app.send_task(PROBE, queue=queue)
                     self._sent[result] = (queue, time.monotonic())
             except PublishTimeoutError as error:
                 if not isinstance(error.__cause__, MessageNacked):
                     raise
                 self._full.add(queue)
+
+    def _confirm(self, paused: list[str]) -> None:
+        replies = ask(self._app, self._nodes) if paused else {}
+        for queue in paused:
+            confirmed = self._found.paused.setdefault(queue, [])
+            for name, reply in replies.items():
+                if logical(name) in self._missing[queue] and not obstacle(reply, queue, paused=True):
+                    self._missing[queue].remove(logical(name))
+                    confirmed.append(logical(name))
 
     def gather(self) -> None:
         for result in [result for result in self._sent if result.ready()]:

@@ -9,13 +9,14 @@ from typing import TYPE_CHECKING, Any, Final
 from clusterkit.ops.config import topology
 from clusterkit.ops.remote.management import ALARM_ADVICE
 from clusterkit.ops.remote.models import NO_ANSWER, RETIRING, TIMED_OUT, UNREACHABLE, UNRESPONSIVE
+from clusterkit.ops.remote.pauses import UNSUPPORTED
 from clusterkit.ops.remote.playbook import FREE_SPACE
 from clusterkit.ops.state import lock, releases
 from clusterkit.ops.state.dev_session import APP_SERVICES
 from clusterkit.runtime._compat import versions
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Collection, Mapping
 
     from clusterkit.ops.inventory.model import Cluster, Group
     from clusterkit.ops.remote.management import Node
@@ -152,6 +153,22 @@ def of_node(cluster: Cluster, node: NodeStatus) -> Problem:
     else:
         advice = f"if the inventory changed, run `{up(cluster)}`; otherwise {advice}"
     return Problem(f"worker node {node.name}: {node.problem}", advice, in_app=True)
+
+
+def of_pauses(cluster: Cluster, nodes: tuple[NodeStatus, ...], paused: Collection[str]) -> list[Problem]:
+    """Return a problem for each node that ignores one of the ``paused`` queues, or cannot read the pauses."""
+    problems = []
+    for node in (one for one in nodes if one.answers and not one.retiring):
+        own = [queue for queue in node.queues if queue in paused]
+        if own and not node.pauses:
+            resume = cluster.make("queue-resume", QUEUE=own[0])
+            what = f"queue {own[0]} is paused, but worker node {node.name} {UNSUPPORTED}"
+            problems.append(Problem(what, f"deploy a release that can, or run `{resume}`"))
+        elif node.pauses and not node.pauses["known"]:
+            what = f"worker node {node.name} consumes nothing until it can read the result store"
+            advice = restart(cluster, f"worker-{node.name.partition('@')[0]}")
+            problems.append(Problem(what, f"{_IF_PERSISTENT} although the store runs, {advice}", in_app=True))
+    return problems
 
 
 def of_services(cluster: Cluster, services: tuple[ServiceStatus, ...]) -> list[Problem]:

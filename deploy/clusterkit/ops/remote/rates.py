@@ -51,11 +51,12 @@ class QueueRates:
     finished: float | None
     trend: tuple[float, ...]
     """Recent values of ``ready``, oldest first."""
+    paused: bool = False
 
     @property
     def lacks_consumer(self) -> bool:
-        """Whether the queue has messages but no consumer. Always false for the dead-letter queue."""
-        return self.ready > 0 and not self.consumers and self.name != DEAD_LETTERS
+        """Whether the queue has messages but no consumer. False for the dead-letter queue, or if paused."""
+        return self.ready > 0 and not self.consumers and not self.paused and self.name != DEAD_LETTERS
 
 
 @dataclass(frozen=True)
@@ -149,9 +150,9 @@ class Watch:
         return tuple(self._trends[kind, name])
 
     def _queues(self, now: Samples, recent: _Increase) -> Iterable[QueueRates]:
-        ready, unacknowledged, consumers = (
+        ready, unacknowledged, consumers, paused = (
             _sums(now, f"clusterkit_queue_{what}", "queue")
-            for what in ("messages_ready", "messages_unacknowledged", "consumers")
+            for what in ("messages_ready", "messages_unacknowledged", "consumers", "paused")
         )
         finished = recent.of("clusterkit_queue_messages_acknowledged_total", "queue")
         more = [
@@ -168,6 +169,7 @@ class Watch:
                 recent.per_second(publish_rate) if counted else None,
                 recent.per_second(finished[name]) if counted else None,
                 self._trend("queue", name, messages),
+                bool(paused[name]),
             )
 
     def _nodes(self, now: Samples, recent: _Increase, drained: Collection[str]) -> Iterable[NodeRates]:

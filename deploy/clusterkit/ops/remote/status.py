@@ -15,6 +15,7 @@ from clusterkit.ops.remote import certificates, problems, queue_problems, schedu
 from clusterkit.ops.remote.models import RETIRING, UNRESPONSIVE, NodeStatus
 from clusterkit.ops.state import audit, drain_marks
 from clusterkit.runtime import client
+from clusterkit.runtime._config import pauses
 from clusterkit.runtime._config.node_name import logical, pool_of
 from clusterkit.runtime._config.x_death import DEAD_LETTERS
 from clusterkit.runtime._publish import connecting
@@ -76,6 +77,7 @@ class Status:
     """Time of the last backup, in ISO 8601; empty if there is none."""
     store_master: str = ""
     """Host or address of the result store's master; empty if it has no replicas or is unreachable."""
+    paused: tuple[pauses.Pause, ...] = ()
 
     @property
     def dead_letters(self) -> int:
@@ -112,6 +114,7 @@ class _Store:
     master: str
     write_error: str = ""
     schedule: tuple[problems.Problem, ...] = ()
+    paused: dict[str, pauses.Pause] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -133,9 +136,10 @@ def collect(
     services, contents = replies.hosts.services, replies.contents
     found = replies.nodes or ()
     consumed = {queue for node in found if not node.problem and not node.retiring for queue in node.queues}
+    paused = replies.store.paused if replies.store else {}
     queues = contents.queues if contents else {}
     findings = (
-        queue_problems.check(cluster, broker, contents, consumed)
+        queue_problems.check(cluster, broker, contents, {*consumed, *paused})
         if contents
         else queue_problems.Findings([], [])
     )
@@ -143,6 +147,7 @@ def collect(
         *problems.of_unreachable(cluster, services, replies.errors),
         *(problems.of_brokers(cluster, replies.brokers, services) if replies.brokers is not None else ()),
         *(problems.of_node(cluster, node) for node in found if node.problem),
+        *problems.of_pauses(cluster, found, paused),
         *problems.of_services(cluster, services),
         *problems.of_disks(replies.hosts.full_disks),
         *problems.of_clocks(replies.hosts.clocks),
@@ -167,7 +172,7 @@ def collect(
         tuple(
             # A worker consumes it, so the broker's statistics predate a change of the queue's leader.
             replace(queues[name], counted=False)
-            if name in consumed and not queues[name].consumers
+            if name in consumed and name not in paused and not queues[name].consumers
             else queues[name]
             for name in sorted(queues)
             if not queue_problems.INTERNAL_QUEUES.match(name)
@@ -182,6 +187,7 @@ def collect(
         clocks=replies.hosts.clocks,
         backup=backup.since if backup else "",
         store_master=replies.store.master if replies.store else "",
+        paused=tuple(paused.values()),
     ).with_certificates(replies.certificates)
 
 
@@ -242,14 +248,15 @@ def _query_store(cluster: Cluster, store: Redis) -> _Store:
         waiting = backlog.read(store) if cluster.outbox else None
         master = master_of(cluster, store) if cluster.sentinel else ""
         schedule = tuple(schedule_problems.check(cluster, store))
+        paused = pauses.read(store, cluster.queues)
     except RedisError as error:
         why = str(error).partition(" : <")[0]  # redis-py adds its connections
         raise ClusterUnreachableError(f"the result store did not answer: {why}") from error
     try:
         store.set(_WRITE_TEST_KEY, "", px=1)
     except RedisError as error:
-        return _Store(waiting, master, str(error))
-    return _Store(waiting, master, schedule=schedule)
+        return _Store(waiting, master, str(error), paused=paused)
+    return _Store(waiting, master, schedule=schedule, paused=paused)
 
 
 def master_of(cluster: Cluster, store: Redis) -> str:
@@ -358,4 +365,5 @@ def _node_status(name: str, reply: _NodeReply, problem: str) -> NodeStatus:
         replaced=reply.stats.get(recycling.STATS, {}),
         degraded=reply.stats.get(degraded.STATS, {}),
         sizing=reply.stats.get(resize.STATS, {}),
+        pauses=reply.stats.get(pauses.STATS, {}),
     )

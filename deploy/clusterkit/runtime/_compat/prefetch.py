@@ -42,6 +42,8 @@ class TaskConsumer(kombu.Consumer):
         self.fits = True
         #: Queues whose prefetch count `fit` sets to zero.
         self.paused: set[str] = set()
+        #: Like `paused`, but an operator has paused these queues. `consume` skips them too.
+        self.suspended: set[str] = set()
         #: Called with the tag of a consumer that the broker has stopped.
         self.on_stopped: Callable[[str], None] = lambda _: None
         #: queue -> tag -> prefetch count of the active consumers; empty until the first change.
@@ -53,6 +55,8 @@ class TaskConsumer(kombu.Consumer):
         super().__init__(*args, **kwargs)
 
     def _basic_consume(self, queue: Any, *args: Any, **kwargs: Any) -> str:
+        if queue.name in self.suspended:
+            return ""
         if self._fitted and queue.name not in self._active_tags:
             # A new consumer inherits the last basic.qos, which `fit` set for another consumer.
             self.channel.basic_qos(0, self.first_prefetch, False)  # noqa: FBT003 - amqp's signature
@@ -93,10 +97,23 @@ class TaskConsumer(kombu.Consumer):
         ``held`` is the number of unacknowledged messages per consumer tag. If those messages prevent the
         change, ``self.fits`` is False afterwards, and the caller should try again later.
         """
-        wanted = {queue: 0 if queue in self.paused else prefetch for queue in self._active_tags}
+        stopped = self.paused | self.suspended
+        wanted = {queue: 0 if queue in stopped else prefetch for queue in self._active_tags}
         queues = [self._fit(queue, count, held) for queue, count in wanted.items()]
         self.fits = all(queues)
         self.first_prefetch, self._fitted = prefetch, True
+
+    def suspend(self, queues: set[str]) -> None:
+        """Make ``queues`` the suspended ones. Call this only from the connection's loop, then call `fit`."""
+        self.suspended, self.fits = queues, False
+        self.consume()  # the queues that were suspended from the start
+
+    def queue_of(self, tag: str | None) -> str | None:
+        """Return the queue of the AMQP consumer ``tag``, or None if that consumer was cancelled long ago."""
+        for queue, first in self._active_tags.items():
+            if tag == first or tag in self._live.get(queue, ()) or tag in self._cancelled.get(queue, ()):
+                return str(queue)
+        return None
 
     def consumers_of(self, queue: str, held: Mapping[str, int]) -> int:
         """Return an upper bound on this worker's part of the broker's consumer count for ``queue``.

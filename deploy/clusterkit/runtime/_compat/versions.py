@@ -32,6 +32,7 @@ SUSPENDED: Final = (
     "a node leaves an unresponsive broker within seconds",
     "a daylight saving time change skips no scheduled task",
     "failed tasks are kept",
+    "no task of a paused queue starts",
     "pools resize without a restart, and task metrics are complete",
 )
 

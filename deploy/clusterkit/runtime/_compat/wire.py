@@ -391,6 +391,7 @@ def _is_special(data: bytes) -> bool:
         b"\x03etaS" in data
         or b"\x07expiresS" in data
         or b"\x0bcompressionS" in data
+        or b"\x16clusterkit-redeliveredt" in data  # `pauses.REDELIVERED`
         or data.count(b"\x09timelimitA") != data.count(b"\x09timelimitA\0\0\0\x02VV")
     )
 

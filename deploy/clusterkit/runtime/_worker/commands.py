@@ -53,6 +53,8 @@ def add_consumer(state: ControlState[_Consumer], queue: str, exchange: str | Non
         return unknown
     if exchange and exchange != queues[queue].exchange.name:
         return _refused(f"queue {queue!r} is bound only to the exchange {queues[queue].exchange.name!r}")
+    if queue in getattr(state.consumer.task_consumer, "suspended", ()):  # not in degraded mode
+        return _refused(f"queue {queue!r} is paused; resume it with queue-resume")
     state.consumer.call_soon(state.consumer.add_task_queue, queue)
     return {"ok": f"add consumer {queue}"}
 

@@ -38,6 +38,7 @@ from clusterkit.runtime._worker.error_boundary import ErrorBoundary
 from clusterkit.runtime._worker.fast_path import FastPath
 from clusterkit.runtime._worker.lifecycle import Lifecycle, is_stopping
 from clusterkit.runtime._worker.notifier_launcher import Notifier
+from clusterkit.runtime._worker.pause import Pauses
 from clusterkit.runtime._worker.queue_depth import QueueDepths
 from clusterkit.runtime._worker.rates import Limiter, Rate
 from clusterkit.runtime._worker.rebalance import Rebalancer
@@ -81,6 +82,7 @@ class Consumer(Lifecycle):
             "clusterkit.runtime._worker.broker_liveness:LivenessStep",
             "clusterkit.runtime._worker.leaks:LeakCheckStep",
             "clusterkit.runtime._worker.fast_path:FastPathStep",
+            "clusterkit.runtime._worker.pause:PauseStep",
         ]
 
     on_task_request: Callable[[Any], None]
@@ -100,6 +102,7 @@ class Consumer(Lifecycle):
         self.reporter = Reporter(self)
         self.depths = QueueDepths(self)
         self.requeue_log = RequeueLog(self.app)
+        self.pauses = Pauses(self)
         #: The requests and unparsed deliveries that wait in `Slots` or `Batches`, in order.
         self.waiting: deque[Any] = deque()
         self.slots = Slots(self) if self.pool.is_green else None
@@ -230,7 +233,8 @@ class Consumer(Lifecycle):
         prefork.harden(self.pool, self.boundary.connection_errors)
 
     def loop_args(self) -> tuple[Any, ...]:
-        """Return the arguments for Celery's event loop, and remember the current broker connection."""
+        """Return the arguments for Celery's event loop, which is about to consume on a new connection."""
+        self.pauses.before_consuming()
         self._loop_connection = self.connection.connection
         return tuple(super().loop_args())
 
@@ -309,7 +313,7 @@ class Consumer(Lifecycle):
         """
         if self.batches:
             self.batches.withdraw()
-        too_late, self._too_late = self._too_late, []
+        too_late, self._too_late = [*self._too_late, *self.pauses.withdraw()], []
         return [*(self.slots.withdraw() if self.slots else self.boundary.withdraw()), *too_late]
 
     def on_connection_error_after_connected(self, exc: Exception) -> None:

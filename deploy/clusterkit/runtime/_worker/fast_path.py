@@ -63,6 +63,7 @@ class FastPath(dict[str, Any]):
             "a custom consumer": type(consumer).create_task_handler is not Lifecycle.create_task_handler,
             "custom events": events
             and (not isinstance(events, BufferedDispatcher) or events.serializer != "json"),
+            "a queue that is being paused": consumer.pauses.is_stopping,
             "classic queues": consumer.qos_global,
             "the log level DEBUG": strategy.logger.isEnabledFor(logging.DEBUG),
         }

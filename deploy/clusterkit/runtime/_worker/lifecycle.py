@@ -38,6 +38,7 @@ from clusterkit.runtime._compat.events import FLUSH_DELAY
 from clusterkit.runtime._compat.request import was_revoked
 from clusterkit.runtime._config import size_limits
 from clusterkit.runtime._config.counters import SENT, Histogram, counters
+from clusterkit.runtime._config.pauses import REDELIVERED
 from clusterkit.runtime._store import rejections
 from clusterkit.runtime._worker import duplicates, failures, redelivery, requeue, revokes, validation
 from clusterkit.runtime._worker.failed_tasks import KeptRequest
@@ -50,6 +51,7 @@ if TYPE_CHECKING:
 
     from clusterkit.runtime._worker.drain import Drain
     from clusterkit.runtime._worker.error_boundary import ErrorBoundary
+    from clusterkit.runtime._worker.pause import Pauses
     from clusterkit.runtime._worker.rates import Rate
 
 logger = get_logger(__name__)
@@ -69,6 +71,7 @@ class Lifecycle(BaseConsumer):
     """The base class of clusterkit's consumer, with the methods that handle each task message."""
 
     boundary: ErrorBoundary
+    pauses: Pauses
     #: None on the solo pool and with brokers other than RabbitMQ.
     acks: wire.Acks | None
     #: Passes a request to the pool, or queues it until a slot is free.
@@ -100,6 +103,8 @@ class Lifecycle(BaseConsumer):
                 return self._dead_letter(message, error)
             if message.delivery_info.get("redelivered") and redelivery.has_uncounted_delivery(message):
                 return self._requeue(message)
+            if message.headers.pop(REDELIVERED, False):  # removed, because a retry would copy it
+                message.delivery_info["redelivered"] = True
             task_log.received.message = message
             try:
                 return build_request_and_admit(message)
@@ -149,6 +154,8 @@ class Lifecycle(BaseConsumer):
         Celery 5.7 would still start the tasks that arrive just after the signal. A task that was already
         requeued three times is started anyway, because each requeue counts towards its delivery limit.
         """
+        if self.pauses.queues and self.pauses.hold(request):
+            return
         if is_stopping() and requeue.may_requeue(request):
             self._too_late.append(request)
             return

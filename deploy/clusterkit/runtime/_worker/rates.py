@@ -249,13 +249,8 @@ class Limiter:
         message = request.message
         seconds = max(math.ceil(due - time.monotonic()), 1)
         logger.info("Task %s[%s] is rate-limited; delayed by %d s", request.name, request.id, seconds)
-        properties = {name: value for name, value in message.properties.items() if name not in _NOT_COPIED}
-        properties |= {
-            "content_type": message.content_type,
-            "content_encoding": message.content_encoding,
-            "priority": message.properties.get("priority"),
-            "routing_key": delayed_key(seconds, message.delivery_info["routing_key"]),
-        }
+        properties = properties_of(message)
+        properties["routing_key"] = delayed_key(seconds, message.delivery_info["routing_key"])
         pool.apply_async(
             publish,
             args=(message.body, {**message.headers, **headers}, properties),
@@ -282,21 +277,30 @@ class Limiter:
             self._consumer.boundary.abandon(request, error)
 
 
+def properties_of(message: Any) -> dict[str, Any]:
+    """Return the ``properties`` with which `publish` sends a copy of ``message``, without a routing key."""
+    properties = {name: value for name, value in message.properties.items() if name not in _NOT_COPIED}
+    return properties | {
+        "content_type": message.content_type,
+        "content_encoding": message.content_encoding,
+        "priority": message.properties.get("priority"),
+    }
+
+
 def publish(body: bytes | str, headers: dict[str, Any], properties: dict[str, Any]) -> str:
-    """Publish a message to the delay exchange. Return the error as text, or "" on success."""
+    """Publish a message, by default to the delay exchange. Return the error as text, or "" on success."""
     # RabbitMQ could mistake the x-death headers of earlier delays for a dead-letter cycle.
     kept = {name: headers[name] for name in headers.keys() - x_death.HEADERS - _COUNTS}
     try:
         with current_app.producer_or_acquire() as producer:
             producer.publish(
                 body,
-                exchange=DELAY_EXCHANGE,
                 headers=kept,
                 compression=kept.get("compression"),
                 delivery_mode="persistent",
                 mandatory=True,
                 retry=True,
-                **properties,
+                **{"exchange": DELAY_EXCHANGE} | properties,
             )
     except Exception as error:  # noqa: BLE001 - the caller requeues the message
         return f"{type(error).__name__}: {error}"

@@ -70,6 +70,13 @@ def waiting(consumer: Backlog) -> list[Any]:
 
 def requeue_waiting(consumer: Backlog, requests: Container[Any]) -> int:
     """Requeue those ``requests`` that are still waiting to start, and return how many were requeued."""
+    removed = withdraw_waiting(consumer, requests)
+    requeue(consumer, removed)  # last, because writing to the broker lets other greenlets run
+    return len(removed)
+
+
+def withdraw_waiting(consumer: Backlog, requests: Container[Any]) -> list[Any]:
+    """Keep those ``requests`` that are still waiting from starting, and return them."""
     removed = consumer.boundary.withdraw(requests)
     for request in [each for each in consumer.waiting if each in requests]:
         consumer.waiting.remove(request)
@@ -78,8 +85,7 @@ def requeue_waiting(consumer: Backlog, requests: Container[Any]) -> int:
         if (request := call[1][0]) in requests:
             slot_waiters(consumer.controller.semaphore).remove(call)
             removed.append(request)
-    requeue(consumer, removed)  # last, because writing to the broker lets other greenlets run
-    return len(removed)
+    return removed
 
 
 def requeue(consumer: Backlog, requests: Sequence[Any]) -> None:

@@ -49,7 +49,8 @@ class Observed(Prefetching, PoolOwner, Protocol):
 
 def measure(consumer: Observed) -> Load:
     """Return the worker's current load, and query the queue lengths for the next call."""
-    queues = [queue.name for queue in consumer.task_consumer.queues]
+    paused = getattr(consumer.task_consumer, "suspended", ())  # a stock cluster has kombu's consumer
+    queues = [queue.name for queue in consumer.task_consumer.queues if queue.name not in paused]
     consumer.depths.query(queues)
     succeeded, seconds = counters.ran()
     running, now = snapshot(active_requests), time.time()

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Protocol
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from redis.exceptions import NoPermissionError
 
-from clusterkit.runtime._config import counters, schedule_keys
+from clusterkit.runtime._config import counters, pauses, schedule_keys
 from clusterkit.runtime._config.failure_record import FAILED
 from clusterkit.runtime._config.node_name import logical
 from clusterkit.runtime._config.x_death import DEAD_LETTERS, REASONS
@@ -120,6 +120,7 @@ METRICS: Final[dict[str, Metric]] = {
         "counter", ("queue",), "Number of messages that workers acknowledged, as counted by the broker."
     ),
     "clusterkit_queue_consumers": Metric("gauge", ("queue",), "Number of consumers of a queue."),
+    "clusterkit_queue_paused": Metric("gauge", ("queue",), "1 if an operator has paused a queue."),
     "clusterkit_broker_up": Metric("gauge", ("broker",), "1 if RabbitMQ reports a broker as running."),
     "clusterkit_broker_alarm": Metric(
         "gauge",
@@ -241,6 +242,7 @@ class Metrics:
         expected = json.loads(self._store.get(counters.EXPECTED) or "{}")
         yield "clusterkit_scheduler_up", (), (self._store.exists(schedule_keys.LOCK),)
         yield from self._of_dead_letters()
+        yield from self._of_pauses()
         yield from self._of_store_health(expected.get("servers", []))
         yield from _of_nodes(expected.get("nodes", {}), reports)
         yield from _of_hosts(reports)
@@ -264,6 +266,12 @@ class Metrics:
         found: Any = self._store.mget([f"{counters.DIED}{queue}:{reason}" for queue, reason in deaths])
         for death, number in zip(deaths, found, strict=True):
             yield "clusterkit_dead_letters_total", death, (int(number or 0),)
+
+    def _of_pauses(self) -> Iterator[Value]:
+        queues = [queue for queue in self._names if queue != DEAD_LETTERS]
+        paused = pauses.read(self._store, queues)
+        for queue in queues:
+            yield "clusterkit_queue_paused", (queue,), (int(queue in paused),)
 
     def _of_broker(self) -> Iterator[Value]:
         nodes, queues = self._broker.nodes(), self._broker.queues()

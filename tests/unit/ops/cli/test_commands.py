@@ -57,6 +57,8 @@ def refused(done: Result, kind: type[ClusterkitError]) -> ClusterkitError:
         "dlq replay --all",
         "dlq drop --all --yes",
         "queue dump cpu cpu.jsonl",
+        "queue pause cpu --reason outage",
+        "queue resume cpu",
         "queue load group_vars",
         "queue remove old --to cpu",
         "cluster release",

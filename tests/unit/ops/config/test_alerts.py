@@ -106,6 +106,12 @@ CASES = (
         'clusterkit_queue_messages_ready{queue="io"} 0+10x480 4800-40x119 0x900',
     ),
     Case(
+        "ClusterkitQueuePausedLong",
+        ("3h55m", "4h5m", "4h20m"),
+        {"queue": "io"},
+        'clusterkit_queue_paused{queue="io"} 1x500 0x400',
+    ),
+    Case(
         "ClusterkitDeadLetters",
         ("9m", "12m", "31m"),
         {"queue": "io", "reason": "rejected"},
@@ -261,6 +267,14 @@ QUIET = {
         clusterkit_worker_busy_slots{node="cpu@h2",worker="cpu@h2"} 4x121 1x900
         clusterkit_tasks_started_total{node="cpu@h1",worker="cpu@h1",task="pay"} 0+10x20 200x100 210+10x900
         clusterkit_tasks_started_total{node="cpu@h2",worker="cpu@h2",task="pay"} 0+10x20 200x100 210+10x900
+        """,
+    # The node's only queue is paused, so it starts nothing while the backlog grows.
+    "a paused queue": """
+        clusterkit_queue_paused{queue="io"} 1x450 0x450
+        clusterkit_queue_messages_ready{queue="io"} 5+10x450 0x450
+        clusterkit_queue_consumers{queue="io"} 0x450 2x450
+        clusterkit_worker_busy_slots{node="io@h1",worker="io@h1"} 0x900
+        clusterkit_tasks_started_total{node="io@h1",worker="io@h1",task="pay"} 50x450 60+10x450
         """,
     "a scale": """
         clusterkit_worker_slots{node="cpu@h1",worker="cpu@h1"} 4x20 8x100 2x900

@@ -78,7 +78,14 @@ FOUND = {
     "preflight-fails": ("the next cluster-up would fail its preflight", "/srv/reports"),
 }
 #: Rules that need several hosts or state on the control machine, and have their own tests.
-TESTED_SEPARATELY = {"drift", "no-backup", "not-replicated", "replicas-down", "workers-may-starve-servers"}
+TESTED_SEPARATELY = {
+    "drift",
+    "no-backup",
+    "not-replicated",
+    "queue-paused",
+    "replicas-down",
+    "workers-may-starve-servers",
+}
 
 
 def recorded(name: str, inventory: Inventory, hosts: str = ONE_HOST, **settings: Any) -> Facts:
@@ -113,6 +120,12 @@ def test_rule_detects_its_fault(rule: Rule, ill: Facts) -> None:
     (found,) = (symptom for symptom in rule.check(ill) if what in symptom.what)
     assert seen in found.seen
     assert found.fix
+
+
+def test_notes_a_paused_queue(healthy: Facts) -> None:
+    (found,) = (one for one in judge(replace(healthy, paused={"io": "why"})) if one.rule == "queue-paused")
+    assert (found.severity, found.seen) == ("note", "why")
+    assert found.fix.endswith("QUEUE=io")
 
 
 def test_a_broker_without_statistics_is_skipped(healthy: Facts) -> None:

@@ -156,6 +156,7 @@ def test_skips_drills_of_features_that_stock_settings_lack(inventory: Inventory)
     inventory.settings(celery_settings="celery_settings: stock\ndrills: true")
     stock = runs.obstacles(inventory.load())
     assert stock.keys() - impossible.keys() == {
+        Fault.PAUSE,
         Fault.TASK_EXITS,
         Fault.FAILED_TASKS,
         Fault.NOTIFIER,

@@ -95,6 +95,11 @@ def test_wait_is_the_95th_percentile() -> None:
     assert [node.wait_p95 for node in found.nodes] == [pytest.approx(3.0)]
 
 
+def test_a_paused_queue_needs_no_consumer() -> None:
+    (queue,) = watched(reading(ready=1, more='clusterkit_queue_paused{queue="cpu"} 1\n')).queues
+    assert (queue.paused, queue.lacks_consumer) == (True, False)
+
+
 def test_dead_letter_queue_needs_no_consumer() -> None:
     dead_letters = """\
 clusterkit_queue_messages_ready{queue="celery.dead"} 12

@@ -26,6 +26,7 @@ from clusterkit.ops.remote.certificates import Certificates, ServedCertificate
 from clusterkit.ops.remote.management import Contents, Node, Queue
 from clusterkit.ops.remote.models import Hosts, ServiceStatus
 from clusterkit.ops.state import audit, drain_marks, lock, releases
+from clusterkit.runtime._config import pauses
 from clusterkit.runtime._config.capabilities import fitted
 from clusterkit.runtime._util import quorum_members
 from clusterkit.runtime._worker.leaks import STATS
@@ -99,6 +100,9 @@ class Store(dict[str, str | None]):
 
     def set(self, *_: Any, **__: Any) -> None:
         pass
+
+    def mget(self, keys: list[str]) -> list[str | None]:
+        return [self.get(key) for key in keys]
 
     def zrangebyscore(self, *_: Any, **__: Any) -> list[Any]:
         return []
@@ -175,6 +179,25 @@ def test_healthy_cluster_has_no_problems() -> None:
     assert found.problems == ()
     cpu = found.nodes[0]
     assert (cpu.name, cpu.pool, cpu.done) == ("cpu@localhost", "prefork", 5)
+
+
+@pytest.mark.parametrize(
+    ("state", "problem"),
+    [({"known": True}, ""), ({"known": False}, "consumes nothing until"), ({}, "cannot pause a queue")],
+)
+def test_a_paused_queue_is_healthy_if_its_nodes_know_of_it(state: dict[str, bool], problem: str) -> None:
+    control, record = Control(), pauses.Pause("cpu", "ann", "2026-12-29T15:00:00+00:00", "a [bad] day")
+    stats = control.stats()
+    stats["cpu@localhost"][pauses.STATS] = state
+    control.stats = lambda: stats  # type: ignore[method-assign]
+    app: Any = App(control)
+    broker: Any = FakeBroker({**QUEUES, "cpu": Queue("cpu", "quorum", 7, 0, 0)}, (NODE,), DECLARED)
+    store: Any = Store()
+    store[f"{pauses.PREFIX}cpu"] = json.dumps(record.to_json())
+    found = status.collect(CLUSTER, app, broker, store, lambda: Hosts(()))
+    assert [problem in one for one in found.problems] == ([True] if problem else [])
+    views.show(found, Console(file=(output := io.StringIO()), width=200))
+    assert "queue cpu was paused by ann at 2026-12-29T15:00:00+00:00: a [bad] day" in output.getvalue()
 
 
 def test_reports_broker_node_down_or_missing() -> None:

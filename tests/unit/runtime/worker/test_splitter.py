@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from kombu.transport import pyamqp
 
 from clusterkit.runtime._compat import registry, wire
+from clusterkit.runtime._config.pauses import REDELIVERED
 from clusterkit.runtime._worker import lifecycle, validation
 
 HEARTBEAT = b"\x08\0\0\0\0\0\0\xce"
@@ -81,6 +82,7 @@ SPECIAL = {
     "expires": frames(call(expires="2030-01-01T00:00:00")),
     "time limit": frames(call(timelimit=[5, None])),
     "compressed": frames(call(compression="application/x-gzip")),
+    "redelivered before a pause": frames(call(b"[[], {}, {}]", **{REDELIVERED: True})),
     "revoked": frames(call(id="revoked")),
     "no body": frames(call(b"")),
     "several frames": frames(call(b" " * 10_000)),

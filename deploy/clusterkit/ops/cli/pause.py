@@ -1,0 +1,93 @@
+"""The commands ``clusterkit queue pause`` and ``clusterkit queue resume``."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+from rich.text import Text
+
+from clusterkit.ops.cli.console import print_json, print_line, stderr, stdout
+from clusterkit.ops.cli.options import ClusterName, Json, load_deployed
+from clusterkit.ops.common.progress import Progress
+from clusterkit.ops.common.tables import new_table
+from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
+
+if TYPE_CHECKING:
+    from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.ops.operations.pause import Outcome
+
+Timeout = Annotated[float, typer.Option(min=0, help="Seconds for the worker nodes to confirm.")]
+
+
+def pause(
+    queue: Annotated[str, typer.Argument(help="The queue to pause.")],
+    reason: Annotated[str, typer.Option("--reason", help="Why; shown in the status.")],
+    timeout: Timeout = 60,
+    cluster: ClusterName = DEFAULT_CLUSTER,
+    as_json: Json = False,
+) -> None:
+    """Stop all worker nodes from starting a queue's tasks.
+
+    Running tasks finish, and publishing goes on. The pause outlives restarts and releases, and applies to
+    nodes that start later. Returns when every node has confirmed. Otherwise names the other nodes and exits
+    with 7; the queue stays paused.
+
+    \b
+    Examples:
+      clusterkit queue pause io --reason "the partner's API is down"
+    """
+    from clusterkit.ops.operations import pause
+    from clusterkit.ops.state.lock import audited
+
+    loaded = load_deployed(cluster, containers=True)
+    with audited(loaded):
+        with Progress(f"cluster {loaded.name}: pause queue {queue}", ["Pause"], stderr) as progress:
+            progress.start("Pause")
+            outcome = pause.pause(loaded, queue, reason, progress.doing, timeout)
+        _show(loaded, outcome, as_json=as_json)
+        outcome.raise_if_unconfirmed(loaded)
+
+
+def resume(
+    queue: Annotated[str, typer.Argument(help="The queue to resume.")],
+    timeout: Timeout = 60,
+    cluster: ClusterName = DEFAULT_CLUSTER,
+    as_json: Json = False,
+) -> None:
+    """Let the worker nodes start a paused queue's tasks again.
+
+    Returns when every node has confirmed. Otherwise names the other nodes and exits with 7; the queue is
+    resumed anyway.
+
+    \b
+    Examples:
+      clusterkit queue resume io
+    """
+    from clusterkit.ops.operations import pause
+    from clusterkit.ops.state.lock import audited
+
+    loaded = load_deployed(cluster, containers=True)
+    with audited(loaded):
+        with Progress(f"cluster {loaded.name}: resume queue {queue}", ["Resume"], stderr) as progress:
+            progress.start("Resume")
+            outcome = pause.resume(loaded, queue, progress.doing, timeout)
+        _show(loaded, outcome, as_json=as_json)
+        outcome.raise_if_unconfirmed(loaded)
+
+
+def _show(cluster: Cluster, outcome: Outcome, *, as_json: bool) -> None:
+    if as_json:
+        print_json(outcome.to_json())
+        return
+    numbers = ("running", "kept") if outcome.paused else ()
+    table = new_table(f"Worker nodes of queue {outcome.queue}", "node", *numbers, "state", right=numbers)
+    for node in outcome.nodes:
+        state = node.problem or ("paused" if outcome.paused else "consuming")
+        table.add_row(node.node, *(str(getattr(node, name)) for name in numbers), state)
+    stdout.print(table)
+    if outcome.paused:
+        stdout.print(Text(f"{'' if outcome.changed else 'no change: '}{outcome.pause}"), soft_wrap=True)
+        print_line(f"To resume it: {cluster.make('queue-resume', QUEUE=outcome.queue)}")
+    else:
+        print_line(f"queue {outcome.queue} {'is resumed' if outcome.changed else 'was not paused'}")

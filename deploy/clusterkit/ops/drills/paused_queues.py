@@ -1,0 +1,58 @@
+"""The drill that pauses every queue under load, and checks that no task starts until they are resumed."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from typing import TYPE_CHECKING, Final
+
+from clusterkit.ops.common.errors import ClusterUnhealthyError
+from clusterkit.ops.drills.executions import Store
+from clusterkit.ops.drills.fault_actions import rolling_release
+from clusterkit.ops.operations import pause
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from clusterkit.ops.drills.context import FaultContext
+
+#: Seconds that the running tasks may take to finish.
+_FINISH: Final = 120.0
+
+
+@contextlib.contextmanager
+def paused(context: FaultContext) -> Iterator[None]:
+    """Pause every queue, replace all worker nodes twice, and resume the queues.
+
+    Raises:
+        ClusterUnhealthyError: a node did not confirm, or a task started during the pause.
+    """
+    cluster = context.cluster
+    store = Store(cluster.state_dir / "operator.json", context.drill)
+    context.mark_start()
+    with contextlib.ExitStack() as undo:
+        undo.callback(context.mark_end)
+        for queue in cluster.queues:
+            undo.callback(pause.resume, cluster, queue, lambda _: None)
+            _pause(context, queue)
+        before = len(store.executions())
+        with rolling_release(context):
+            yield
+        if started := len(store.executions()) - before:
+            raise ClusterUnhealthyError(
+                f"{started} tasks started while all queues were paused",
+                next_step=f"{cluster.make('cluster-logs')} shows which worker nodes ran them",
+            )
+        context.log("no task started during the pause; resuming all queues")
+
+
+def _pause(context: FaultContext, queue: str) -> None:
+    """Pause ``queue`` and wait for its running tasks, which may not have recorded their start yet."""
+    give_up_at = time.monotonic() + _FINISH
+    while True:
+        outcome = pause.pause(context.cluster, queue, f"drill {context.drill}", lambda _: None)
+        outcome.raise_if_unconfirmed(context.cluster)
+        if not any(node.running for node in outcome.nodes) or time.monotonic() > give_up_at:
+            break
+        time.sleep(0.5)
+    context.log(f"queue {queue} paused")

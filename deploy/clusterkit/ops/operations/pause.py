@@ -1,0 +1,193 @@
+"""Pause and resume a queue: change its record in the result store, then wait for the worker nodes."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import time
+from dataclasses import asdict, dataclass
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, Final
+
+from kombu.exceptions import OperationalError
+from redis.exceptions import RedisError
+
+from clusterkit.ops.common.errors import ClusterUnhealthyError, PreflightError
+from clusterkit.ops.operations.store_migration import wait_for_replica
+from clusterkit.ops.remote import session
+from clusterkit.ops.remote.pauses import ask, obstacle
+from clusterkit.ops.state import audit
+from clusterkit.runtime._config import pauses
+from clusterkit.runtime._config.node_name import logical
+from clusterkit.runtime._config.pauses import Pause
+from clusterkit.runtime._util.suggest import did_you_mean
+from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from celery import Celery
+
+    from clusterkit.ops.inventory.model import Cluster
+
+#: Seconds that the worker nodes have to confirm, unless the caller sets another limit.
+TIMEOUT: Final = 60.0
+_POLL_INTERVAL: Final = 0.3
+_CONTROL_QUEUE: Final = ".celery.pidbox"
+
+
+@dataclass(frozen=True)
+class NodeState:
+    """A worker node's part in a pause or resumption. ``problem`` is empty if the node has confirmed."""
+
+    node: str
+    problem: str
+    running: int = 0
+    """The paused queue's tasks that are still running."""
+    kept: int = 0
+    """Prefetched messages that could not be republished, and wait in the node."""
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """The result of `pause` or `resume`. ``pause`` is the pause that is in force, or that was lifted."""
+
+    queue: str
+    paused: bool
+    changed: bool
+    pause: Pause | None
+    nodes: tuple[NodeState, ...]
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the result as a JSON-serialisable dict."""
+        return asdict(self)
+
+    def raise_if_unconfirmed(self, cluster: Cluster) -> None:
+        """Raise `ClusterUnhealthyError`, naming each worker node that has not confirmed."""
+        lines = [f"{one.node} {one.problem}" for one in self.nodes if one.problem]
+        if lines:
+            state, effect = ("paused", "may still") if self.paused else ("resumed", "may not")
+            summary = f"queue {self.queue} is {state}, but these worker nodes {effect} start its tasks:"
+            raise ClusterUnhealthyError(
+                "\n  ".join([summary, *lines]),
+                next_step=f"check them with {cluster.make('cluster-status')}, then run this command again",
+            )
+
+
+def pause(
+    cluster: Cluster, queue: str, reason: str, report: Callable[[str], None], timeout: float = TIMEOUT
+) -> Outcome:
+    """Pause ``queue``, and wait up to ``timeout`` seconds until no worker node starts its tasks.
+
+    If the queue is already paused, the earlier record is kept.
+
+    Raises:
+        BadInputError: the queue is not in the inventory, or ``reason`` is empty.
+        PreflightError: the cluster runs with Celery's own settings.
+        ClusterUnreachableError: the result store or the broker does not answer.
+    """
+    _check(cluster, queue)
+    if not reason.strip():
+        raise BadInputError("the reason is empty", next_step="say why with REASON=; the status shows it")
+    if cluster.stock:
+        raise PreflightError(
+            "a queue cannot be paused with `celery_settings: stock`",
+            next_step=f"remove that key from the inventory, and run {cluster.make('cluster-up')}",
+        )
+    app, now = session.operator_app(cluster), datetime.now(UTC).isoformat(timespec="seconds")
+    record = Pause(queue, audit.person(), now, " ".join(reason.split()))
+    with _store(cluster, app) as store:
+        changed = bool(store.set(pauses.PREFIX + queue, json.dumps(record.to_json()), nx=True))
+        found = pauses.read(store, [queue]).get(queue)
+    nodes = _wait(cluster, app, queue, report, timeout, paused=True)
+    return Outcome(queue, paused=True, changed=changed, pause=found, nodes=nodes)
+
+
+def resume(cluster: Cluster, queue: str, report: Callable[[str], None], timeout: float = TIMEOUT) -> Outcome:
+    """Resume ``queue``, and wait up to ``timeout`` seconds until its worker nodes consume it.
+
+    Raises:
+        BadInputError: the queue is not in the inventory.
+        ClusterUnreachableError: the result store or the broker does not answer.
+    """
+    _check(cluster, queue)
+    app = session.operator_app(cluster)
+    with _store(cluster, app) as store:
+        found = pauses.read(store, [queue]).get(queue)
+        store.delete(pauses.PREFIX + queue)
+    nodes = _wait(cluster, app, queue, report, timeout, paused=False)
+    return Outcome(queue, paused=False, changed=found is not None, pause=found, nodes=nodes)
+
+
+def _check(cluster: Cluster, queue: str) -> None:
+    if queue not in cluster.queues:
+        hint = did_you_mean(queue, list(cluster.queues), otherwise="Its queues")
+        raise BadInputError(
+            f"cluster {cluster.name!r} has no task queue {queue!r}. {hint}",
+            next_step=f"{cluster.make('cluster-status')} lists the queues",
+        )
+
+
+@contextlib.contextmanager
+def _store(cluster: Cluster, app: Celery) -> Iterator[Any]:
+    """Yield the result store. Afterwards wait for a replica, so that a failover cannot undo the change."""
+    try:
+        yield app.backend.client
+        if cluster.sentinel:
+            wait_for_replica(app.backend.client)
+    except RedisError as error:
+        raise ClusterUnreachableError(
+            f"the result store did not confirm the change: {error}",
+            next_step=f"check {cluster.make('cluster-status')}, then run this command again",
+        ) from error
+
+
+def _wait(  # noqa: PLR0913 - the arguments of both commands
+    cluster: Cluster, app: Celery, queue: str, report: Callable[[str], None], timeout: float, *, paused: bool
+) -> tuple[NodeState, ...]:
+    expected = {name for name, node in cluster.expected_nodes() if queue in node.queues}
+    start = time.monotonic()
+    #: Celery node name -> its latest reply. A node that has confirmed may be too busy to reply again.
+    replies: dict[str, dict[str, Any]] = {}
+    while True:
+        try:
+            listening = _listening(cluster)
+            # A solo node replies only between tasks, so wait longer each time.
+            waited, count = time.monotonic() - start, max(len(listening), len(cluster.expected_nodes()))
+            replies |= ask(app, count, min(waited, timeout - waited))
+        except (OperationalError, OSError, ClusterUnreachableError) as error:
+            raise ClusterUnreachableError(
+                f"queue {queue} is {'paused' if paused else 'resumed'}, and worker nodes notice that within"
+                f" 10 s, but none has confirmed: {error}",
+                next_step=f"check {cluster.make('cluster-status')}, then run this command again",
+            ) from error
+        # Both workers of a node listen during a release. Any other node may have added the queue.
+        names = {name for name in (*listening, *replies) if logical(name) in expected}
+        names |= expected - set(map(logical, names))
+        names |= {name for name, reply in replies.items() if queue in reply.get("queues", ())}
+        nodes = tuple(_state(name, replies.get(name), queue, paused=paused) for name in sorted(names))
+        pending = [one for one in nodes if one.problem and "error" not in replies.get(one.node, {})]
+        if not pending or time.monotonic() - start >= timeout:
+            return nodes
+        report(f"waiting for {', '.join(one.node for one in pending)}")
+        time.sleep(_POLL_INTERVAL)
+        # Ask them afresh: a node may have exited since it replied.
+        replies = {name: reply for name, reply in replies.items() if all(name != one.node for one in pending)}
+
+
+def _listening(cluster: Cluster) -> list[str]:
+    """Return the Celery names of the worker nodes that consume control commands; up to 5 s old."""
+    with session.monitor(cluster) as broker:
+        queues = broker.items("queues/%2F", "name", "consumers")
+    return [
+        queue["name"].removesuffix(_CONTROL_QUEUE)
+        for queue in queues
+        if "@" in queue["name"] and queue["name"].endswith(_CONTROL_QUEUE) and queue.get("consumers")
+    ]
+
+
+def _state(node: str, reply: dict[str, Any] | None, queue: str, *, paused: bool) -> NodeState:
+    if reply is None:
+        return NodeState(node, "does not answer: it is stopped or hung, or a solo node that runs a task")
+    running, kept = (reply.get(key, {}).get(queue, 0) for key in ("running", "kept"))
+    return NodeState(node, obstacle(reply, queue, paused=paused), running, kept)

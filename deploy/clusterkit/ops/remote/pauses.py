@@ -1,0 +1,32 @@
+"""Query the worker nodes about paused queues, and interpret their replies (`_worker.pause.Pauses.state`)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from clusterkit.runtime._config.pauses import COMMAND
+
+if TYPE_CHECKING:
+    from celery import Celery
+
+UNSUPPORTED: Final = "cannot pause a queue: its release has an older clusterkit, or runs in degraded mode"
+#: The least seconds to wait for the replies. The wait ends as soon as all nodes have replied.
+_REPLY_TIMEOUT: Final = 5.0
+
+
+def ask(app: Celery, nodes: int, seconds: float = 0) -> dict[str, dict[str, Any]]:
+    """Make all worker nodes read the pauses. Return Celery node name -> reply, for at most ``nodes`` nodes.
+
+    Waits ``seconds``, but at least 5. A node that does not know the command replies with the key ``error``.
+    """
+    replies = app.control.broadcast(COMMAND, reply=True, timeout=max(seconds, _REPLY_TIMEOUT), limit=nodes)
+    return {name: reply for one in replies or () for name, reply in one.items()}
+
+
+def obstacle(state: dict[str, Any], queue: str, *, paused: bool) -> str:
+    """Return why a node with this ``state`` has not paused (or resumed) ``queue``, or "" if it has."""
+    if "known" not in state:
+        return UNSUPPORTED if paused else ""
+    if not state["known"] or (queue in state["paused"]) != paused:
+        return "cannot read the pauses from the result store"
+    return "has not finished the change" if queue in state["settling"] else ""

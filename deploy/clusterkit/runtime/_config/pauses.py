@@ -1,0 +1,62 @@
+"""The record of a paused queue in the result store, and the control command that announces it.
+
+The record is the truth: the command only tells the worker nodes to read it now (docs/decisions/0029).
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+from clusterkit.runtime._config.counters import PREFIX as _METRICS
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    import redis
+
+#: Followed by the queue's name. The ACLs of older versions let workers and the exporter read below this
+#: prefix, so a pause works after a `cluster-release` without a `cluster-up`.
+PREFIX: Final = f"{_METRICS}paused:"
+#: The control command, and the key in ``inspect stats``. Both give `_worker.pause.Pauses.state`.
+COMMAND: Final = "sync_pauses"
+STATS: Final = "clusterkit_pauses"
+#: Header of a message that a node republished at a pause: the original message was a redelivery.
+REDELIVERED: Final = "clusterkit-redelivered"
+
+
+@dataclass(frozen=True)
+class Pause:
+    """A paused queue: ``who`` paused it, when (``since``, in ISO 8601), and for what ``reason``."""
+
+    queue: str
+    who: str
+    since: str
+    reason: str
+
+    def __str__(self) -> str:
+        return f"queue {self.queue} was paused by {self.who} at {self.since}: {self.reason}"
+
+    def to_json(self) -> dict[str, str]:
+        """Return the fields as a JSON-serialisable dict."""
+        return asdict(self)
+
+
+def read(store: redis.Redis, queues: Iterable[str]) -> dict[str, Pause]:
+    """Return queue name -> pause for those ``queues`` that are paused.
+
+    Raises:
+        redis.exceptions.RedisError: the store does not answer, or denies access.
+    """
+    names = list(queues)
+    found: Any = store.mget([PREFIX + name for name in names]) if names else []
+    return {name: _parsed(name, record) for name, record in zip(names, found, strict=True) if record}
+
+
+def _parsed(queue: str, record: bytes | str) -> Pause:
+    try:
+        fields = json.loads(record)
+        return Pause(queue, *(str(fields[name]) for name in ("who", "since", "reason")))
+    except (ValueError, TypeError, KeyError):  # it must not keep the nodes from consuming other queues
+        return Pause(queue, "an unknown user", "an unknown time", "its record is invalid")

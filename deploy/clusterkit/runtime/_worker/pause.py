@@ -1,0 +1,254 @@
+"""Keeps a worker from starting the tasks of paused queues, without using up their deliveries.
+
+A node reads the pauses from the result store before it consumes, on a control command, and every 10 s. When a
+queue is paused, the node takes three steps, `_STEP` seconds apart (docs/decisions/0029):
+
+1. It holds the queue's unstarted tasks back, including those that still arrive.
+2. It cancels the queue's consumers. By then they have run out of prefetch or of messages. A message that was
+   on its way to a cancelled consumer would be requeued by the broker, which counts as a delivery.
+3. It republishes the held messages and acknowledges the originals, because a requeue would count too.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import deque
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from celery import bootsteps
+from celery.utils.log import get_logger
+from celery.worker.control import control_command
+from celery.worker.state import active_requests, reserved_requests, task_ready, task_reserved
+from redis.exceptions import RedisError
+
+from clusterkit.runtime._compat.internals import snapshot
+from clusterkit.runtime._config import pauses
+from clusterkit.runtime._config.queues import EXCHANGE, named
+from clusterkit.runtime._store.connection import store_client
+from clusterkit.runtime._util.backoff import Backoff
+from clusterkit.runtime._worker import rates, requeue, resize
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from clusterkit.runtime._worker.protocols import ControlState
+
+logger = get_logger(__name__)
+
+#: Seconds between the steps of a pause.
+_STEP: Final = 0.5
+#: Seconds between reads of the pauses, and between attempts while the node cannot consume without them.
+_POLL_INTERVAL, _RETRY_INTERVAL = 10.0, 2.0
+#: Seconds that the main process waits for the result store, and for the broker to confirm a message.
+_STORE_TIMEOUT, _PUBLISH_TIMEOUT = 1.0, 10.0
+#: Seconds for which the main process republishes before it attends to other work.
+_SLICE: Final = 0.2
+
+
+class _Consumer(requeue.Backlog, Protocol):
+    pauses: Pauses
+    on_task_request: Callable[[Any], None]
+
+    def synchronize(self) -> None: ...
+
+
+class Pauses:
+    """The paused queues, as the worker of ``consumer`` knows them."""
+
+    def __init__(self, consumer: _Consumer) -> None:
+        self._consumer = consumer
+        cluster = consumer.app.conf.get("clusterkit_cluster_file")
+        self._names: tuple[str, ...] = cluster.queues if cluster else ()
+        self._store = cluster and store_client(cluster, retry_for=0, timeout=_STORE_TIMEOUT)
+        #: Paused queue -> when the node learned of the pause, on the monotonic clock.
+        self.queues: dict[str, float] = {}
+        #: Whether the pauses were read since the node connected. Until then, it consumes no queue.
+        self._known = not cluster
+        #: The tasks that were held back, each with its queue: to be republished, and kept after an error.
+        self._held: deque[tuple[str, Any]] = deque()
+        self._kept: list[tuple[str, Any]] = []
+        #: Queue without consumers -> when they were cancelled. It catches up with `queues` in `_apply`.
+        self._stopped: dict[str, float] = {}
+        self._reads, self._read_at, self._backoff = 0, 0.0, Backoff()
+        self._timer: Any = None
+        if cluster and consumer.timer is not None:  # an empty timer is falsy
+            consumer.timer.call_repeatedly(_RETRY_INTERVAL, self._poll)
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether messages of a paused queue may still arrive."""
+        return bool(self.queues.keys() - self._stopped.keys())
+
+    def before_consuming(self) -> None:
+        """Read the pauses, and keep a new connection from consuming from the paused queues."""
+        if not self._store:
+            return
+        self._known = False
+        self._read()
+        self._stopped = dict.fromkeys(self.queues if self._known else self._names, 0.0)
+        self._consumer.task_consumer.suspended = set(self._stopped)
+
+    def refresh(self) -> None:
+        """Read the pauses, and start to apply them."""
+        if self._store:
+            self._read()
+            self._schedule()
+
+    def state(self) -> dict[str, Any]:
+        """Return what the node knows of the pauses, and how far it has applied them.
+
+        ``known`` is False until the node has read the pauses. ``queues`` lists the node's queues, ``paused``
+        the cluster's paused queues, and ``settling`` those whose pause or resumption is not complete.
+        ``running`` and ``kept`` map each paused queue to its number of running tasks, and of messages that
+        could not be republished.
+        """
+        running, reserved = (
+            snapshot(one) if self.queues else set() for one in (active_requests, reserved_requests)
+        )
+        unstarted, tasks = {self._queue_of(each) for each in reserved - running}, self._consumer.task_consumer
+        settling = (self.queues.keys() ^ self._stopped.keys()) | (self.queues.keys() & unstarted)
+        settling |= {queue for queue, _ in tuple(self._held)}
+        active, kept = [self._queue_of(each) for each in running], [queue for queue, _ in self._kept]
+        return {
+            "known": self._known,
+            "queues": [queue.name for queue in tasks.queues] if tasks else [],
+            "paused": sorted(self.queues),
+            "settling": sorted(settling) if self._is_running() else [],
+            "running": {queue: active.count(queue) for queue in self.queues},
+            "kept": {queue: kept.count(queue) for queue in self.queues},
+        }
+
+    def hold(self, request: Any) -> bool:
+        """Keep ``request`` from starting if its queue is paused, and return whether it was held back."""
+        queue = self._queue_of(request)
+        if queue not in self.queues:
+            return False
+        self._held.append((queue, request))
+        task_ready(request)  # it no longer waits for a slot
+        return True
+
+    def withdraw(self) -> list[Any]:
+        """Remove and return the requests that were held back."""
+        requests = [request for _, request in (*self._held, *self._kept)]
+        self._held.clear()
+        self._kept.clear()
+        return requests
+
+    def _queue_of(self, request: Any) -> str:
+        # The routing key is another queue's after `queue-remove` has redirected delayed tasks.
+        info, tasks = request.message.delivery_info, self._consumer.task_consumer
+        return (tasks and tasks.queue_of(info.get("consumer_tag"))) or named(info) or ""
+
+    def _is_running(self) -> bool:
+        consumer = self._consumer
+        running = consumer.blueprint.state == bootsteps.RUN
+        return bool(running and consumer.connection and consumer.task_consumer)
+
+    def _poll(self) -> None:
+        is_due = time.monotonic() - self._read_at >= _POLL_INTERVAL and self._backoff.is_over()
+        if self._is_running() and (is_due or not self._known):
+            self.refresh()
+
+    def _read(self) -> bool:
+        self._reads = number = self._reads + 1
+        self._read_at = time.monotonic()
+        try:
+            found = pauses.read(self._store, self._names)
+        except (RedisError, OSError) as error:
+            if self._backoff.is_over():
+                self._backoff.start()
+                effect = "the node keeps those it knows" if self._known else "the node consumes no queue yet"
+                logger.warning("cannot read the pauses from the result store, so %s: %s", effect, error)
+            return False
+        if number != self._reads:  # another greenlet has started a later read
+            return False
+        self._backoff.reset()
+        for queue in found.keys() - self.queues.keys():
+            logger.info("%s", found[queue])
+        for queue in self.queues.keys() - found.keys():
+            logger.info("queue %s was resumed", queue)
+        self.queues = {queue: self.queues.get(queue, time.monotonic()) for queue in found}
+        self._known = True
+        return True
+
+    def _schedule(self) -> None:
+        if self._is_running() and (self._held or self.queues.keys() != self._stopped.keys()):
+            self._consumer.call_soon(self._apply)  # only the loop may wait for the broker
+            # The reply wakes the loop, which may block for seconds.
+            self._consumer.depths.query(queue.name for queue in self._consumer.task_consumer.queues[:1])
+
+    def _apply(self) -> None:
+        """Take the steps that are due, and schedule the next."""
+        if not (self._is_running() and self._known):
+            return
+        self._hold_waiting()
+        now = time.monotonic()
+        stopped = {queue for queue, at in self.queues.items() if queue in self._stopped or now - at >= _STEP}
+        if stopped != self._stopped.keys():
+            self._consumer.task_consumer.suspend(stopped)
+            resize.update_prefetch(self._consumer)
+            self._stopped = {queue: self._stopped.get(queue, time.monotonic()) for queue in stopped}
+        self._release_resumed()
+        until = time.monotonic() + _SLICE
+        while self._has_due() and time.monotonic() < until:
+            self._republish(*self._held.popleft())
+        if self._timer:
+            self._timer.cancel()
+        self._timer = self._consumer.timer.call_after(0 if self._has_due() else _STEP, self._schedule)
+
+    def _hold_waiting(self) -> None:
+        consumer = self._consumer
+        if not self.is_stopping:
+            return
+        consumer.synchronize()
+        paused = {each for each in requeue.waiting(consumer) if self._queue_of(each) in self.queues}
+        for request in requeue.withdraw_waiting(consumer, paused):
+            self.hold(request)
+
+    def _release_resumed(self) -> None:
+        """Run the tasks that are still held although their queue was resumed."""
+        resumed = [request for queue, request in (*self._held, *self._kept) if queue not in self.queues]
+        if resumed:
+            self._held = deque(each for each in self._held if each[0] in self.queues)
+            self._kept = [each for each in self._kept if each[0] in self.queues]
+        for request in resumed:
+            task_reserved(request)
+            self._consumer.on_task_request(request)
+
+    def _has_due(self) -> bool:
+        # The delay lets the other nodes cancel their consumers first.
+        queue = self._held[0][0] if self._held else ""
+        return queue in self.queues and time.monotonic() - self._stopped.get(queue, math.inf) >= _STEP
+
+    def _republish(self, queue: str, request: Any) -> None:
+        message = request.message
+        headers = dict(message.headers)
+        if message.delivery_info.get("redelivered"):
+            headers[pauses.REDELIVERED] = True
+        options = {"exchange": EXCHANGE, "routing_key": queue, "timeout": _PUBLISH_TIMEOUT}
+        if request.expires:
+            options["expiration"] = max(request.expires.timestamp() - time.time(), 0)
+        problem = rates.publish(message.body, headers, rates.properties_of(message) | options)
+        if not problem:
+            message.ack_log_error(logger, self._consumer.connection_errors)
+            return
+        # Not tried again: each attempt that times out may add a copy.
+        self._kept += [(queue, request), *(each for each in self._held if each[0] == queue)]
+        self._held = deque(each for each in self._held if each[0] != queue)
+        logger.warning("prefetched messages of the paused queue %s stay in this node: %s", queue, problem)
+
+
+@control_command(name=pauses.COMMAND)  # type: ignore[untyped-decorator]
+def sync_pauses(state: ControlState[_Consumer]) -> dict[str, Any]:
+    """Read the paused queues from the result store, and report how far the node has applied them."""
+    state.consumer.pauses.refresh()
+    return state.consumer.pauses.state()
+
+
+class PauseStep(bootsteps.StartStopStep):
+    """Bootstep that adds `Pauses.state` to ``inspect stats``."""
+
+    def info(self, consumer: _Consumer) -> dict[str, Any]:
+        """Return the state of the pauses."""
+        return {pauses.STATS: consumer.pauses.state()}

@@ -1,0 +1,96 @@
+"""What a node does with the messages of a paused queue. tests/integration/test_pause.py has a real broker."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from celery import bootsteps
+from fuzz import Fuzzed
+from steppedworker import Start, Worker
+
+from clusterkit.runtime._config import pauses
+from clusterkit.runtime._worker import pause, rates, resize
+
+
+class Node:
+    """Connects ``worker`` to a record of pauses, and collects the messages that it republishes."""
+
+    def __init__(self, worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.worker, self.pauses = worker, worker.consumer.pauses
+        self.copies: list[dict[str, Any]] = []
+        self.problem = ""
+        self._record: str | None = None
+        self.pauses._names = ("default",)
+        self.pauses._store = SimpleNamespace(mget=lambda _: [self._record])
+        tasks = SimpleNamespace(queues=[], queue_of=lambda _: None, suspend=lambda _: None)
+        worker.consumer.connection, worker.consumer.task_consumer = object(), tasks
+        monkeypatch.setattr(worker.consumer.depths, "query", list)
+        monkeypatch.setattr(resize, "update_prefetch", lambda _: None)
+        monkeypatch.setattr(resize, "update_prefetch_soon", lambda _: None)
+        monkeypatch.setattr(pause, "_STEP", 0.01)
+        monkeypatch.setattr(rates, "publish", self._publish)
+
+    def _publish(self, _body: Any, headers: dict[str, Any], _properties: Any) -> str:
+        self.copies.append(headers)
+        return self.problem
+
+    def set(self, *, paused: bool) -> dict[str, Any]:
+        """Change the record, and return the node's state once it has settled."""
+        self._record = "{}" if paused else None
+        self.pauses.refresh()
+        self.worker.until(lambda: not self.pauses.state()["settling"])
+        return dict(self.pauses.state())
+
+
+@pytest.mark.parametrize("pool", ["unbatched", "threads"])
+def test_republishes_unstarted_tasks_and_lets_running_tasks_finish(
+    start_worker: Start, monkeypatch: pytest.MonkeyPatch, pool: str
+) -> None:
+    node = Node(worker := start_worker(pool), monkeypatch)
+    worker.occupy()
+    worker.send("first")
+    worker.send("second", again=True)
+    assert node.set(paused=True)["running"] == {"default": 1}
+    worker.release()
+    assert worker.settled("gate first second") == ["ack"] * 3
+    assert worker.runs == ["gate"]
+    assert {one["id"]: one.get(pauses.REDELIVERED) for one in node.copies} == {"first": None, "second": True}
+
+
+def test_a_republished_redelivery_still_counts_as_redelivered(start_worker: Start) -> None:
+    worker = start_worker("threads")
+    worker.occupy()
+    call = worker._call("copy", "short")
+    message = worker.receive(Fuzzed({**call.headers, pauses.REDELIVERED: True}, call.body))
+    assert message.delivery_info["redelivered"]
+    assert pauses.REDELIVERED not in message.headers
+    worker.release()
+
+
+def test_keeps_tasks_that_cannot_be_republished_until_the_queue_is_resumed(
+    start_worker: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = Node(worker := start_worker("threads"), monkeypatch)
+    node.problem = "the queue is full"
+    worker.occupy()
+    worker.send("a b")
+    assert node.set(paused=True)["kept"] == {"default": 2}
+    worker.release()
+    worker.settled("gate")
+    assert (worker.runs, len(node.copies), worker.fate("a")) == (["gate"], 1, None)
+    node.set(paused=False)
+    assert worker.settled("a b") == ["ack", "ack"]
+    assert sorted(worker.runs) == ["a", "b", "gate"]
+
+
+def test_a_stopping_node_gets_the_held_tasks_to_requeue(
+    start_worker: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = Node(worker := start_worker("threads"), monkeypatch)
+    node.set(paused=True)
+    worker.send("late")
+    worker.consumer.blueprint.state = bootsteps.CLOSE
+    assert [request.id for request in worker.consumer.withdraw()] == ["late"]
+    assert worker.runs == []
