@@ -27,7 +27,7 @@ from clusterkit.runtime._config import pauses
 from clusterkit.runtime._config.queues import EXCHANGE, named
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util.backoff import Backoff
-from clusterkit.runtime._worker import rates, requeue, resize
+from clusterkit.runtime._worker import republish, requeue, resize
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -229,7 +229,7 @@ class Pauses:
         options = {"exchange": EXCHANGE, "routing_key": queue, "timeout": _PUBLISH_TIMEOUT}
         if request.expires:
             options["expiration"] = max(request.expires.timestamp() - time.time(), 0)
-        problem = rates.publish(message.body, headers, rates.properties_of(message) | options)
+        problem = republish.publish(message.body, headers, republish.properties_of(message) | options)
         if not problem:
             message.ack_log_error(logger, self._consumer.connection_errors)
             return

@@ -1,7 +1,7 @@
 """Enforces ``rate_limit`` by delaying tasks in the broker instead of holding them in the worker.
 
 Celery 5.7 holds such tasks in the worker, where they fill the prefetch count and block all other tasks. This
-module republishes the message with a countdown, and acknowledges the original once the copy is confirmed.
+module republishes the message with a countdown instead (`republish`).
 
 Each delayed task reserves a future start time, called its turn, so it is republished only a few times. When
 the task is delivered again, the worker checks the rate again, using the start times of recent tasks.
@@ -15,22 +15,18 @@ import json
 import math
 import time
 from dataclasses import astuple, dataclass, field
-from types import MethodType
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import redis.exceptions
-from celery import bootsteps, current_app
-from celery.exceptions import TaskRevokedError
+from celery import bootsteps
 from celery.utils.log import get_logger
-from celery.worker.state import task_ready, task_reserved
-from kombu.exceptions import OperationalError
+from celery.worker.state import task_reserved
 
-from clusterkit.runtime._compat.delays import broker_can_delay, delayed_key
+from clusterkit.runtime._compat.delays import broker_can_delay
 from clusterkit.runtime._compat.request import replace_execution
-from clusterkit.runtime._config import x_death
-from clusterkit.runtime._config.queues import DELAY_EXCHANGE
 from clusterkit.runtime._store import backend
 from clusterkit.runtime._store.connection import store_client
+from clusterkit.runtime._worker.republish import DELIVERIES, Delay, DeliveredTooOftenError
 from clusterkit.runtime._worker.requeue import Backlog
 
 if TYPE_CHECKING:
@@ -40,10 +36,6 @@ logger = get_logger(__name__)
 
 #: Header: the start time reserved for the task (its turn), as a Unix timestamp.
 TURN: Final = "clusterkit-turn"
-#: Header: the redeliveries of the task's earlier messages. The broker counts each message from zero.
-DELIVERIES: Final = "clusterkit-deliveries"
-#: The default `delivery_limit`. A worker does not know a queue's actual limit.
-_MAX_DELIVERIES: Final = 20
 #: Seconds that a task may wait in the worker, because the broker's delays are whole seconds.
 HOLD: Final = 1.0
 #: Seconds that a task may wait even without spare prefetch capacity: republishing takes as long.
@@ -57,12 +49,6 @@ _TURN_EXPIRY: Final = 5.0
 #: Seconds after which a task returns early, in case the rate has changed or earlier tasks were revoked. With
 #: a long backlog, the second number applies for each earlier task.
 _RECHECK, _RECHECK_PER_TASK = 30.0, 0.5
-#: Headers in which RabbitMQ counts the deliveries of one message.
-_COUNTS: Final = frozenset({"x-delivery-count", "x-acquired-count"})
-#: Message properties that are dropped, or passed separately, when republishing.
-_NOT_COPIED: Final = frozenset(
-    {"application_headers", "content_type", "content_encoding", "delivery_mode", "expiration", "user_id"}
-)
 #: Key prefix of the cluster-wide schedules in the result store. The task name follows.
 PREFIX: Final = "clusterkit:executions:rate:"
 #: Seconds to wait for the result store, and to skip it after a failure.
@@ -71,10 +57,6 @@ _TIMEOUT, _RETRY_DELAY = 1.0, 10.0
 
 class _Consumer(Backlog, Protocol):
     on_task_request: Callable[[Any], None]
-
-
-class DeliveredTooOftenError(RuntimeError):
-    """A task was redelivered too often: it kept requeueing itself, or losing its process or connection."""
 
 
 @dataclass
@@ -227,81 +209,13 @@ class Limiter:
         self._consumer.on_task_request(request)
 
     def _delay(self, request: Any, rate: Rate, turn: float, seconds: float) -> None:
-        headers = request.message.headers
-        deliveries = (headers.get(DELIVERIES) or 0) + (headers.get("x-delivery-count") or 0)
-        if deliveries > _MAX_DELIVERIES:
-            error = DeliveredTooOftenError(f"the task was redelivered {deliveries} times")
-            self._consumer.boundary.abandon(request, error)
-            return
+        boundary = self._consumer.boundary
         seconds = min(seconds, max(_RECHECK, seconds * rate.per_second * _RECHECK_PER_TASK))
-        if request.expires:  # return in time to report the expiry
-            seconds = min(seconds, request.expires.timestamp() - time.time() + HOLD)
-        more = {TURN: turn, DELIVERIES: deliveries}
-        replace_execution(
-            request, functools.partial(self._publish, request, more, time.monotonic() + seconds)
-        )
+        try:
+            delay = Delay(boundary, request, seconds, {TURN: turn}, "is rate-limited")
+        except DeliveredTooOftenError as error:
+            boundary.abandon(request, error)
+            return
+        replace_execution(request, delay.execute)
         request.is_republished = True
         self._to_pool(request)
-
-    def _publish(self, request: Any, headers: dict[str, Any], due: float, pool: Any, **_: Any) -> None:
-        if request.revoked():
-            raise TaskRevokedError(request.id)
-        message = request.message
-        seconds = max(math.ceil(due - time.monotonic()), 1)
-        logger.info("Task %s[%s] is rate-limited; delayed by %d s", request.name, request.id, seconds)
-        properties = properties_of(message)
-        properties["routing_key"] = delayed_key(seconds, message.delivery_info["routing_key"])
-        pool.apply_async(
-            publish,
-            args=(message.body, {**message.headers, **headers}, properties),
-            accept_callback=lambda *_: None,
-            callback=MethodType(self._published, request),
-            error_callback=MethodType(self._failed, request),
-            timeout_callback=MethodType(self._failed, request),
-            soft_timeout=None,
-            timeout=None,
-            correlation_id=request.id,
-        )
-
-    def _published(self, request: Any, problem: str) -> None:
-        if problem:
-            self._failed(request, problem)
-        else:
-            request.acknowledge()
-            task_ready(request)
-
-    def _failed(self, request: Any, problem: Any, *_: Any) -> None:
-        """Requeue a rate-limited task's message after its delayed copy could not be published."""
-        if not request.acknowledged:
-            error = OperationalError(f"cannot republish the rate-limited task: {problem}")
-            self._consumer.boundary.abandon(request, error)
-
-
-def properties_of(message: Any) -> dict[str, Any]:
-    """Return the ``properties`` with which `publish` sends a copy of ``message``, without a routing key."""
-    properties = {name: value for name, value in message.properties.items() if name not in _NOT_COPIED}
-    return properties | {
-        "content_type": message.content_type,
-        "content_encoding": message.content_encoding,
-        "priority": message.properties.get("priority"),
-    }
-
-
-def publish(body: bytes | str, headers: dict[str, Any], properties: dict[str, Any]) -> str:
-    """Publish a message, by default to the delay exchange. Return the error as text, or "" on success."""
-    # RabbitMQ could mistake the x-death headers of earlier delays for a dead-letter cycle.
-    kept = {name: headers[name] for name in headers.keys() - x_death.HEADERS - _COUNTS}
-    try:
-        with current_app.producer_or_acquire() as producer:
-            producer.publish(
-                body,
-                headers=kept,
-                compression=kept.get("compression"),
-                delivery_mode="persistent",
-                mandatory=True,
-                retry=True,
-                **{"exchange": DELAY_EXCHANGE} | properties,
-            )
-    except Exception as error:  # noqa: BLE001 - the caller requeues the message
-        return f"{type(error).__name__}: {error}"
-    return ""

@@ -26,7 +26,7 @@ from celery.utils.time import maybe_iso8601
 from clusterkit.runtime._compat.wire import UNREADABLE
 from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._config.publish_ids import FIRST_SENT
-from clusterkit.runtime._worker import rates
+from clusterkit.runtime._worker import rates, republish
 
 if TYPE_CHECKING:
     from kombu import Message
@@ -237,7 +237,7 @@ FIELDS: Final[dict[str, _Rule]] = {
     "x-delivery-count": _none_or(_number),
     "x-acquired-count": _none_or(_number),
     rates.TURN: _none_or(_seconds),
-    rates.DELIVERIES: _none_or(_number),
+    republish.DELIVERIES: _none_or(_number),
     SENT: _none_or(_seconds),
     FIRST_SENT: _none_or(_seconds),
 }

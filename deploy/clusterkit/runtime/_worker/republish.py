@@ -1,0 +1,127 @@
+"""Moves a task that may not start yet from the worker to the broker's delay queues.
+
+A slot of the pool publishes a delayed copy of the message. The original is acknowledged once the broker has
+confirmed the copy, so a crash in between can duplicate the task, but not lose it.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from types import MethodType
+from typing import TYPE_CHECKING, Any, Final
+
+from celery import current_app
+from celery.exceptions import TaskRevokedError
+from celery.utils.log import get_logger
+from celery.worker.state import task_ready
+from kombu.exceptions import OperationalError
+
+from clusterkit.runtime._compat.delays import delayed_key
+from clusterkit.runtime._config import x_death
+from clusterkit.runtime._config.queues import DELAY_EXCHANGE
+
+if TYPE_CHECKING:
+    from clusterkit.runtime._worker.error_boundary import ErrorBoundary
+
+logger = get_logger(__name__)
+
+#: Header: the redeliveries of the task's earlier messages. The broker counts each message from zero.
+DELIVERIES: Final = "clusterkit-deliveries"
+#: The default `delivery_limit`. A worker does not know a queue's actual limit.
+_MAX_DELIVERIES: Final = 20
+#: Headers in which RabbitMQ counts the deliveries of one message.
+_COUNTS: Final = frozenset({"x-delivery-count", "x-acquired-count"})
+#: Message properties that are dropped, or passed separately, when republishing.
+_NOT_COPIED: Final = frozenset(
+    {"application_headers", "content_type", "content_encoding", "delivery_mode", "expiration", "user_id"}
+)
+
+
+class DeliveredTooOftenError(RuntimeError):
+    """A task was redelivered too often: it kept requeueing itself, or losing its process or connection."""
+
+
+class Delay:
+    """A delay of ``request`` by ``seconds``, which are rounded up. The copy gets the extra ``headers``.
+
+    ``reason`` completes the log line "Task name[id] ...".
+
+    Raises:
+        DeliveredTooOftenError: the task's messages were redelivered more than 20 times in total.
+    """
+
+    def __init__(
+        self, boundary: ErrorBoundary, request: Any, seconds: float, headers: dict[str, Any], reason: str
+    ) -> None:
+        old = request.message.headers
+        deliveries = (old.get(DELIVERIES) or 0) + (old.get("x-delivery-count") or 0)
+        if deliveries > _MAX_DELIVERIES:
+            raise DeliveredTooOftenError(f"the task was redelivered {deliveries} times")
+        if request.expires:  # return in time to report the expiry
+            seconds = min(seconds, request.expires.timestamp() - time.time() + 1)
+        self._boundary, self._request, self._reason = boundary, request, reason
+        self._headers, self._due = {**old, **headers, DELIVERIES: deliveries}, time.monotonic() + seconds
+
+    def execute(self, pool: Any, **_: Any) -> None:
+        """Publish the copy in ``pool``. This stands in for the request's ``execute_using_pool``."""
+        request, message = self._request, self._request.message
+        if request.revoked():
+            raise TaskRevokedError(request.id)
+        seconds = max(math.ceil(self._due - time.monotonic()), 1)
+        logger.info("Task %s[%s] %s; delayed by %d s", request.name, request.id, self._reason, seconds)
+        properties = properties_of(message)
+        properties["routing_key"] = delayed_key(seconds, message.delivery_info["routing_key"])
+        pool.apply_async(
+            publish,
+            args=(message.body, self._headers, properties),
+            accept_callback=lambda *_: None,
+            callback=MethodType(self._published, request),
+            error_callback=MethodType(self._failed, request),
+            timeout_callback=MethodType(self._failed, request),
+            soft_timeout=None,
+            timeout=None,
+            correlation_id=request.id,
+        )
+
+    def _published(self, request: Any, problem: str) -> None:
+        if problem:
+            self._failed(request, problem)
+        else:
+            request.acknowledge()
+            task_ready(request)
+
+    def _failed(self, request: Any, problem: Any, *_: Any) -> None:
+        """Requeue a task's message after its delayed copy could not be published."""
+        if not request.acknowledged:
+            self._boundary.abandon(request, OperationalError(f"cannot republish the task: {problem}"))
+
+
+def properties_of(message: Any) -> dict[str, Any]:
+    """Return the ``properties`` with which `publish` sends a copy of ``message``, without a routing key."""
+    properties = {name: value for name, value in message.properties.items() if name not in _NOT_COPIED}
+    return properties | {
+        "content_type": message.content_type,
+        "content_encoding": message.content_encoding,
+        "priority": message.properties.get("priority"),
+    }
+
+
+def publish(body: bytes | str, headers: dict[str, Any], properties: dict[str, Any]) -> str:
+    """Publish a message, by default to the delay exchange. Return the error as text, or "" on success."""
+    # RabbitMQ could mistake the x-death headers of earlier delays for a dead-letter cycle.
+    kept = {name: headers[name] for name in headers.keys() - x_death.HEADERS - _COUNTS}
+    try:
+        with current_app.producer_or_acquire() as producer:
+            producer.publish(
+                body,
+                headers=kept,
+                compression=kept.get("compression"),
+                delivery_mode="persistent",
+                mandatory=True,
+                retry=True,
+                **{"exchange": DELAY_EXCHANGE} | properties,
+            )
+    except Exception as error:  # noqa: BLE001 - the caller requeues the message
+        return f"{type(error).__name__}: {error}"
+    return ""
