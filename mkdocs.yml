@@ -66,6 +66,7 @@ nav:
           - howto/schedule.md
           - howto/rates.md
           - howto/pause.md
+          - howto/keys.md
           - howto/revoke.md
           - howto/outbox.md
           - howto/bulk.md

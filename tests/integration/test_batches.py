@@ -369,7 +369,9 @@ def test_the_fast_path_and_celerys_path_are_indistinguishable(workers: Workers, 
     fast, fast_stats = observe(workers, app, actions, "default")
     usual, usual_stats = observe(workers, app, actions, "long-tasks")  # that profile has no batches
     assert fast_stats[fast_path.STATS]["finished"] > 20, "more than the warm-up"
-    assert fast_stats[fast_path.STATS]["obstacles"] == {"early": "early acknowledgement"}
+    obstacles = fast_stats[fast_path.STATS]["obstacles"]
+    assert obstacles.pop("early") == "early acknowledgement"
+    assert all(name.startswith("clusterkit.drill.") for name in obstacles)
     assert fast_path.STATS not in usual_stats
     assert fast.keys() == usual.keys()
     for task_id in usual:

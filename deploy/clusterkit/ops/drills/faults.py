@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING, Final
 
-from clusterkit.ops.drills import context, disks, fault_actions, message_faults, paused_queues
+from clusterkit.ops.drills import context, disks, fault_actions, key_faults, message_faults, paused_queues
 from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.errors import BadInputError
 
@@ -311,6 +311,13 @@ class Fault(Enum):
         "every task runs, and its result replaces the earlier one",
         message_faults.reused_ids,
         obstacle=_no_loss,
+    )
+    KEY_LIMIT = Spec(
+        "key-limit",
+        "40 tasks share a key with concurrency_limit=2, and pool processes are killed meanwhile",
+        "all of them run, never more than two at once; other tasks do not wait for them",
+        key_faults.limit,
+        obstacle=lambda cluster: _no_loss(cluster) or _prefork(cluster),
     )
     PRODUCER = Spec(
         "producer-killed",

@@ -28,6 +28,9 @@ if TYPE_CHECKING:
     from celery import Celery
 
 DRILL: Final = "clusterkit.drill"
+#: Like `DRILL`, but it runs for half a second, and at most `LIMIT` tasks of a drill run at once.
+LIMITED: Final = f"{DRILL}.limited"
+LIMIT: Final = 2
 #: What the task does besides sleeping. `poison` and `os_exit` kill their process, so they need a prefork
 #: pool. `requeue` requeues the first delivery without running.
 Kind = Literal["ok", "requeue", "memory_error", "system_exit", "keyboard_interrupt", "poison", "os_exit"]
@@ -92,10 +95,9 @@ def _sleep(seconds: float) -> None:
 
 
 def register(app: Celery) -> None:
-    """Register the task `clusterkit.drill` with `app`."""
+    """Register the task `clusterkit.drill` and its variants with `app`."""
     log = ExecutionLog(app)
 
-    @app.task(name=DRILL, ignore_result=False, **BUILT_IN)  # type: ignore[untyped-decorator]
     def drill(
         task: celery.Task, drill_id: str, number: int, milliseconds: int = 10, kind: Kind = "ok"
     ) -> int:
@@ -121,3 +123,10 @@ def register(app: Celery) -> None:
         if kind in _RAISED:
             raise _RAISED[kind](ON_PURPOSE)
         return number
+
+    def limited(task: celery.Task, drill_id: str, number: int, *_: Any) -> int:
+        return drill(task, drill_id, number, 500)
+
+    options = {"ignore_result": False, **BUILT_IN}
+    app.task(name=DRILL, **options)(drill)
+    app.task(name=LIMITED, concurrency_limit=LIMIT, concurrency_key="{drill_id}", **options)(limited)

@@ -37,6 +37,8 @@ EXPECTED: Final = "clusterkit:expected"
 #: Message header: the publish time in seconds since the epoch.
 SENT: Final = "clusterkit-sent"
 _FINAL, CAPACITY = "ended", "room"  # legacy report keys that older workers and exporters use
+#: Fields of `Counts` that are stored only if they are not zero.
+_OPTIONAL: Final = ("deferred",)
 
 #: Upper bounds of the histogram buckets in seconds. A final bucket holds the rest.
 BOUNDS: Final = (0.01, 0.05, 0.25, 1.0, 5.0, 30.0, 120.0, 600.0, 3600.0)
@@ -77,6 +79,8 @@ class Counts:
     succeeded: int = 0
     failed: int = 0
     retried: int = 0
+    deferred: int = 0
+    """Messages that were republished with a delay because of their key."""
     waited: Histogram = field(default_factory=Histogram)
     """The time from the publish or the ETA to the start."""
     ran: Histogram = field(default_factory=Histogram)
@@ -156,6 +160,11 @@ class Counters:
         """Count ``seconds`` in which a task blocked the asyncio event loop."""
         self.blocked = (self.blocked or 0.0) + seconds
 
+    def deferred(self, task: str) -> None:
+        """Count a message that has to wait for its key."""
+        with self._lock:
+            self._of(task).deferred += 1
+
     def ran(self) -> tuple[int, float]:
         """Return the number of successful tasks and their total run time in seconds."""
         with self._lock:
@@ -206,6 +215,10 @@ def write(store: redis.Redis, node: str, report: Report) -> list[str]:
     now = time.time()
     # Omit unset fields: older exporters reject fields that they do not know.
     data = {name: value for name, value in asdict(report).items() if value is not None}
+    for counts in data["tasks"].values():
+        for name in _OPTIONAL:
+            if not counts[name]:
+                del counts[name]
     data[_FINAL] = data.pop("final")
     host = data.pop("host", None)
     with store.pipeline(transaction=False) as commands:

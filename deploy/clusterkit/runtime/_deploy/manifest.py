@@ -23,7 +23,7 @@ from celery.app.trace import task_has_custom
 from clusterkit.runtime._builtin.drill import DRILL
 from clusterkit.runtime._compat import apps, async_tasks, versions
 from clusterkit.runtime._compat.bindings import DESTINATION, Bindings, UnboundKeyError, UnroutableError
-from clusterkit.runtime._config import overridden_settings, queues
+from clusterkit.runtime._config import overridden_settings, queues, task_keys
 from clusterkit.runtime._config.no_loss import NO_LOSS
 from clusterkit.runtime._deploy import choices
 from clusterkit.runtime._deploy.user_app import load
@@ -60,11 +60,12 @@ def manifest(app: Celery) -> dict[str, Any]:
     app.finalize()
     _check(app)
     _check_bodies_run(app)
+    _check_keys(app)
     default = app.conf.task_default_queue
     if default in {DEFAULT, DEFAULTS["task_default_queue"]}:  # the second with `celery_settings: stock`
         default = None
-    # The drill task depends on the inventory, which can change while the release and its manifest stay.
-    names = [name for name in sorted(app.tasks) if not name.startswith("celery.") and name != DRILL]
+    # The drill tasks depend on the inventory, which can change while the release and its manifest stay.
+    names = [name for name in sorted(app.tasks) if not name.startswith(("celery.", DRILL))]
     own = apps.own(app)
     bindings = Bindings(own, app.amqp.queues)
     tasks = {name: _queue_of_task(app, bindings, name, {}) or default for name in names}
@@ -135,6 +136,18 @@ def _check_bodies_run(app: Celery) -> None:
         raise BadInputError(
             f"these async Pydantic tasks were built before the app was configured: {', '.join(early)}",
             next_step="call clusterkit.runtime.configure(app) right after creating the app",
+        )
+
+
+def _check_keys(app: Celery) -> None:
+    """Refuse invalid `task_keys.OPTIONS`, and valid ones that the cluster's workers would ignore."""
+    names = [name for name in task_keys.rules_of(app.tasks) if not name.startswith(DRILL)]
+    cluster = app.conf.get("clusterkit_cluster_file")
+    if names and (versions.DEGRADED or (cluster and cluster.stock)):
+        title = f"Celery's own worker would ignore the options {', '.join(task_keys.OPTIONS)} of these tasks:"
+        raise BadInputError(
+            "\n  ".join([title, *names]),
+            next_step=f"use {versions.describe_tested()} without `celery_settings: stock`, or remove them",
         )
 
 

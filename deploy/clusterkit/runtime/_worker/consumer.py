@@ -36,6 +36,7 @@ from clusterkit.runtime._worker.batches import Batches
 from clusterkit.runtime._worker.drain import Drain
 from clusterkit.runtime._worker.error_boundary import ErrorBoundary
 from clusterkit.runtime._worker.fast_path import FastPath
+from clusterkit.runtime._worker.keys import Keys
 from clusterkit.runtime._worker.lifecycle import Lifecycle, is_stopping
 from clusterkit.runtime._worker.notifier_launcher import Notifier
 from clusterkit.runtime._worker.pause import Pauses
@@ -103,6 +104,7 @@ class Consumer(Lifecycle):
         self.depths = QueueDepths(self)
         self.requeue_log = RequeueLog(self.app)
         self.pauses = Pauses(self)
+        self.keys = Keys(self)
         #: The requests and unparsed deliveries that wait in `Slots` or `Batches`, in order.
         self.waiting: deque[Any] = deque()
         self.slots = Slots(self) if self.pool.is_green else None
@@ -203,6 +205,7 @@ class Consumer(Lifecycle):
         def on_retry() -> None:
             watchdog.beat()
             self.reporter.report()
+            self.keys.check()  # threads keep running without a connection
 
         on_connection_retry(conn, on_retry)
         self._connecting = True  # on gevent and eventlet, one attempt can last until the kernel's timeout
@@ -357,5 +360,6 @@ class Consumer(Lifecycle):
         """Close the connection, after all tasks have finished."""
         if self._drain:
             self._drain.stop()
+        self.keys.close()
         self.reporter.report(final=True)
         super().shutdown()

@@ -57,6 +57,7 @@ class FastPath(dict[str, Any]):
             "a custom Request": task.Request is not Request,
             "a custom Strategy": _resolved(task.Strategy) is not strategy.default,
             "a rate limit": consumer.task_buckets[task.name],
+            "a key": task.name in consumer.keys.rules,
             "early acknowledgement": not task.acks_late,
             "a soft time limit": task.soft_time_limit or prefork.inner(consumer.pool).soft_timeout,
             "a receiver of task_received": signals.task_received.receivers or consumer.on_task_message,

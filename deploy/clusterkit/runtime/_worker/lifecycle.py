@@ -51,6 +51,7 @@ if TYPE_CHECKING:
 
     from clusterkit.runtime._worker.drain import Drain
     from clusterkit.runtime._worker.error_boundary import ErrorBoundary
+    from clusterkit.runtime._worker.keys import Keys
     from clusterkit.runtime._worker.pause import Pauses
     from clusterkit.runtime._worker.rates import Rate
 
@@ -72,6 +73,7 @@ class Lifecycle(BaseConsumer):
 
     boundary: ErrorBoundary
     pauses: Pauses
+    keys: Keys
     #: None on the solo pool and with brokers other than RabbitMQ.
     acks: wire.Acks | None
     #: Passes a request to the pool, or queues it until a slot is free.
@@ -161,6 +163,8 @@ class Lifecycle(BaseConsumer):
             return
         if self.acks:
             request.defer_ack = self.defer_ack
+        if request.type in self.keys.rules:
+            self.keys.prepare(request)
         self._dispatch(request)
 
     # 4. Execute. `batches`, `slots` or `error_boundary` runs the task's tracer in a slot of the pool.
@@ -248,6 +252,8 @@ class Lifecycle(BaseConsumer):
         """Call a pool ``callback`` of ``request`` (e.g. ``on_success``). If it raises, reject the message."""
         try:
             if args and isinstance(outcome := args[0], tuple):  # (failed, result, seconds)
+                if request.type in self.keys.rules:
+                    self.keys.release(request)
                 if outcome[0] and revokes.is_outcome(outcome):
                     request.is_revoked = True
                     return request.revoked()

@@ -24,6 +24,7 @@ from celery.canvas import Signature
 from celery.utils.time import maybe_iso8601
 
 from clusterkit.runtime._compat.wire import UNREADABLE
+from clusterkit.runtime._config import task_keys
 from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._config.publish_ids import FIRST_SENT
 from clusterkit.runtime._worker import rates, republish
@@ -236,6 +237,7 @@ FIELDS: Final[dict[str, _Rule]] = {
     "chord": _empty_or(_signature),
     "x-delivery-count": _none_or(_number),
     "x-acquired-count": _none_or(_number),
+    task_keys.SINCE: _none_or(_seconds),
     rates.TURN: _none_or(_seconds),
     republish.DELIVERIES: _none_or(_number),
     SENT: _none_or(_seconds),

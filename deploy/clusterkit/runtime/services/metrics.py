@@ -104,6 +104,9 @@ METRICS: Final[dict[str, Metric]] = {
         "counter", _TASK, "Number of tasks that raised an exception or exceeded their time limit."
     ),
     "clusterkit_tasks_retried_total": Metric("counter", _TASK, "Number of tasks that requested a retry."),
+    "clusterkit_tasks_deferred_total": Metric(
+        "counter", _TASK, "Number of times that a task was sent back to the broker to wait for its key."
+    ),
     "clusterkit_task_wait_seconds": Metric(
         "histogram", _TASK, "Time from a task's submission (or its ETA, if it has one) until its start."
     ),
@@ -335,7 +338,7 @@ def _of_worker(worker: tuple[str, str], report: Report) -> Iterator[Value]:
         yield "clusterkit_worker_loop_blocked_seconds_total", worker, (report.blocked,)
     for task, counted in report.tasks.items():
         labels = (*worker, task)
-        for what in ("started", "redelivered", "succeeded", "failed", "retried"):
+        for what in ("started", "redelivered", "succeeded", "failed", "retried", "deferred"):
             yield f"clusterkit_tasks_{what}_total", labels, (getattr(counted, what),)
         if counted.started:  # histograms have five times as many series as the counters
             yield "clusterkit_task_wait_seconds", labels, _buckets(counted.waited)

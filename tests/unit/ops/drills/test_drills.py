@@ -162,6 +162,7 @@ def test_skips_drills_of_features_that_stock_settings_lack(inventory: Inventory)
         Fault.NOTIFIER,
         Fault.REVOKES,
         Fault.REUSED_IDS,
+        Fault.KEY_LIMIT,
     }
 
 

@@ -318,3 +318,17 @@ def test_wrappers_that_run_the_coroutine_are_accepted(app: Celery) -> None:
     app.task(name="base", shared=False, base=base)(fetch)
     assert manifest(app)["tasks"].keys() >= {"wrapper", "asgiref", "base"}
     assert not manifest(app)["async"]
+
+
+def test_refuses_an_invalid_concurrency_limit(app: Celery) -> None:
+    app.task(name="export", shared=False, concurrency_limit=0)(work)
+    with pytest.raises(BadInputError, match="export: concurrency_limit must be"):
+        manifest(app)
+
+
+def test_refuses_a_concurrency_limit_in_degraded_mode(app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
+    app.task(name="export", shared=False, concurrency_limit=1)(work)
+    assert "export" in manifest(app)["tasks"]
+    monkeypatch.setattr("clusterkit.runtime._compat.versions.DEGRADED", True)
+    with pytest.raises(BadInputError, match=r"would ignore .*\n  export"):
+        manifest(app)

@@ -79,6 +79,7 @@ WRONG: dict[str, list[Any]] = {
     "x-delivery-count": ["1", -1],
     "x-acquired-count": ["1", -1],
     "clusterkit-turn": ["soon", -1, True],
+    "clusterkit-waiting-since": ["now", -1],
     "clusterkit-deliveries": ["1", -1],
     "clusterkit-sent": ["now", -1, float("nan")],
     "clusterkit-first-sent": ["now", -1],

@@ -1,0 +1,166 @@
+"""The leases and the waiting line of each task key in the result store (decision 30).
+
+A running task holds a lease, which expires unless its worker renews it. A task that gets no lease waits in
+the broker. The line only estimates when each such task should return, and protects the oldest from starving.
+
+The scripts use the store's clock, in milliseconds, and only commands that the workers' ACL has always had.
+That is why they remove a member of a sorted set by its score.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import random
+import uuid
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+PREFIX: Final = "clusterkit:executions:key:"
+#: Seconds until a lease expires. The watchdog restarts a main process that has hung for 40 s.
+LIFETIME: Final = 45.0
+
+_COMMON: Final = """
+local STATE, LEASES, LINE, DUE = unpack(KEYS)
+local time = redis.call('TIME')
+local now = time[1] * 1000 + math.floor(time[2] / 1000)
+local KEPT = 3600
+
+local function remove(key, member)
+  redis.call('ZADD', key, -1, member)
+  redis.call('ZREMRANGEBYSCORE', key, -1, -1)
+end
+local function hold(token, lifetime)
+  redis.call('ZADD', LEASES, now + lifetime, token)
+  redis.call('EXPIRE', LEASES, KEPT)
+  redis.call('EXPIRE', STATE, KEPT)
+end
+local function load() return cjson.decode(redis.call('GET', STATE) or '{}') end
+local function save(state) redis.call('SET', STATE, cjson.encode(state), 'EX', KEPT) end
+"""
+
+_ACQUIRE: Final = """
+local token, lifetime, task = ARGV[1], ARGV[2], ARGV[3]
+local limit, since, jitter = tonumber(ARGV[4]), tonumber(ARGV[5]), tonumber(ARGV[6])
+local state = load()
+-- The line's clock never goes back, even if the store's does.
+state.offset = math.max(state.offset or 0, (state.clock or 0) - now)
+state.clock = now + state.offset
+local ticket = math.min(since or state.clock, state.clock)
+
+local function leave()
+  remove(LINE, task)
+  remove(DUE, task)
+  if state.claim and state.claim.task == task then state.claim = nil end
+  save(state)
+end
+
+-- How much later than planned this task has returned: the time that it spent in its queue.
+local expected = tonumber(redis.call('ZMSCORE', DUE, task)[1]) or ticket
+local late = math.min(math.max(now - expected, 0), 300000)
+-- Forget tasks that were revoked or purged. One that is only late gets its place back with its ticket.
+for _, gone in ipairs(redis.call('ZRANGE', DUE, 0, now - 60000, 'BYSCORE', 'LIMIT', 0, 100)) do
+  remove(LINE, gone)
+  remove(DUE, gone)
+end
+redis.call('ZREMRANGEBYSCORE', LEASES, 0, now)
+if state.claim and state.claim.expires < now then state.claim = nil end
+
+local claim = state.claim
+local yields = claim and claim.task ~= task and claim.ticket <= ticket
+local reserved = yields and claim.starts <= now and 1 or 0
+if redis.call('ZCOUNT', LEASES, 0, '+inf') + reserved < limit then
+  state.granted = now
+  leave()
+  hold(token, lifetime)
+  return {ticket, 0}
+end
+
+redis.call('ZADD', LINE, ticket, task)
+local ahead = redis.call('ZCOUNT', LINE, 0, ticket - 1)
+if ahead == 0 and not yields then
+  -- Any task may take a free lease, until the oldest has been passed over for 5 s. Then a lease is kept for
+  -- it. That lease is idle while the task is in its queue, so a slow queue extends the 5 s.
+  local starts = claim and claim.task == task and claim.starts or now + 5000 + 10 * late
+  state.claim = {task = task, ticket = ticket, starts = starts, expires = now + 10000 + 2 * late}
+end
+
+-- The expected milliseconds between two starts. It grows while no task starts. Its upper bound keeps tasks
+-- returning, in case the next ones are much shorter.
+if state.runtime then state.runtime = math.min(state.runtime, 500 * limit) end
+local stalled = (now - (state.granted or now)) / (state.runtime and 20 or limit)
+local pace = math.min(math.max(((state.runtime or 0) + 20) / limit, stalled), 500)
+local wait = (ahead - limit) * pace
+-- The cap makes a long line return at about 20 tasks per second.
+wait = math.min(wait, math.max(30000, 50 * redis.call('ZCOUNT', LINE, 0, '+inf'))) * jitter
+-- Enough tasks must be about to return, even if the tasks ahead of this one no longer exist.
+if ahead == 0 or redis.call('ZCOUNT', DUE, now + 1, now + 2000) < 1000 / pace then wait = 0 end
+local seconds = math.max(math.floor(wait / 1000), 1)
+redis.call('ZADD', DUE, now + 1000 * seconds, task)
+redis.call('EXPIRE', LINE, KEPT + seconds)
+redis.call('EXPIRE', DUE, KEPT + seconds)
+save(state)
+return {ticket, seconds}
+"""
+
+# A lease that a failover has lost is created again, because its task is still running.
+_RENEW: Final = "hold(ARGV[1], ARGV[2])"
+
+_RELEASE: Final = """
+remove(LEASES, ARGV[1])
+local runtime = tonumber(ARGV[2])
+if runtime then
+  local state = load()
+  state.runtime = 0.8 * (state.runtime or runtime) + 0.2 * runtime
+  save(state)
+end
+"""
+
+
+@dataclass(frozen=True)
+class Lease:
+    """One run's permission to be among the ``limit`` running tasks of a key."""
+
+    name: str
+    limit: int
+    token: str = field(default_factory=lambda: uuid.uuid4().hex)
+
+    @classmethod
+    def of(cls, task: str, option: str, key: str, limit: int) -> Lease:
+        """Return a new lease for a ``key`` of ``task``. The key is hashed, because it may be secret."""
+        digest = hashlib.sha256(key.encode(errors="backslashreplace")).hexdigest()[:32]
+        return cls(f"{PREFIX}{task}:{option}:{digest}", limit)
+
+
+class Answer(NamedTuple):
+    """The result of `acquire`."""
+
+    since: float
+    """The Unix time, on the store's clock, at which the task first asked."""
+    wait: int
+    """The seconds after which the task should ask again, or 0 if it has the lease."""
+
+
+def acquire(store: Any, lease: Lease, task_id: str, since: float | None) -> Answer:
+    """Take ``lease``, or put the task in line. ``since`` is from the task's previous `Answer`, if any."""
+    jitter = random.uniform(0.7, 1)  # noqa: S311 - spreads the tasks that return
+    ticket = "" if since is None else round(since * 1000)
+    reply = _call(store, _ACQUIRE, lease, LIFETIME * 1000, task_id, lease.limit, ticket, jitter)
+    return Answer(reply[0] / 1000, *reply[1:])
+
+
+def update(store: Any, renew: Collection[Lease], release: Collection[tuple[Lease, float | None]]) -> None:
+    """Renew and release leases in one round trip. Each released lease has its task's run time, or None."""
+    with store.pipeline(transaction=False) as commands:
+        for lease in renew:
+            _call(commands, _RENEW, lease, LIFETIME * 1000)
+        for lease, seconds in release:
+            _call(commands, _RELEASE, lease, "" if seconds is None else round(seconds * 1000))
+        commands.execute()
+
+
+def _call(store: Any, script: str, lease: Lease, *args: Any) -> Any:
+    keys = [f"{lease.name}:{part}" for part in ("state", "leases", "line", "due")]
+    return store.eval(_COMMON + script, len(keys), *keys, lease.token, *args)

@@ -1,0 +1,224 @@
+"""Tasks with keys on a real cluster. The long tests run their own workers for the queue `cpu`."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import os
+import signal
+import subprocess
+import time
+import uuid
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+import resultstore
+from celery import Celery
+from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
+from labcluster import MEASUREMENTS
+
+from clusterkit.ops.config import cluster_files
+from clusterkit.ops.drills.accounting import percentile
+from clusterkit.ops.drills.executions import Store
+from clusterkit.ops.drills.key_faults import most_at_once
+from clusterkit.ops.queues import transport
+from clusterkit.runtime import client
+from clusterkit.runtime._builtin import drill
+from clusterkit.runtime._config.cluster_file import CONFIG_VARIABLE, ClusterFile
+from clusterkit.runtime._config.queues import DELAY_LEVELS, DELAY_PREFIX
+from clusterkit.runtime._store import leases
+
+QUEUE = "cpu"
+
+
+def test_no_more_tasks_of_a_key_run_at_once_than_its_limit(cluster: LocalCluster, app: Celery) -> None:
+    key, queues = uuid.uuid4().hex, itertools.cycle(cluster.model.queues)
+    sent = [app.send_task(drill.LIMITED, [key, number], queue=next(queues)) for number in range(6)]
+    assert [one.get(timeout=WAIT_TIMEOUT) for one in sent] == list(range(6))
+    runs = Store(cluster.model.state_dir / "operator.json", key).executions()
+    assert len(runs) == 6
+    assert most_at_once((run.start, run.end or 0) for run in runs) <= drill.LIMIT
+
+
+class Workers:
+    """Workers of `keysapp` with their own result store, and the runs that their tasks recorded."""
+
+    def __init__(self, cluster: LocalCluster, config: str, store: resultstore.Store, folder: Path) -> None:
+        self.cluster, self.store, self.folder = cluster, store, folder
+        for role, path in (("worker", config), ("producer", cluster.model.state_dir / "client.json")):
+            own = store.file(role)
+            file = replace(ClusterFile.load(path), result_url=own.result_url, result_master=own.result_master)
+            cluster_files.write(file, folder / f"{role}.json")
+        self.app = client.connect(path=folder / "producer.json", timeout=WAIT_TIMEOUT)
+        self.nodes: dict[str, subprocess.Popen[bytes]] = {}
+        (folder / "runs").touch()
+
+    def start(self, pool: str = "prefork", concurrency: int = 2) -> subprocess.Popen[bytes]:
+        """Start a worker, and wait until it consumes."""
+        name = f"cpu.{'zyxw'[len(self.nodes)]}@localhost"
+        command = [f"{BIN}/celery", "--app", "keysapp", "worker", "--hostname", name, "--queues", QUEUE]
+        command += ["--pool", pool, "--concurrency", str(concurrency), "--without-gossip", "--without-mingle"]
+        variables = {
+            CONFIG_VARIABLE: str(self.folder / "worker.json"),
+            "RUNS": str(self.folder / "runs"),
+            "PYTHONPATH": str(ROOT / "tests" / "support"),
+        }
+        with (log := self.folder / f"{name}.log").open("w") as output:
+            self.nodes[name] = subprocess.Popen(
+                [*command, "--loglevel", "INFO"],
+                env=ENVIRONMENT | variables,
+                start_new_session=True,
+                stderr=output,
+            )
+        eventually(lambda: "ready." in log.read_text(), what=f"{name} is ready")
+        return self.nodes[name]
+
+    def send(self, task: str, *args: Any, **options: Any) -> Any:
+        return self.app.send_task(task, args, queue=QUEUE, **options)
+
+    def runs(self, key: str | None = None) -> list[dict[str, Any]]:
+        found: dict[str, dict[str, Any]] = defaultdict(dict)
+        for record in map(json.loads, (self.folder / "runs").read_text().split("\n")[:-1]):
+            found[record["run"]] |= record
+        return [run for run in found.values() if key in {None, run["key"]}]
+
+    def delays(self) -> int:
+        """Return how often the workers have republished a task."""
+        return sum(log.read_text().count("waits for its key") for log in self.folder.glob("*.log"))
+
+    def close(self) -> None:
+        """Kill all workers, and remove their control queues and the remaining tasks."""
+        for process in self.nodes.values():
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+        queues = [*(f"{DELAY_PREFIX}{level}" for level in reversed(range(DELAY_LEVELS))), QUEUE]
+        with transport.connected(self.cluster.model) as connection, connection.channel() as channel:
+            eventually(
+                lambda: not channel.queue_declare(QUEUE, passive=True).consumer_count,
+                what="the broker has noticed that the workers are gone",
+            )
+            eventually(lambda: not sum(map(channel.queue_purge, queues * 2)), what="the queues are empty")
+            for name in self.nodes:
+                channel.queue_delete(f"{name}.celery.pidbox")
+
+
+@pytest.fixture(scope="module")
+def config(cluster: LocalCluster) -> Iterator[str]:
+    """The workers' cluster file; the cluster's own node for the queue is stopped meanwhile."""
+    path = psutil.Process(cluster.pid_of("worker-cpu")).environ()[CONFIG_VARIABLE]
+    with cluster.without(cluster.running_slot("worker-cpu")):
+        yield path
+    cluster.healthy()
+
+
+@pytest.fixture
+def workers(cluster: LocalCluster, config: str, tmp_path: Path) -> Iterator[Workers]:
+    with (
+        resultstore.running(tmp_path, replicated=True) as store,
+        contextlib.closing(Workers(cluster, config, store, tmp_path)) as made,
+    ):
+        yield made
+
+
+@pytest.mark.long
+def test_limits_hold_despite_killed_processes_and_a_store_failover(workers: Workers) -> None:
+    nodes = [workers.start(concurrency=4) for _ in range(3)]
+    keys = [f"tenant{number}" for number in range(20)]
+    sent = [workers.send("two", key, 0.5) for key in keys for _ in range(30)]
+    killed: dict[int, float] = {}
+
+    def after(count: int) -> None:
+        eventually(lambda: len(workers.runs()) >= count, what=f"{count} runs")
+
+    for count in range(30, 180, 30):
+        after(count)
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid := workers.runs()[-1]["pid"], signal.SIGKILL)
+            killed[pid] = time.time()
+    after(200)
+    old, failed = workers.store.master(), time.time()
+    workers.store.processes[old].kill()
+    eventually(lambda: workers.store.master() != old, what="a new master")
+    resultstore.wait_until(
+        "the store is back", lambda: workers.store.admin(workers.store.master()).set("a", 1)
+    )
+    back = time.time()
+    after(350)
+    victims = psutil.Process(nodes[0].pid).children()
+    os.killpg(nodes[0].pid, signal.SIGKILL)  # its leases must expire
+    killed |= {victim.pid: time.time() for victim in victims}
+    assert all(one.get(timeout=2 * WAIT_TIMEOUT) for one in sent)
+
+    excess, most = [], 0
+    for key in keys:
+        spans = [(run["start"], run.get("end") or killed[run["pid"]]) for run in workers.runs(key)]
+        excess += [at for at, _ in spans if sum(start <= at < end for start, end in spans) > 2]
+        most = max(most, most_at_once(spans))
+    assert most >= 2
+    assert [at for at in excess if not failed <= at <= back + 20] == []
+    MEASUREMENTS.append(
+        f"20 keys with limit 2: {len(sent)} tasks, {len(workers.runs())} runs, {workers.delays()} delays,"
+        f" store down for {back - failed:.0f} s, {len(excess)} starts over the limit"
+    )
+
+
+@pytest.mark.long
+def test_the_backlog_of_one_key_does_not_block_another_key(workers: Workers) -> None:
+    for _ in range(3):
+        workers.start()
+
+    def p95_wait() -> float:
+        waits = []
+        for _ in range(100):
+            sent = time.time()
+            waits.append(workers.send("two", "other", 0.1).get(timeout=2 * WAIT_TIMEOUT) - sent)
+        return percentile(sorted(waits), 0.95)
+
+    alone, start = p95_wait(), time.time()
+    for _ in range(10_000):
+        workers.send("two", "big", 0.5, ignore_result=True)
+    published = time.time()
+    behind = workers.send("two", "other").get(timeout=4 * WAIT_TIMEOUT) - published
+    since, delays = time.time(), workers.delays()
+    beside, until = p95_wait(), time.time()
+    runs = workers.runs("big")
+    assert len(runs) < 5_000, "the other key's tasks overtook the backlog"
+    assert most_at_once((run["start"], run.get("end", until)) for run in runs) == 2
+    busy = sum(max(min(run.get("end", until), until) - max(run["start"], since), 0) for run in runs)
+    MEASUREMENTS.append(
+        f"p95 wait of another key: {alone:.3f} s alone, {beside:.3f} s beside 10,000 waiting tasks;"
+        f" {behind:.1f} s right behind their publication, which took {published - start:.0f} s;"
+        f" then {(workers.delays() - delays) / (until - since):.0f} delays per second,"
+        f" and the key's leases were in use {busy / 2 / (until - since):.0%} of the time"
+    )
+
+
+@pytest.mark.long
+def test_a_lease_lasts_through_a_warm_shutdown_and_ends_with_a_cold_one(workers: Workers) -> None:
+    """Each task outlasts a lease's lifetime. The solo pool renews its leases in a thread."""
+    seconds, stopping = leases.LIFETIME + 15, []
+    for pool, action in (("prefork", "hold the GIL"), ("solo", ""), ("gevent", "")):
+        stopping.append(workers.start(pool, 1))
+        workers.send("one", pool, seconds, action)
+        eventually(lambda: len(workers.runs()) == len(stopping), what="the task has started")
+        stopping[-1].terminate()
+    node = workers.start()
+    for second in [workers.send("one", run["key"]) for run in workers.runs()]:
+        second.get(timeout=2 * WAIT_TIMEOUT)
+    for pool in ("prefork", "solo", "gevent"):
+        assert most_at_once((run["start"], run.get("end", time.time())) for run in workers.runs(pool)) == 1
+
+    workers.send("one", "cold", 1_000)
+    eventually(lambda: workers.runs("cold"), what="the task has started")
+    admin = workers.store.admin(workers.store.master())
+    assert admin.keys(f"{leases.PREFIX}*:leases")
+    node.send_signal(signal.SIGQUIT)
+    node.wait(WAIT_TIMEOUT)
+    assert not admin.keys(f"{leases.PREFIX}*:leases")

@@ -1,0 +1,42 @@
+"""An app whose tasks have keys. Each run appends its start and its end to the file `$RUNS`, as JSON lines."""
+
+from __future__ import annotations
+
+import ctypes
+import json
+import os
+import time
+import uuid
+from pathlib import Path
+from typing import Any
+
+from celery import Celery
+
+from clusterkit.runtime import configure
+
+app = configure(Celery("keysapp"))
+
+
+def record(**fields: Any) -> None:
+    with Path(os.environ["RUNS"]).open("a", encoding="utf-8") as file:
+        file.write(json.dumps(fields) + "\n")
+
+
+def work(task: Any, key: str, seconds: float = 0, action: str = "") -> float:
+    """Record this run, perform ``action`` and return the start time."""
+    run, start = uuid.uuid4().hex, time.time()
+    record(run=run, id=task.request.id, key=key, start=start, pid=os.getpid())
+    if action == "hold the GIL":
+        ctypes.PyDLL(None).sleep(int(seconds))
+    else:
+        time.sleep(seconds)
+    record(run=run, end=time.time())
+    if action == "fail":
+        raise ValueError(key)
+    if action == "retry" and not task.request.retries:
+        raise task.retry(countdown=0)
+    return start
+
+
+app.task(work, name="one", bind=True, concurrency_limit=1, concurrency_key="{key}")
+app.task(work, name="two", bind=True, concurrency_limit=2, concurrency_key="{key}")

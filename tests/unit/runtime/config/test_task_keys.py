@@ -1,0 +1,65 @@
+"""The task options that group calls by a key."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import pytest
+from celery import Celery
+
+from clusterkit.runtime._config.task_keys import Rules, TaskKeyError, rules_of
+from clusterkit.runtime.errors import BadInputError
+
+
+def export(self: Any, tenant: Any, kind: str = "csv") -> None:
+    pass
+
+
+def rules(function: Any = export, **options: Any) -> dict[str, Rules]:
+    app = Celery("unit", set_as_current=False)
+    app.task(function, name="export", bind=True, shared=False, autoretry_for=(OSError,), **options)
+    return rules_of({"export": app.tasks["export"]})
+
+
+def test_a_task_without_options_has_no_rules() -> None:
+    assert rules() == {}
+
+
+@pytest.mark.parametrize(
+    ("options", "problem"),
+    [
+        ({"concurrency_limit": 0}, "at least 1, not 0"),
+        ({"concurrency_limit": "2"}, "at least 1, not '2'"),
+        ({"concurrency_limit": True}, "at least 1, not True"),
+        ({"concurrency_key": "{tenant}"}, "needs concurrency_limit"),
+        ({"concurrency_limit": 1, "concurrency_key": "{tennant}"}, "'tennant'. Did you mean 'tenant'?"),
+        ({"concurrency_limit": 1, "concurrency_key": "{self}"}, "unknown argument 'self'"),
+        ({"concurrency_limit": 1, "concurrency_key": "{0}"}, "must name an argument"),
+        ({"concurrency_limit": 1, "concurrency_key": "{tenant"}, "not a format string"),
+        ({"concurrency_limit": 1, "concurrency_key": ["tenant"]}, "must be a string"),
+    ],
+)
+def test_refuses_an_invalid_option_with_the_tasks_name(options: dict[str, Any], problem: str) -> None:
+    with pytest.raises(BadInputError, match=f"export: .*{re.escape(problem)}"):
+        rules(**options)
+
+
+def test_key_is_the_same_for_positional_keyword_and_default_arguments() -> None:
+    key = rules(concurrency_limit=1)["export"].key
+    calls = [([7], {}), ([7, "csv"], {}), ([], {"kind": "csv", "tenant": 7})]
+    assert {key("{tenant}/{kind}", *call) for call in calls} == {"7/csv"}  # type: ignore[arg-type]
+
+
+def test_key_may_name_an_item_or_any_keyword_argument() -> None:
+    def ship(self: Any, **details: Any) -> None:
+        pass
+
+    found = rules(ship, concurrency_limit=1, concurrency_key="{order[shop]}")
+    assert found["export"].key("{order[shop]}", [], {"order": {"shop": 3}}) == "3"
+
+
+@pytest.mark.parametrize("args", [[], [{}], [7]])
+def test_arguments_that_do_not_fit_the_key_are_an_error(args: list[Any]) -> None:
+    with pytest.raises(TaskKeyError, match=r"tenant\[id\]"):
+        rules(concurrency_limit=1)["export"].key("{tenant[id]}", args, {})

@@ -1,0 +1,112 @@
+"""Leases and waiting lines in a real result store, with the workers' permissions."""
+
+from __future__ import annotations
+
+import json
+import uuid
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from resultstore import Store, running, wait_until
+
+from clusterkit.runtime._store import leases
+from clusterkit.runtime._store.connection import store_client
+from clusterkit.runtime._store.leases import Answer, Lease
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
+    with running(tmp_path_factory.mktemp("store"), replicated=False) as one:
+        yield one
+
+
+class Key:
+    """A new key with a limit. Each task remembers its lease and when it first asked."""
+
+    def __init__(self, store: Store, limit: int) -> None:
+        self.client: Any = store_client(store.file("worker"), retry_for=0, timeout=60)
+        self.name, self.limit = Lease.of("task", "limit", uuid.uuid4().hex, limit).name, limit
+        self.leases: dict[str, Lease] = {}
+        self.since: dict[str, float | None] = {}
+
+    def ask(self, task: str, **options: Any) -> Answer:
+        self.leases[task] = Lease(self.name, self.limit, **options)
+        answer = leases.acquire(self.client, self.leases[task], task, self.since.get(task))
+        self.since[task] = answer.since
+        return answer
+
+    def starts(self, tasks: str) -> list[bool]:
+        return [not self.ask(task).wait for task in tasks.split()]
+
+    def release(self, task: str, seconds: float | None = None) -> None:
+        leases.update(self.client, [], [(self.leases[task], seconds)])
+
+    @property
+    def state(self) -> Any:
+        return json.loads(self.client.get(f"{self.name}:state"))
+
+    def change(self, **fields: Any) -> None:
+        self.client.set(f"{self.name}:state", json.dumps(self.state | fields))
+
+
+def test_grants_up_to_the_limit_for_each_key(store: Store) -> None:
+    key = Key(store, 2)
+    assert key.starts("a b c") == [True, True, False]
+    assert Key(store, 2).starts("a") == [True]
+    key.release("a")
+    assert key.starts("c d") == [True, False]
+
+
+def test_a_second_message_with_the_same_id_needs_its_own_lease(store: Store) -> None:
+    assert Key(store, 1).starts("a a") == [True, False]
+
+
+def test_a_lease_expires_unless_it_is_renewed(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    key = Key(store, 1)
+    with monkeypatch.context() as patch:
+        patch.setattr(leases, "LIFETIME", 0.05)
+        key.ask("a")
+    wait_until("the lease has expired", lambda: key.starts("b") == [True])
+    key.release("b")
+    leases.update(key.client, [key.leases["a"]], [])  # as after a failover that lost it
+    assert key.starts("c") == [False]
+
+
+def test_a_lease_is_kept_for_the_oldest_task_once_it_was_passed_over(store: Store) -> None:
+    key = Key(store, 1)
+    assert key.starts("a old") == [True, False]
+    key.change(claim=key.state["claim"] | {"starts": 2**42, "expires": 2**42})
+    key.release("a")
+    assert key.starts("b") == [True], "a free lease is not left idle at first"
+    key.change(claim=key.state["claim"] | {"starts": 0})
+    key.release("b")
+    assert key.starts("c old") == [False, True]
+
+
+def test_no_lease_is_kept_for_a_task_that_does_not_return(store: Store) -> None:
+    key = Key(store, 1)
+    key.starts("a revoked")
+    key.release("a")
+    key.change(claim=key.state["claim"] | {"starts": 0, "expires": 0})
+    assert key.starts("b") == [True]
+
+
+def test_a_long_line_returns_slowly_but_its_head_at_once(store: Store) -> None:
+    key = Key(store, 1)
+    key.ask("slow")
+    key.release("slow", seconds=60)
+    key.ask("running")
+    waits = [key.ask(str(number)).wait for number in range(2_000)]
+    assert waits[0] == 1
+    assert sum(1 / wait for wait in waits) < 200, "messages per second; 2,000 if all polled"
+    assert max(waits) <= 100
+
+
+def test_a_line_of_purged_tasks_does_not_delay_a_new_task(store: Store) -> None:
+    key = Key(store, 1)
+    key.ask("running")
+    purged = [str(number) for number in range(1_000)]
+    key.client.zadd(f"{key.name}:line", dict.fromkeys(purged, 1))
+    key.client.zadd(f"{key.name}:due", dict.fromkeys(purged, 2**42))
+    assert key.ask("new").wait == 1

@@ -1,0 +1,135 @@
+"""A worker's leases in a real result store: every end of a task releases its lease."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+import steppedworker
+from celery import Celery
+from celery.worker import state
+from resultstore import ADDRESSES, Store, running, unwritable
+from steppedworker import Start, Worker
+
+from clusterkit.runtime._config.task_keys import SINCE
+from clusterkit.runtime._setup import protect
+from clusterkit.runtime._store import backend, leases
+from clusterkit.runtime._worker import keys, republish
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
+    with running(tmp_path_factory.mktemp("store"), replicated=False) as one:
+        yield one
+
+
+@pytest.fixture(autouse=True)
+def admin(store: Store, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """Give the stepped worker an empty result store, and tasks with leases that never expire."""
+
+    def connect(app: Celery) -> Celery:
+        backend.attach(protect(app), store.file("worker"))
+        return app
+
+    limit = {"concurrency_limit": 1, "concurrency_key": "{folder}"}
+    tasks = {"one": limit, "timed": limit | {"time_limit": 0.5}, "short": {}}
+    tasks["no key"] = limit | {"concurrency_key": "{folder[id]}"}
+    monkeypatch.setattr(steppedworker, "protect", connect)
+    monkeypatch.setattr(steppedworker, "TASKS", tasks)
+    monkeypatch.setattr(leases, "LIFETIME", 3_000.0)
+    monkeypatch.setattr(keys, "_CHECK_INTERVAL", 0.02)
+    monkeypatch.setattr(keys, "_TIMEOUT", 60.0)
+    client = store.admin(ADDRESSES[0])
+    client.flushall()
+    return client
+
+
+@pytest.fixture
+def copies(monkeypatch: pytest.MonkeyPatch) -> list[dict[str, Any]]:
+    """The headers of the messages that a pool of threads has republished."""
+    found: list[dict[str, Any]] = []
+    monkeypatch.setattr(republish, "publish", lambda _body, headers, _properties: found.append(headers))
+    return found
+
+
+def held(admin: Any) -> int:
+    return sum(admin.zcard(name) for name in admin.keys(f"{leases.PREFIX}*:leases"))
+
+
+def block(worker: Worker, name: str = "gate") -> None:
+    worker.send(name, "one", again=False, **{name: "block"})
+    worker.until(lambda: name in worker.runs and any(each.id == name for each in state.active_requests))
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads", "gevent"])
+def test_a_lease_is_released_before_the_message_is_settled(
+    start_worker: Start, admin: Any, pool: str
+) -> None:
+    worker = start_worker(pool)
+    block(worker)
+    assert held(admin) == 1
+    worker.release()
+    assert worker.settled("gate") == ["ack"]
+    assert held(admin) == 0
+
+
+def test_any_end_of_a_task_releases_its_lease(start_worker: Start, admin: Any) -> None:
+    worker = start_worker()
+    for name, task, action in (("a", "one", "reject"), ("b", "one", "die"), ("c", "timed", "block")):
+        worker.send(name, task, again=False, **{name: action})
+        worker.settled(name)
+        worker.until(lambda: not held(admin))
+    for end in ("terminate", "cancel"):  # a revoke, and a lost connection
+        block(worker, end)
+        getattr(state.requests[end], end)(worker.pool)
+        worker.until(lambda: not held(admin))
+
+
+def test_a_process_passes_the_lease_on_to_its_next_task(start_worker: Start) -> None:
+    worker = start_worker()
+    block(worker)
+    worker.send("a b", "one")
+    worker.release()
+    worker.settled("gate a b")
+    assert worker.runs == ["gate", "a", "b"]
+
+
+def test_a_lost_lease_is_restored(start_worker: Start, admin: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(keys, "_RENEW_INTERVAL", 0.02)
+    worker = start_worker()
+    block(worker)
+    admin.flushall()
+    worker.until(lambda: held(admin) == 1)
+
+
+def test_a_task_over_its_limit_is_republished_and_holds_no_slot(start_worker: Start, copies: Any) -> None:
+    worker = start_worker("threads", 2)
+    block(worker)
+    worker.send("waits", "one")
+    worker.send("other")
+    assert worker.settled("waits other") == ["ack", "ack"]
+    assert worker.runs == ["gate", "other"]
+    assert [(copy["id"], SINCE in copy) for copy in copies] == [("waits", True)]
+
+
+def test_a_task_is_republished_while_the_store_fails(start_worker: Start, admin: Any, copies: Any) -> None:
+    worker = start_worker("threads")
+    with unwritable(admin):
+        worker.send("a", "one")
+        assert worker.settled("a") == ["ack"]
+    assert (worker.runs, [copy["id"] for copy in copies]) == ([], ["a"])
+
+    def runs_again() -> bool:
+        worker.send("a", "one")
+        return bool(worker.settled("a") and worker.runs)
+
+    worker.until(runs_again)
+
+
+def test_a_call_without_a_key_is_dead_lettered(start_worker: Start) -> None:
+    worker = start_worker()
+    worker.send("a", "no key")
+    worker.send("b")
+    assert worker.settled("a b") == ["dead", "ack"]
+    assert worker.runs == ["b"]
