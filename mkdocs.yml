@@ -67,6 +67,7 @@ nav:
           - howto/rates.md
           - howto/pause.md
           - howto/keys.md
+          - howto/unique.md
           - howto/revoke.md
           - howto/outbox.md
           - howto/bulk.md

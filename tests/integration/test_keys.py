@@ -8,6 +8,7 @@ import json
 import os
 import signal
 import subprocess
+import sys
 import time
 import uuid
 from collections import defaultdict
@@ -19,7 +20,7 @@ from typing import Any
 import psutil
 import pytest
 import resultstore
-from celery import Celery
+from celery import Celery, chord
 from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
 from labcluster import MEASUREMENTS
 
@@ -28,6 +29,7 @@ from clusterkit.ops.drills.accounting import percentile
 from clusterkit.ops.drills.executions import Store
 from clusterkit.ops.drills.key_faults import most_at_once
 from clusterkit.ops.queues import transport
+from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime import client
 from clusterkit.runtime._builtin import drill
 from clusterkit.runtime._config.cluster_file import CONFIG_VARIABLE, ClusterFile
@@ -44,6 +46,25 @@ def test_no_more_tasks_of_a_key_run_at_once_than_its_limit(cluster: LocalCluster
     runs = Store(cluster.model.state_dir / "operator.json", key).executions()
     assert len(runs) == 6
     assert most_at_once((run.start, run.end or 0) for run in runs) <= drill.LIMIT
+
+
+def test_a_skipped_call_gets_a_later_runs_result_and_continues_its_canvas(
+    cluster: LocalCluster, app: Celery
+) -> None:
+    name, store = uuid.uuid4().hex, operator_app(cluster.model).backend.client
+    call = app.signature(drill.UNIQUE, [name], queue=QUEUE, immutable=True)
+    logs = list((cluster.home / "log").glob("worker-cpu*.log"))
+    for version in range(1, 20):  # calls that are published too slowly share no run
+        store.set(drill.key(name), version, ex=3_600)
+        body = app.signature("clusterkit.probe", queue=QUEUE)
+        chained = (call.clone() | body.clone()).delay()
+        assert (
+            chord([call.clone() for _ in range(5)])(body).get(timeout=WAIT_TIMEOUT)["note"] == [version] * 5
+        )
+        assert chained.get(timeout=WAIT_TIMEOUT)["note"] == version
+        if version > 1 and any(b"gets the result of a later run" in log.read_bytes() for log in logs):
+            return
+    pytest.fail("no call was skipped")
 
 
 class Workers:
@@ -222,3 +243,74 @@ def test_a_lease_lasts_through_a_warm_shutdown_and_ends_with_a_cold_one(workers:
     node.send_signal(signal.SIGQUIT)
     node.wait(WAIT_TIMEOUT)
     assert not admin.keys(f"{leases.PREFIX}*:leases")
+
+
+#: Prints each confirmed call: its id, its key, and the time just before it. Its own clock is an hour slow.
+PRODUCER = """
+import sys, time
+from pathlib import Path
+from clusterkit.runtime import client
+app = client.connect(path=Path(sys.argv[1]), timeout=120)
+now = time.time
+time.time = lambda: now() - 3600
+for number in range(int(sys.argv[2])):
+    key, at = f"key{number % 100}", now()
+    print(app.send_task("unique", [key, 0.05], queue="cpu").id, key, at, flush=True)
+"""
+
+
+@pytest.mark.long
+def test_every_unique_key_runs_after_its_last_call_although_a_producer_is_killed(workers: Workers) -> None:
+    for _ in range(3):
+        workers.start()
+    logs, producers = [workers.folder / f"calls{number}" for number in range(4)], []
+    for log, count in zip(logs, (100_000, 3_000, 3_000, 3_000), strict=True):
+        with log.open("w") as output:
+            command = [sys.executable, "-c", PRODUCER, str(workers.folder / "producer.json"), str(count)]
+            producers.append(subprocess.Popen(command, stdout=output, env=ENVIRONMENT))
+    try:
+        eventually(lambda: logs[0].read_text().count("\n") >= 1_000, what="1,000 calls", within=600)
+    finally:
+        producers[0].kill()
+        codes = [producer.wait(600) for producer in producers]
+    assert codes == [-signal.SIGKILL, 0, 0, 0]
+    calls = [line.split() for log in logs for line in log.read_text().split("\n")[:-1]]
+    results = [workers.app.AsyncResult(task_id).get(timeout=600) for task_id, _, _ in calls]
+    runs = workers.runs()
+    starts = {(run["key"], run["start"]) for run in runs if "end" in run}
+    for (_, key, at), started in zip(calls, results, strict=True):
+        assert (key, started) in starts
+        assert started > float(at)
+    assert len(runs) < len(calls) / 2
+    MEASUREMENTS.append(
+        f"{len(calls)} confirmed calls of 100 unique keys: {len(runs)} runs, {workers.delays()} delays"
+    )
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+def test_unique_tasks_that_fail_retry_ignore_results_or_are_debounced(workers: Workers, pool: str) -> None:
+    failing = [workers.send("unique", "fails", 0, "fail") for _ in range(3)]
+    retried = [workers.send("unique", "retries", 0, "retry") for _ in range(3)]
+    echo = workers.app.signature("echo", queue=QUEUE)
+    first = workers.app.signature("quiet", ["quiet"], queue=QUEUE, ignore_result=True)
+    chained = [(first.clone() | echo.clone()).delay() for _ in range(3)]
+    limited = [workers.send("both", f"both{number % 3}", 1) for number in range(9)]
+    workers.start(pool, 3)
+    assert [type(one.get(timeout=WAIT_TIMEOUT, propagate=False)) for one in failing] == [ValueError] * 3
+    assert len(workers.runs("fails")) == 3
+    assert all(one.get(timeout=WAIT_TIMEOUT) for one in retried)
+    assert [one.get(timeout=WAIT_TIMEOUT) for one in chained] == [workers.runs("quiet")[0]["start"]] * 3
+    assert len({one.get(timeout=WAIT_TIMEOUT) for one in limited}) == 3
+    assert most_at_once((run["start"], run["end"]) for run in workers.runs() if "both" in run["key"]) == 1
+
+    start, calls = time.time(), []
+
+    def has_run() -> bool:
+        calls.append((time.time(), workers.send("debounced", "debounced")))
+        return bool(workers.runs("debounced"))
+
+    eventually(has_run, what="the maximum wait is over", every=0.5)
+    assert workers.runs("debounced")[0]["start"] >= start + 15
+    assert all(one.get(timeout=WAIT_TIMEOUT) > at for at, one in calls)
+    assert len(workers.runs("debounced")) <= 2

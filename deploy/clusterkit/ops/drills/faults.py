@@ -319,6 +319,13 @@ class Fault(Enum):
         key_faults.limit,
         obstacle=lambda cluster: _no_loss(cluster) or _prefork(cluster),
     )
+    KEY_UNIQUE = Spec(
+        "key-unique",
+        "200 calls of a unique task share 5 keys, and pool processes are killed meanwhile",
+        "every call gets the result of a run that started after the call; most calls do not run",
+        key_faults.unique,
+        obstacle=lambda cluster: _no_loss(cluster) or _prefork(cluster),
+    )
     PRODUCER = Spec(
         "producer-killed",
         "kill -9 of the producer between sending and confirm",

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.drills.context import FaultContext
 
 _LIMITED_TASKS: Final = 40
+_UNIQUE_CALLS, _UNIQUE_KEYS = 200, 5
 #: Seconds that the tasks may take.
 _TIMEOUT: Final = 300.0
 
@@ -59,5 +60,36 @@ def limit(context: FaultContext) -> Iterator[None]:
         raise DeployError(
             f"{most} tasks of one key ran at once, but their concurrency_limit is {drill.LIMIT}",
             next_step="check that the worker hosts' clocks agree, and that no node is in degraded mode",
+        )
+    yield
+
+
+@contextlib.contextmanager
+def unique(context: FaultContext) -> Iterator[None]:
+    """Call a unique task after each change of a number that it reads, and kill pool processes meanwhile.
+
+    These calls are not in the drill's publish log, where a call that does not run would count as lost.
+
+    Raises:
+        DeployError: a call got no result, or that of a run that started before the call.
+    """
+    context.log(f"{_UNIQUE_CALLS} calls of a unique task with {_UNIQUE_KEYS} keys")
+    context.mark_start()
+    expected: dict[str, int] = {}
+    for number, queue in zip(range(_UNIQUE_CALLS), itertools.cycle(context.cluster.queues)):
+        name = f"{context.drill}:{number % _UNIQUE_KEYS}"
+        context.app.backend.client.set(drill.key(name), number, ex=round(2 * _TIMEOUT))
+        expected[context.app.send_task(drill.UNIQUE, [name], queue=queue).id] = number
+    store = Store(context.cluster.state_dir / "operator.json", context.drill)
+    with pool_child(context):
+        _wait_for(store, list(expected))
+    context.mark_end()
+    found = store.results(list(expected)).items()
+    results = {call: one["result"] for call, one in found if one["status"] == "SUCCESS"}
+    context.log(f"{len(results)} calls succeeded, with {len(set(results.values()))} different results")
+    if wrong := [call for call, number in expected.items() if results.get(call, -1) < number]:
+        raise DeployError(
+            f"{len(wrong)} calls of a unique task got no result or an outdated one, such as {wrong[0]}",
+            next_step=f"{context.cluster.make('cluster-logs')} shows what happened to that task",
         )
     yield

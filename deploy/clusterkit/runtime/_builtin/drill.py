@@ -31,6 +31,8 @@ DRILL: Final = "clusterkit.drill"
 #: Like `DRILL`, but it runs for half a second, and at most `LIMIT` tasks of a drill run at once.
 LIMITED: Final = f"{DRILL}.limited"
 LIMIT: Final = 2
+#: A unique task. It returns the number that was stored under ``key(name)`` when its run started.
+UNIQUE: Final = f"{DRILL}.unique"
 #: What the task does besides sleeping. `poison` and `os_exit` kill their process, so they need a prefork
 #: pool. `requeue` requeues the first delivery without running.
 Kind = Literal["ok", "requeue", "memory_error", "system_exit", "keyboard_interrupt", "poison", "os_exit"]
@@ -127,6 +129,12 @@ def register(app: Celery) -> None:
     def limited(task: celery.Task, drill_id: str, number: int, *_: Any) -> int:
         return drill(task, drill_id, number, 500)
 
+    def unique(task: celery.Task, name: str) -> int:
+        version = int(task.backend.client.get(key(name)) or 0)
+        time.sleep(0.1)
+        return version
+
     options = {"ignore_result": False, **BUILT_IN}
     app.task(name=DRILL, **options)(drill)
     app.task(name=LIMITED, concurrency_limit=LIMIT, concurrency_key="{drill_id}", **options)(limited)
+    app.task(name=UNIQUE, unique_key="{name}", **options)(unique)

@@ -38,7 +38,7 @@ EXPECTED: Final = "clusterkit:expected"
 SENT: Final = "clusterkit-sent"
 _FINAL, CAPACITY = "ended", "room"  # legacy report keys that older workers and exporters use
 #: Fields of `Counts` that are stored only if they are not zero.
-_OPTIONAL: Final = ("deferred",)
+_OPTIONAL: Final = ("deferred", "deduplicated")
 
 #: Upper bounds of the histogram buckets in seconds. A final bucket holds the rest.
 BOUNDS: Final = (0.01, 0.05, 0.25, 1.0, 5.0, 30.0, 120.0, 600.0, 3600.0)
@@ -81,6 +81,8 @@ class Counts:
     retried: int = 0
     deferred: int = 0
     """Messages that were republished with a delay because of their key."""
+    deduplicated: int = 0
+    """Calls that got the result of another run. They also count as started and succeeded."""
     waited: Histogram = field(default_factory=Histogram)
     """The time from the publish or the ETA to the start."""
     ran: Histogram = field(default_factory=Histogram)
@@ -164,6 +166,11 @@ class Counters:
         """Count a message that has to wait for its key."""
         with self._lock:
             self._of(task).deferred += 1
+
+    def deduplicated(self, task: str) -> None:
+        """Count a call that gets the result of another run."""
+        with self._lock:
+            self._of(task).deduplicated += 1
 
     def ran(self) -> tuple[int, float]:
         """Return the number of successful tasks and their total run time in seconds."""

@@ -16,7 +16,13 @@ if TYPE_CHECKING:
 
 #: Header: when a worker first saw the message, as a Unix time on the result store's clock.
 SINCE: Final = "clusterkit-waiting-since"
-OPTIONS: Final = ("concurrency_limit", "concurrency_key")
+#: Request field that the worker sets: the name and token of a unique run's lease, or the shared result.
+UNIQUE: Final = "clusterkit-unique"
+OPTIONS: Final = ("concurrency_limit", "concurrency_key", "unique_key", "debounce", "debounce_max_wait")
+#: The default `debounce_max_wait`, as a multiple of `debounce`.
+_MAX_WAIT_FACTOR: Final = 10
+#: The largest `debounce` and `debounce_max_wait` in seconds: 30 days.
+_LONGEST: Final = 30 * 86_400
 
 
 class TaskKeyError(ValueError):
@@ -30,9 +36,18 @@ class Rules:
     signature: inspect.Signature
     concurrency_limit: int | None
     concurrency_key: str | None
+    unique_key: str | None
+    debounce: float | None
+    debounce_max_wait: float | None
 
-    def key(self, template: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
-        """Return ``template`` filled with a call's arguments, including their defaults.
+    @property
+    def waits(self) -> tuple[float, float]:
+        """The seconds without a new call after which a unique task starts, and the longest such wait."""
+        quiet = self.debounce or 0
+        return quiet, self.debounce_max_wait or _MAX_WAIT_FACTOR * quiet
+
+    def key(self, template: str | None, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+        """Return ``template`` filled with a call's arguments, including their defaults. None means all.
 
         Raises:
             TaskKeyError: the task does not take these arguments, or they lack a part of the key.
@@ -40,6 +55,8 @@ class Rules:
         try:
             call = self.signature.bind(*args, **kwargs)
             call.apply_defaults()
+            if template is None:
+                return repr(call.arguments)
             return template.format_map({**call.arguments, **call.kwargs})
         except (TypeError, ValueError, LookupError, AttributeError) as error:
             problem = f"{type(error).__name__}: {error}"
@@ -65,6 +82,11 @@ def rules_of(tasks: Mapping[str, Any]) -> dict[str, Rules]:
     return found
 
 
+def is_unique(task: Any) -> bool:
+    """Return whether calls with the same key share a run. ``task`` is a task or its `Rules`."""
+    return any(getattr(task, option, None) is not None for option in ("unique_key", "debounce"))
+
+
 def _problems(rules: Rules) -> Iterable[str]:
     limit = rules.concurrency_limit
     if limit is None and rules.concurrency_key is not None:
@@ -72,6 +94,19 @@ def _problems(rules: Rules) -> Iterable[str]:
     if limit is not None and (type(limit) is not int or limit < 1):
         yield f"concurrency_limit must be a whole number of at least 1, not {limit!r}"
     yield from _template_problems("concurrency_key", rules.concurrency_key, rules.signature)
+    yield from _template_problems("unique_key", rules.unique_key, rules.signature)
+    yield from _debounce_problems(rules.debounce, rules.debounce_max_wait)
+
+
+def _debounce_problems(quiet: Any, longest: Any) -> Iterable[str]:
+    for option, value in (("debounce", quiet), ("debounce_max_wait", longest)):
+        if value is not None and not (type(value) in {int, float} and 0 < value <= _LONGEST):
+            yield f"{option} must be a number of seconds above 0 and up to {_LONGEST:,}, not {value!r}"
+            return
+    if longest is not None and quiet is None:
+        yield "debounce_max_wait needs debounce"
+    elif longest is not None and longest < quiet:
+        yield f"debounce_max_wait ({longest}) must not be less than debounce ({quiet})"
 
 
 def _template_problems(option: str, template: Any, signature: inspect.Signature) -> Iterable[str]:

@@ -3,6 +3,9 @@
 A running task holds a lease, which expires unless its worker renews it. A task that gets no lease waits in
 the broker. The line only estimates when each such task should return, and protects the oldest from starving.
 
+A unique task has a limit of 1, and each of its successful runs leaves a result. A waiting task takes that
+result instead of a lease if the run started after the task first asked, and thus after it was published.
+
 The scripts use the store's clock, in milliseconds, and only commands that the workers' ACL has always had.
 That is why they remove a member of a sorted set by its score.
 """
@@ -23,7 +26,7 @@ PREFIX: Final = "clusterkit:executions:key:"
 LIFETIME: Final = 45.0
 
 _COMMON: Final = """
-local STATE, LEASES, LINE, DUE = unpack(KEYS)
+local STATE, LEASES, LINE, DUE, RESULT = unpack(KEYS)
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 local KEPT = 3600
@@ -38,12 +41,13 @@ local function hold(token, lifetime)
   redis.call('EXPIRE', STATE, KEPT)
 end
 local function load() return cjson.decode(redis.call('GET', STATE) or '{}') end
-local function save(state) redis.call('SET', STATE, cjson.encode(state), 'EX', KEPT) end
+local function save(state) redis.call('SET', STATE, cjson.encode(state), 'EX', KEPT + (state.quiet or 0)) end
 """
 
 _ACQUIRE: Final = """
 local token, lifetime, task = ARGV[1], ARGV[2], ARGV[3]
 local limit, since, jitter = tonumber(ARGV[4]), tonumber(ARGV[5]), tonumber(ARGV[6])
+local quiet, longest = tonumber(ARGV[7]), tonumber(ARGV[8]) -- only for a unique task
 local state = load()
 -- The line's clock never goes back, even if the store's does.
 state.offset = math.max(state.offset or 0, (state.clock or 0) - now)
@@ -55,6 +59,23 @@ local function leave()
   remove(DUE, task)
   if state.claim and state.claim.task == task then state.claim = nil end
   save(state)
+end
+
+-- Milliseconds until the task may start, and until it must.
+local early, deadline = 0, 0
+if quiet then
+  local result = (state.succeeded or 0) > ticket and redis.call('GET', RESULT)
+  if result then
+    leave()
+    redis.call('EXPIRE', RESULT, KEPT + state.quiet)
+    return {ticket, 0, result}
+  end
+  state.quiet = math.ceil(quiet / 1000)
+  if not since then state.called = state.clock end
+  deadline = ticket + longest - state.clock
+  early = math.min((state.called or ticket) + quiet - state.clock, deadline)
+  -- A new call goes to the end of its queue once, so that workers see the queued duplicates before it runs.
+  if not since then early = math.max(early, 1) end
 end
 
 -- How much later than planned this task has returned: the time that it spent in its queue.
@@ -71,8 +92,8 @@ if state.claim and state.claim.expires < now then state.claim = nil end
 local claim = state.claim
 local yields = claim and claim.task ~= task and claim.ticket <= ticket
 local reserved = yields and claim.starts <= now and 1 or 0
-if redis.call('ZCOUNT', LEASES, 0, '+inf') + reserved < limit then
-  state.granted = now
+if early <= 0 and redis.call('ZCOUNT', LEASES, 0, '+inf') + reserved < limit then
+  state.granted, state.run = now, {token = token, started = state.clock}
   leave()
   hold(token, lifetime)
   return {ticket, 0}
@@ -80,7 +101,7 @@ end
 
 redis.call('ZADD', LINE, ticket, task)
 local ahead = redis.call('ZCOUNT', LINE, 0, ticket - 1)
-if ahead == 0 and not yields then
+if ahead == 0 and early <= 0 and not yields then
   -- Any task may take a free lease, until the oldest has been passed over for 5 s. Then a lease is kept for
   -- it. That lease is idle while the task is in its queue, so a slow queue extends the 5 s.
   local starts = claim and claim.task == task and claim.starts or now + 5000 + 10 * late
@@ -92,12 +113,14 @@ end
 if state.runtime then state.runtime = math.min(state.runtime, 500 * limit) end
 local stalled = (now - (state.granted or now)) / (state.runtime and 20 or limit)
 local pace = math.min(math.max(((state.runtime or 0) + 20) / limit, stalled), 500)
-local wait = (ahead - limit) * pace
+-- One run serves the whole line of a unique task, so its delays double instead.
+local wait = quiet and state.clock - ticket or (ahead - limit) * pace
+if deadline > 0 then wait = math.min(wait, deadline) end
 -- The cap makes a long line return at about 20 tasks per second.
 wait = math.min(wait, math.max(30000, 50 * redis.call('ZCOUNT', LINE, 0, '+inf'))) * jitter
 -- Enough tasks must be about to return, even if the tasks ahead of this one no longer exist.
 if ahead == 0 or redis.call('ZCOUNT', DUE, now + 1, now + 2000) < 1000 / pace then wait = 0 end
-local seconds = math.max(math.floor(wait / 1000), 1)
+local seconds = math.max(math.floor(wait / 1000), math.ceil(early / 1000), 1)
 redis.call('ZADD', DUE, now + 1000 * seconds, task)
 redis.call('EXPIRE', LINE, KEPT + seconds)
 redis.call('EXPIRE', DUE, KEPT + seconds)
@@ -118,6 +141,16 @@ if runtime then
 end
 """
 
+# If a failover has lost the run's start, it is unknown which calls came before it.
+_SHARE: Final = """
+local state = load()
+if state.run and state.run.token == ARGV[1] then
+  state.succeeded = state.run.started
+  redis.call('SET', RESULT, ARGV[2], 'EX', KEPT + state.quiet)
+  save(state)
+end
+"""
+
 
 @dataclass(frozen=True)
 class Lease:
@@ -126,12 +159,14 @@ class Lease:
     name: str
     limit: int
     token: str = field(default_factory=lambda: uuid.uuid4().hex)
+    waits: tuple[float, ...] = ()
+    """Only for a unique task: its ``debounce`` and ``debounce_max_wait`` in seconds, or zeros."""
 
     @classmethod
-    def of(cls, task: str, option: str, key: str, limit: int) -> Lease:
+    def of(cls, task: str, option: str, key: str, limit: int, waits: tuple[float, ...] = ()) -> Lease:
         """Return a new lease for a ``key`` of ``task``. The key is hashed, because it may be secret."""
         digest = hashlib.sha256(key.encode(errors="backslashreplace")).hexdigest()[:32]
-        return cls(f"{PREFIX}{task}:{option}:{digest}", limit)
+        return cls(f"{PREFIX}{task}:{option}:{digest}", limit, waits=waits)
 
 
 class Answer(NamedTuple):
@@ -140,15 +175,23 @@ class Answer(NamedTuple):
     since: float
     """The Unix time, on the store's clock, at which the task first asked."""
     wait: int
-    """The seconds after which the task should ask again, or 0 if it has the lease."""
+    """The seconds after which the task should ask again, or 0 if it has the lease or a `result`."""
+    result: bytes | None = None
+    """What another run has passed to `share`. The task must use it instead of running."""
 
 
 def acquire(store: Any, lease: Lease, task_id: str, since: float | None) -> Answer:
     """Take ``lease``, or put the task in line. ``since`` is from the task's previous `Answer`, if any."""
     jitter = random.uniform(0.7, 1)  # noqa: S311 - spreads the tasks that return
     ticket = "" if since is None else round(since * 1000)
-    reply = _call(store, _ACQUIRE, lease, LIFETIME * 1000, task_id, lease.limit, ticket, jitter)
+    waits = [round(seconds * 1000) for seconds in lease.waits]
+    reply = _call(store, _ACQUIRE, lease, LIFETIME * 1000, task_id, lease.limit, ticket, jitter, *waits)
     return Answer(reply[0] / 1000, *reply[1:])
+
+
+def share(store: Any, lease: Lease, result: bytes) -> None:
+    """Keep the ``result`` of a unique task's run for an hour, for the calls that asked before it started."""
+    _call(store, _SHARE, lease, result)
 
 
 def update(store: Any, renew: Collection[Lease], release: Collection[tuple[Lease, float | None]]) -> None:
@@ -162,5 +205,5 @@ def update(store: Any, renew: Collection[Lease], release: Collection[tuple[Lease
 
 
 def _call(store: Any, script: str, lease: Lease, *args: Any) -> Any:
-    keys = [f"{lease.name}:{part}" for part in ("state", "leases", "line", "due")]
+    keys = [f"{lease.name}:{part}" for part in ("state", "leases", "line", "due", "result")]
     return store.eval(_COMMON + script, len(keys), *keys, lease.token, *args)

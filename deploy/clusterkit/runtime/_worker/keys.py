@@ -100,8 +100,9 @@ class Keys:
         if request.revoked():
             raise TaskRevokedError(request.id)
         rules, fields = self.rules[request.type], request.request_dict
+        wanted = self._leases_of(request, rules)
         with self._lock:
-            since, wait = self._acquire(request, self._leases_of(request, rules))
+            since, wait, result = self._acquire(request, wanted)
         if wait:
             self._delay(request, since, wait).execute(pool)
             counters.deferred(request.type)
@@ -110,12 +111,23 @@ class Keys:
             fields["delivery_info"]["redelivered"] = True
         for header in (SINCE, DELIVERIES):  # a retry would copy them
             fields.pop(header, None)
+        if task_keys.is_unique(rules):
+            fields[task_keys.UNIQUE] = result or [wanted[0].name, wanted[0].token]
+        if result:
+            logger.info("Task %s[%s] is skipped: it gets the result of a later run", request.name, request.id)
+            counters.deduplicated(request.type)
         return self._run(request, pool, options)
 
     @staticmethod
     def _leases_of(request: Any, rules: task_keys.Rules) -> list[Lease]:
-        key = rules.key(rules.concurrency_key or "", request.args, request.kwargs)
-        return [Lease.of(request.type, "limit", key, rules.concurrency_limit or 1)]
+        wanted = []
+        if task_keys.is_unique(rules):
+            key = rules.key(rules.unique_key, request.args, request.kwargs)
+            wanted.append(Lease.of(request.type, "unique", key, 1, rules.waits))
+        if rules.concurrency_limit:
+            key = rules.key(rules.concurrency_key or "", request.args, request.kwargs)
+            wanted.append(Lease.of(request.type, "limit", key, rules.concurrency_limit))
+        return wanted
 
     def _acquire(self, request: Any, wanted: list[Lease]) -> leases.Answer:
         """Take all ``wanted`` leases for ``request``, or none."""
@@ -126,8 +138,10 @@ class Keys:
             return answer._replace(wait=self._outage_delay())
         try:
             for position, lease in enumerate(wanted):
-                answer = leases.acquire(self._store, lease, request.id, answer.since)
-                if answer.wait:
+                found = leases.acquire(self._store, lease, request.id, answer.since)
+                # Each key has its own clock, and a unique task's result depends on the first.
+                answer = found._replace(since=answer.since) if position else found
+                if answer.wait or answer.result:
                     self._ended += [(taken, None) for taken in wanted[:position]]
                     self._update([])
                     return answer

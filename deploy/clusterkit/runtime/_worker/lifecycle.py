@@ -40,7 +40,7 @@ from clusterkit.runtime._config import size_limits
 from clusterkit.runtime._config.counters import SENT, Histogram, counters
 from clusterkit.runtime._config.pauses import REDELIVERED
 from clusterkit.runtime._store import rejections
-from clusterkit.runtime._worker import duplicates, failures, redelivery, requeue, revokes, validation
+from clusterkit.runtime._worker import duplicates, failures, redelivery, requeue, revokes, unique, validation
 from clusterkit.runtime._worker.failed_tasks import KeptRequest
 
 if TYPE_CHECKING:
@@ -187,7 +187,7 @@ class Lifecycle(BaseConsumer):
                     task,
                     hostname,
                     whole=functools.partial(cls._wrap_tracer, task),
-                    body=cls._wrap_body,
+                    body=unique.wrap_body(task, cls._wrap_body),
                     handlers=failures.log_errors,
                     in_pool_process=in_pool_process,
                 )
@@ -195,6 +195,7 @@ class Lifecycle(BaseConsumer):
     @staticmethod
     def _wrap_tracer(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
         """Wrap Celery's tracer to skip revoked tasks and duplicates, and to survive any exception."""
+        run = unique.wrap_tracer(task, run)
         if failures.instrument:
             run = failures.instrument(task, run)
         marks = revokes.marks

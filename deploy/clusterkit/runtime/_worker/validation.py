@@ -248,7 +248,7 @@ SET_BY_WORKER: Final = frozenset(
     {
         *("id", "task", "args", "kwargs", "properties", "reply_to", "correlation_id", "hostname"),
         *("delivery_info", "is_eager", "called_directly", "loglevel", "logfile"),
-        *("time_limit", "soft_time_limit"),
+        *("time_limit", "soft_time_limit", task_keys.UNIQUE),
     }
 )
 #: Methods of ``task.request`` that a header with the same name would shadow.

@@ -107,6 +107,12 @@ METRICS: Final[dict[str, Metric]] = {
     "clusterkit_tasks_deferred_total": Metric(
         "counter", _TASK, "Number of times that a task was sent back to the broker to wait for its key."
     ),
+    "clusterkit_tasks_deduplicated_total": Metric(
+        "counter",
+        _TASK,
+        "Number of calls of a unique or debounced task that got the result of another run. They also count as"
+        " started and succeeded.",
+    ),
     "clusterkit_task_wait_seconds": Metric(
         "histogram", _TASK, "Time from a task's submission (or its ETA, if it has one) until its start."
     ),
@@ -338,7 +344,7 @@ def _of_worker(worker: tuple[str, str], report: Report) -> Iterator[Value]:
         yield "clusterkit_worker_loop_blocked_seconds_total", worker, (report.blocked,)
     for task, counted in report.tasks.items():
         labels = (*worker, task)
-        for what in ("started", "redelivered", "succeeded", "failed", "retried", "deferred"):
+        for what in ("started", "redelivered", "succeeded", "failed", "retried", "deferred", "deduplicated"):
             yield f"clusterkit_tasks_{what}_total", labels, (getattr(counted, what),)
         if counted.started:  # histograms have five times as many series as the counters
             yield "clusterkit_task_wait_seconds", labels, _buckets(counted.waited)

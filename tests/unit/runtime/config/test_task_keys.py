@@ -38,6 +38,11 @@ def test_a_task_without_options_has_no_rules() -> None:
         ({"concurrency_limit": 1, "concurrency_key": "{0}"}, "must name an argument"),
         ({"concurrency_limit": 1, "concurrency_key": "{tenant"}, "not a format string"),
         ({"concurrency_limit": 1, "concurrency_key": ["tenant"]}, "must be a string"),
+        ({"unique_key": "{user}"}, "unique_key '{user}' names the unknown argument"),
+        ({"debounce": 0}, "above 0"),
+        ({"debounce": "5"}, "not '5'"),
+        ({"debounce_max_wait": 5}, "needs debounce"),
+        ({"debounce": 6, "debounce_max_wait": 5}, "must not be less than debounce"),
     ],
 )
 def test_refuses_an_invalid_option_with_the_tasks_name(options: dict[str, Any], problem: str) -> None:
@@ -63,3 +68,8 @@ def test_key_may_name_an_item_or_any_keyword_argument() -> None:
 def test_arguments_that_do_not_fit_the_key_are_an_error(args: list[Any]) -> None:
     with pytest.raises(TaskKeyError, match=r"tenant\[id\]"):
         rules(concurrency_limit=1)["export"].key("{tenant[id]}", args, {})
+
+
+def test_debounce_without_a_key_compares_all_arguments() -> None:
+    key = rules(debounce=1)["export"].key
+    assert key(None, [7], {}) == key(None, [], {"tenant": 7, "kind": "csv"}) != key(None, [7, "pdf"], {})

@@ -110,3 +110,80 @@ def test_a_line_of_purged_tasks_does_not_delay_a_new_task(store: Store) -> None:
     key.client.zadd(f"{key.name}:line", dict.fromkeys(purged, 1))
     key.client.zadd(f"{key.name}:due", dict.fromkeys(purged, 2**42))
     assert key.ask("new").wait == 1
+
+
+class UniqueKey(Key):
+    """The key of a unique task."""
+
+    def __init__(self, store: Store, debounce: float = 0, max_wait: float = 0) -> None:
+        super().__init__(store, 1)
+        self.waits = (debounce, max_wait)
+
+    def ask(self, task: str, **_: Any) -> Answer:
+        if task in self.since:
+            self.skip(0.01)  # it was in the broker meanwhile
+        return super().ask(task, waits=self.waits)
+
+    def skip(self, seconds: float) -> None:
+        self.change(offset=self.state["offset"] + round(seconds * 1000))
+
+    def succeed(self, task: str) -> None:
+        leases.share(self.client, self.leases[task], task.encode())
+        self.release(task)
+
+
+def test_a_call_gets_only_the_result_of_a_run_that_started_after_it(store: Store) -> None:
+    key = UniqueKey(store)
+    assert key.starts("a before a during before") == [False, False, True, False, False]
+    key.succeed("a")
+    assert key.ask("before").result == b"a"
+    assert key.ask("during")[1:] == (0, None)
+
+
+def test_a_waiting_call_runs_if_the_run_fails(store: Store) -> None:
+    key = UniqueKey(store)
+    key.starts("a b a")
+    key.release("a")
+    assert key.ask("b")[1:] == (0, None)
+
+
+def test_a_later_call_is_not_skipped_after_the_stores_clock_went_back(store: Store) -> None:
+    key = UniqueKey(store)
+    key.ask("a")
+    key.skip(3_600)
+    key.ask("a")
+    key.succeed("a")
+    key.change(offset=0)
+    assert key.ask("b").result is None
+    assert key.ask("b")[1:] == (0, None)
+
+
+def test_a_run_whose_start_was_lost_shares_no_result(store: Store) -> None:
+    key = UniqueKey(store)
+    key.starts("a b")
+    before = key.client.get(f"{key.name}:state")
+    key.ask("a")
+    key.client.set(f"{key.name}:state", before)
+    key.succeed("a")
+    assert key.ask("b")[1:] == (0, None)
+
+
+def test_a_debounced_task_waits_for_a_pause_in_the_calls(store: Store) -> None:
+    key = UniqueKey(store, debounce=1_000, max_wait=9_000)
+    assert key.ask("a").wait == 1_000
+    key.skip(900)
+    key.ask("b")
+    key.skip(900)
+    assert key.starts("a") == [False]
+    key.skip(100)
+    assert key.starts("a") == [True]
+
+
+def test_a_debounced_task_starts_after_its_maximum_wait(store: Store) -> None:
+    key = UniqueKey(store, debounce=1_000, max_wait=1_500)
+    key.ask("a")
+    key.skip(900)
+    key.ask("b")
+    assert 0 < key.ask("a").wait <= 600
+    key.skip(600)
+    assert key.starts("a") == [True]

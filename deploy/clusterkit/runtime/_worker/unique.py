@@ -1,0 +1,71 @@
+"""The pool's part in unique and debounced tasks: shares a run's result, and uses it for skipped calls.
+
+A skipped call passes through Celery's tracer with only its body replaced. Its result is therefore stored in
+whichever backend the task has, and its callbacks, chain and chord continue as usual.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from celery.utils.log import get_logger
+from kombu.serialization import dumps, loads, prepare_accept_content
+from kombu.utils.encoding import str_to_bytes
+
+from clusterkit.runtime._config.task_keys import UNIQUE, is_unique
+from clusterkit.runtime._store import backend, leases
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from clusterkit.runtime._compat.tracer import Wrapper
+
+logger = get_logger(__name__)
+
+#: Bytes in a shared result. The main process reads it once for each skipped call.
+_MAX_RESULT: Final = 2**20
+
+
+def wrap_body(task: Any, wrap: Wrapper) -> Wrapper:
+    """Extend ``wrap``, so that a skipped call of ``task`` returns the shared result instead of running."""
+
+    def wrap_or_skip(function: Callable[..., Any]) -> Callable[..., Any]:
+        body = wrap(function)
+
+        def call(*args: Any, **kwargs: Any) -> Any:
+            shared = task.request.get(UNIQUE)
+            if shared is None:
+                return body(*args, **kwargs)
+            content_type, encoding, data = shared.split(b"\n", 2)
+            accept = prepare_accept_content([task.app.conf.result_serializer])
+            return loads(data, content_type.decode(), encoding.decode(), accept=accept)
+
+        return body if function == task.before_start else call
+
+    return wrap_or_skip if is_unique(task) else wrap
+
+
+def wrap_tracer(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap Celery's tracer of ``task`` to share the result of each successful run."""
+
+    def trace(uuid: str, args: Any, kwargs: Any, request: Any = None) -> Any:
+        if not isinstance((request or {}).get(UNIQUE), list):
+            return run(uuid, args, kwargs, request)
+        name, token = request.pop(UNIQUE)  # a retry would copy it
+        outcome = run(uuid, args, kwargs, request)
+        if not outcome.info and outcome.runtime is not None:
+            try:
+                _share(task, leases.Lease(name, 1, token), outcome.retval)
+            except Exception as error:  # noqa: BLE001 - the task has succeeded
+                logger.warning("the duplicates of task %s[%s] will run too: %r", task.name, uuid, error)
+        return outcome
+
+    return trace if is_unique(task) else run
+
+
+def _share(task: Any, lease: leases.Lease, result: Any) -> None:
+    encoded = b"\n".join(map(str_to_bytes, dumps(result, task.app.conf.result_serializer)))
+    if len(encoded) > _MAX_RESULT:
+        raise ValueError(f"its result has {len(encoded):,} bytes, but at most {_MAX_RESULT:,} are shared")
+    if store := backend.store_of(task.app):
+        leases.share(store.fail_fast_client, lease, encoded)
