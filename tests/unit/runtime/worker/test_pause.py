@@ -11,7 +11,7 @@ from fuzz import Fuzzed
 from steppedworker import Start, Worker
 
 from clusterkit.runtime._config import pauses
-from clusterkit.runtime._worker import pause, rates, resize
+from clusterkit.runtime._worker import pause, republish, resize
 
 
 class Node:
@@ -30,7 +30,7 @@ class Node:
         monkeypatch.setattr(resize, "update_prefetch", lambda _: None)
         monkeypatch.setattr(resize, "update_prefetch_soon", lambda _: None)
         monkeypatch.setattr(pause, "_STEP", 0.01)
-        monkeypatch.setattr(rates, "publish", self._publish)
+        monkeypatch.setattr(republish, "publish", self._publish)
 
     def _publish(self, _body: Any, headers: dict[str, Any], _properties: Any) -> str:
         self.copies.append(headers)
