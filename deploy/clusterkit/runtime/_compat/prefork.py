@@ -90,9 +90,9 @@ class Pool(_Pool):
 
     def on_job_ready(self, job: Any, i: Any, obj: Any, inqW_fd: int) -> None:  # noqa: N803 - billiard's names
         """Handle a finished job. Replace the job's process if it has reached its task or memory limit."""
-        super().on_job_ready(job, i, obj, inqW_fd)
         conclude = getattr(self._cache.get(job), "conclude", None)
-        tasks = conclude() if conclude else 1
+        tasks = conclude() if conclude else 1  # first: it may write a job to an idle process
+        super().on_job_ready(job, i, obj, inqW_fd)
         process = self._fileno_to_inq.get(inqW_fd)
         if process is None or inqW_fd not in self._all_inqueues or self._state != RUN:
             return
