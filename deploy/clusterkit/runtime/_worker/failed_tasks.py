@@ -112,7 +112,7 @@ class KeptRequest(BaseRequest):
                 self.release()
 
     def _is_wanted(self, error: BaseException) -> bool:
-        is_expected = isinstance(error, tuple(self.task.throws or ()))
+        is_expected = isinstance(error, self.task.throws or ())
         return bool(self.app.conf.get("clusterkit_cluster_file")) and not (
             is_expected or self.type in _NOT_KEPT
         )

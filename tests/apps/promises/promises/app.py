@@ -163,12 +163,13 @@ def fail_until(task: celery.Task, gate: str, values: list[str]) -> list[str]:
     raise LookupError(f"closed: {gate}")
 
 
-for name, options in {
+_VARIANTS: dict[str, dict[str, Any]] = {
     "fail_until": {},
     "fail_until_acked_early": {"acks_late": False},
     "fail_until_ignored": {"ignore_result": True},
     "fail_until_retried": {"autoretry_for": (LookupError,), "max_retries": 1, "default_retry_delay": 0},
-    "fail_until_expected": {"throws": (LookupError,)},
+    "fail_until_expected": {"throws": LookupError},
     "fail_until_dead": {"acks_on_failure": False},
-}.items():
+}
+for name, options in _VARIANTS.items():
     app.task(bind=True, name=f"promises.app.{name}", **options)(fail_until)
