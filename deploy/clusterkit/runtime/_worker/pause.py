@@ -25,6 +25,7 @@ from redis.exceptions import RedisError
 from clusterkit.runtime._compat.internals import snapshot
 from clusterkit.runtime._config import pauses
 from clusterkit.runtime._config.queues import EXCHANGE, named
+from clusterkit.runtime._store.backend import store_of
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util.backoff import Backoff
 from clusterkit.runtime._worker import republish, requeue, resize
@@ -58,7 +59,8 @@ class Pauses:
 
     def __init__(self, consumer: _Consumer) -> None:
         self._consumer = consumer
-        cluster = consumer.app.conf.get("clusterkit_cluster_file")
+        # An app that has replaced the cluster's result backend by force may have no access to the store.
+        cluster = consumer.app.conf.get("clusterkit_cluster_file") if store_of(consumer.app) else None
         self._names: tuple[str, ...] = cluster.queues if cluster else ()
         self._store = cluster and store_client(cluster, retry_for=0, timeout=_STORE_TIMEOUT)
         #: Paused queue -> when the node learned of the pause, on the monotonic clock.
