@@ -56,7 +56,7 @@ SPAN: Final = 0.05
 #: A task takes the fast path if the busy pool would finish one every so many seconds, or more often. At lower
 #: rates the main process has time to parse the messages while tasks run, which starts them sooner: with two
 #: processes and tasks of 10 ms, the pool's capacity was 2.5 % higher.
-FAST_PATH_INTERVAL: Final = 0.002
+FAST_PATH_INTERVAL = 0.002
 #: Weight of the newest measurement in a task's expected duration.
 _WEIGHT: Final = 0.3
 #: Batches that can run at once. Further processes get one task at a time.
@@ -266,6 +266,7 @@ class Batching(requeue.Backlog, Settling, Protocol):
 
     batches: Batches | None
     fast_path: FastPath
+    event_dispatcher: Any
     settle_unparsed: Callable[[list[Delivery], lifecycle.Totals], bool]
 
 
@@ -460,7 +461,10 @@ class Batches:
             task_log.write(result[2])
             self._record_duration([*batch.settled, batch.requests[0].type], result[0])
 
-        shared = lifecycle.shared_state(self._consumer, requests) if Delivery in map(type, requests) else None
+        shared = None
+        if Delivery in map(type, requests):
+            accept, events = self._consumer.task_consumer.accept, self._consumer.event_dispatcher
+            shared = lifecycle.shared_state(accept, events, requests)
         result = self._consumer.boundary.apply_unguarded(
             run,
             args=(batch.slot, [_job_of(each) for each in requests], shared),

@@ -405,9 +405,8 @@ class Shared(NamedTuple):
     """The first of the values of the worker's logical clock that are reserved for this batch."""
 
 
-def shared_state(consumer: Lifecycle, batch: list[Any]) -> Shared:
-    """Return the argument of `parse` for the messages in ``batch``. For the main process."""
-    accept, events = consumer.task_consumer.accept, consumer.event_dispatcher
+def shared_state(accept: Collection[str] | None, events: Any, batch: list[Any]) -> Shared:
+    """Return the argument of `parse` for ``batch``. ``events`` is the main process's event dispatcher."""
     if not (events and events.enabled and (not events.groups or "task" in events.groups)):
         return Shared(accept, (), "", 0)
     count = _EVENTS * len(batch)

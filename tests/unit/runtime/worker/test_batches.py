@@ -372,7 +372,12 @@ def test_a_message_on_the_fast_path_crosses_at_most_seven_runtime_modules(
         deliver("a")
         worker.until(lambda: consumer.fast_path_count == 1)
         apply = consumer.boundary.apply_unguarded
-        consumer.boundary.apply_unguarded = lambda *a, **job: jobs.append(job["args"]) or apply(*a, **job)
+
+        def record(*target: Any, **job: Any) -> Any:
+            jobs.append(job["args"])
+            return apply(*target, **job)
+
+        consumer.boundary.apply_unguarded = record
         with runtime_modules() as crossed:
             deliver("b c d")
             worker.until(lambda: consumer.fast_path_count == 4)
