@@ -22,7 +22,7 @@ PREFIX: Final = f"{_METRICS}paused:"
 #: The control command, and the key in ``inspect stats``. Both give `_worker.pause.Pauses.state`.
 COMMAND: Final = "sync_pauses"
 STATS: Final = "clusterkit_pauses"
-#: Header of a message that a node republished at a pause: the original message was a redelivery.
+#: Header of a message that a node republished: the original message was a redelivery.
 REDELIVERED: Final = "clusterkit-redelivered"
 
 

@@ -16,6 +16,8 @@ if TYPE_CHECKING:
 
 #: Header: when a worker first saw the message, as a Unix time on the result store's clock.
 SINCE: Final = "clusterkit-waiting-since"
+#: Header: the redeliveries of the task's earlier messages. The broker counts each message from zero.
+DELIVERIES: Final = "clusterkit-deliveries"
 #: Request field that the worker sets: the name and token of a unique run's lease, or the shared result.
 UNIQUE: Final = "clusterkit-unique"
 OPTIONS: Final = ("concurrency_limit", "concurrency_key", "unique_key", "debounce", "debounce_max_wait")

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 import redis.exceptions
 
-from clusterkit.runtime._config import failure_record
+from clusterkit.runtime._config import failure_record, task_keys
 from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._config.x_death import DEATHS, identity
 from clusterkit.runtime._store import rejections, settled
@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 #: The number of rejection records to fetch per request.
 _BATCH: Final = 200
 _STORE_TIMEOUT: Final = 2.0  # seconds
+#: With its old place in line, a unique task would take the result of a run from before the replay.
+_NOT_REPLAYED: Final = frozenset({failure_record.HEADER, task_keys.SINCE, task_keys.DELIVERIES})
 
 Report = Callable[[str], None]
 
@@ -135,7 +137,7 @@ class Results:
 
 def _for_replay(dead: DeadLetter) -> Message:
     message = dead.message.without_deaths()
-    kept = {name: value for name, value in message.headers.items() if name != failure_record.HEADER}
+    kept = {name: value for name, value in message.headers.items() if name not in _NOT_REPLAYED}
     headers: dict[str, Any] = {} if dead.failure else {DEATHS: dead.times}
     if dead.has_expired:
         headers["expires"] = None

@@ -24,12 +24,12 @@ from clusterkit.runtime._compat import prefork
 from clusterkit.runtime._compat.request import replace_execution
 from clusterkit.runtime._config import task_keys
 from clusterkit.runtime._config.counters import counters
-from clusterkit.runtime._config.task_keys import SINCE
+from clusterkit.runtime._config.task_keys import DELIVERIES, SINCE
 from clusterkit.runtime._store import leases
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._store.leases import Lease
 from clusterkit.runtime._worker import redelivery
-from clusterkit.runtime._worker.republish import DELIVERIES, Delay
+from clusterkit.runtime._worker.republish import Delay
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
@@ -85,6 +85,8 @@ class Keys:
         """Make ``request`` ask for its leases when the pool has a slot for it."""
         if getattr(request, "is_republished", False):  # by its rate limit
             return
+        if request in self._runs:  # a pause took it from the pool's queue
+            self.release(request)
         request.is_republished = True  # it may be, so it must not join a batch
         replace_execution(request, functools.partial(self._execute, request))
         if not self._is_checking:
@@ -97,6 +99,7 @@ class Keys:
 
     def _execute(self, request: Any, pool: Any, **options: Any) -> Any:
         replace_execution(request, None)  # breaks the reference cycle
+        request.is_republished = False  # so that `prepare` applies again if the request is admitted again
         if request.revoked():
             raise TaskRevokedError(request.id)
         rules, fields = self.rules[request.type], request.request_dict

@@ -24,9 +24,10 @@ from celery.worker.state import task_reserved
 
 from clusterkit.runtime._compat.delays import broker_can_delay
 from clusterkit.runtime._compat.request import replace_execution
+from clusterkit.runtime._config.task_keys import DELIVERIES
 from clusterkit.runtime._store import backend
 from clusterkit.runtime._store.connection import store_client
-from clusterkit.runtime._worker.republish import DELIVERIES, Delay, DeliveredTooOftenError
+from clusterkit.runtime._worker.republish import Delay, DeliveredTooOftenError
 from clusterkit.runtime._worker.requeue import Backlog
 
 if TYPE_CHECKING:

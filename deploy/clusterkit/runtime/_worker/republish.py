@@ -19,15 +19,15 @@ from kombu.exceptions import OperationalError
 
 from clusterkit.runtime._compat.delays import delayed_key
 from clusterkit.runtime._config import x_death
+from clusterkit.runtime._config.pauses import REDELIVERED
 from clusterkit.runtime._config.queues import DELAY_EXCHANGE
+from clusterkit.runtime._config.task_keys import DELIVERIES
 
 if TYPE_CHECKING:
     from clusterkit.runtime._worker.error_boundary import ErrorBoundary
 
 logger = get_logger(__name__)
 
-#: Header: the redeliveries of the task's earlier messages. The broker counts each message from zero.
-DELIVERIES: Final = "clusterkit-deliveries"
 #: The default `delivery_limit`. A worker does not know a queue's actual limit.
 _MAX_DELIVERIES: Final = 20
 #: Headers in which RabbitMQ counts the deliveries of one message.
@@ -62,6 +62,8 @@ class Delay:
             seconds = min(seconds, request.expires.timestamp() - time.time() + 1)
         self._boundary, self._request, self._reason = boundary, request, reason
         self._headers, self._due = {**old, **headers, DELIVERIES: deliveries}, time.monotonic() + seconds
+        if request.delivery_info.get("redelivered"):  # or a task that has already succeeded would run again
+            self._headers[REDELIVERED] = True
 
     def execute(self, pool: Any, **_: Any) -> None:
         """Publish the copy in ``pool``. This stands in for the request's ``execute_using_pool``."""

@@ -27,7 +27,7 @@ from clusterkit.runtime._compat.wire import UNREADABLE
 from clusterkit.runtime._config import task_keys
 from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._config.publish_ids import FIRST_SENT
-from clusterkit.runtime._worker import rates, republish
+from clusterkit.runtime._worker import rates
 
 if TYPE_CHECKING:
     from kombu import Message
@@ -239,7 +239,7 @@ FIELDS: Final[dict[str, _Rule]] = {
     "x-acquired-count": _none_or(_number),
     task_keys.SINCE: _none_or(_seconds),
     rates.TURN: _none_or(_seconds),
-    republish.DELIVERIES: _none_or(_number),
+    task_keys.DELIVERIES: _none_or(_number),
     SENT: _none_or(_seconds),
     FIRST_SENT: _none_or(_seconds),
 }

@@ -15,6 +15,7 @@ from clusterkit.ops.inventory.model import Cluster
 from clusterkit.ops.queues import dead_letters, files
 from clusterkit.ops.queues.dead_letters import Replayed, Survey
 from clusterkit.ops.queues.transport import Message
+from clusterkit.runtime._config import task_keys
 from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._config.x_death import DEATHS
@@ -169,7 +170,7 @@ def test_replay_fails_if_it_skips_every_message(only: Message, cluster: Cluster,
 
 def test_replay_restores_the_original_headers_and_counts_deaths(cluster: Cluster, dead: DeadLetters) -> None:
     before: dict[str, Any] = {"expires": "2020-01-01T00:00:00+00:00", DEATHS: 3}
-    sent: dict[str, Any] = {SENT: 1.0}
+    sent: dict[str, Any] = {SENT: 1.0, task_keys.SINCE: 1.0, task_keys.DELIVERIES: 21}
     dead.queued = [dead_letter(1, mine=1), dead_letter(2, **before), dead_letter(3, **sent)]
     replay(cluster, force=True)
     *_, (_, last) = dead.replayed

@@ -74,6 +74,18 @@ def test_a_lease_is_released_before_the_message_is_settled(
     assert held(admin) == 0
 
 
+def test_a_task_can_be_withdrawn_from_the_pool_and_admitted_again(start_worker: Start, admin: Any) -> None:
+    """As when its queue is paused and resumed."""
+    worker = start_worker("threads")
+    worker.send("gate", gate="block")
+    worker.until(lambda: "gate" in worker.runs)
+    worker.send("a", "one")
+    (request,) = worker.consumer.boundary.withdraw()
+    worker.consumer.admit(request)
+    worker.release()
+    assert (worker.settled("a"), worker.runs, held(admin)) == (["ack"], ["gate", "a"], 0)
+
+
 def test_any_end_of_a_task_releases_its_lease(start_worker: Start, admin: Any) -> None:
     worker = start_worker()
     for name, task, action in (("a", "one", "reject"), ("b", "one", "die"), ("c", "timed", "block")):

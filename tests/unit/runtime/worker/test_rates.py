@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from clusterkit.runtime._worker import republish
+from clusterkit.runtime._config import task_keys
 from clusterkit.runtime._worker.rates import Limiter, Rate, Schedule
 
 START = 1_000_000_000.0
@@ -121,6 +121,6 @@ def test_gives_up_on_a_rate_limited_task_after_too_many_redeliveries() -> None:
     limiter = limiter_of(slots=2, boundary=boundary)
     rate = Rate(1 / 3_600, set())
     rate.schedule.starts = [time.time()]
-    request = Request(**{republish.DELIVERIES: 20, "x-delivery-count": 1})
+    request = Request(**{task_keys.DELIVERIES: 20, "x-delivery-count": 1})
     limiter.submit(request, rate)
     assert settled == [(request, "the task was redelivered 21 times")]
