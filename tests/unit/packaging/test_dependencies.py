@@ -19,6 +19,7 @@ BROUGHT_ALONG = {
     "billiard": "celery",
     "kombu": "celery",
     "pydantic-core": "pydantic",
+    "tornado": "flower",
 }
 #: Several distributions have a part of a package named so; this one requires the others.
 DISTRIBUTIONS = {**packages_distributions(), "opentelemetry": ["opentelemetry-sdk"]}

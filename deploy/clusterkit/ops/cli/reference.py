@@ -69,7 +69,6 @@ Everyday targets
   cluster-logs      Show the services' logs; FOLLOW=yes follows them.
   cluster-release   Roll out a new version of the app, one canary host first.
   cluster-rollback  Return to the previous release.
-  failed-list       List the tasks that failed, by error; failed-retry runs them again.
   dlq-list          List the tasks that no worker could run (dead letters).
   cluster-down      Stop the cluster and keep its data.
   cluster-destroy   Stop the cluster and delete its data.
