@@ -48,7 +48,7 @@ class Tasks(TaskConsumer):
         self.channel = broker
         self.no_ack = False
         self._live, self._cancelled, self.fits, self.first_prefetch = {}, {}, True, prefetch
-        self._fitted, self.paused, self._drained = False, set(), {}
+        self._fitted, self.paused, self.suspended, self._drained = False, set(), set(), {}
         self.tag_prefix, self._tags = "", iter("abcdefgh")
         broker.consumers["first"] = prefetch
         self.on_stopped = lambda _: None
