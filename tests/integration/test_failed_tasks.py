@@ -53,6 +53,16 @@ def runs(store: Any, result: AsyncResult) -> int:
     return int(store.llen(f"clusterkit:executions:{result.id}"))
 
 
+def value_after_retry(result: AsyncResult) -> Any:
+    """Wait for the stored success. ``get`` could still raise the failure that was announced before."""
+
+    def stored() -> Any:
+        return result.backend.get_task_meta(result.id, cache=False)
+
+    eventually(lambda: stored()["status"] == "SUCCESS", what="the retry has succeeded")
+    return stored()["result"]
+
+
 def kept(cluster: LocalCluster, gate: str, source: Source = FAILURES) -> list[DeadLetter]:
     found = dead_letters.read(cluster.model, Selection(source=source), print)
     return [one for _, one in found if gate in one.error]
@@ -86,7 +96,7 @@ def test_failures_on_every_pool_are_kept_and_a_retry_runs_each_once(
     done = json.loads(cluster.make("failed-retry", f"ERROR={gate}", "SINCE=1d", "JSON=1").stdout)
     assert done["replayed"] == len(sent)
     for (_, queue), result in sent.items():
-        assert result.get(timeout=WAIT_TIMEOUT) == [queue], "the arguments are those that were sent"
+        assert value_after_retry(result) == [queue], "the arguments are those that were sent"
         assert runs(store, result) == 2
     assert not kept(cluster, gate)
     assert audit.entries(cluster.model, 1)[0].command.startswith("failed retry")
@@ -124,7 +134,7 @@ def test_a_retry_resets_the_failures_of_a_chain_and_continues_it(
         assert app.backend.get_task_meta(last.id, cache=False)["status"] == "PENDING"
     finally:
         open_gate(store, f"{gate}-end")
-    assert last.get(timeout=WAIT_TIMEOUT) == "finished"
+    assert value_after_retry(last) == "finished"
 
 
 def test_two_copies_of_a_compressed_call_are_retried_once(
@@ -138,7 +148,7 @@ def test_two_copies_of_a_compressed_call_are_retried_once(
     open_gate(store, gate)
     retry(cluster, gate)
     app.send_task("promises.app.echo", queue="solo").get(timeout=WAIT_TIMEOUT)
-    assert (result.get(timeout=WAIT_TIMEOUT), runs(store, result), kept(cluster, gate)) == (["x"], 2, [])
+    assert (value_after_retry(result), runs(store, result), kept(cluster, gate)) == (["x"], 2, [])
 
 
 def test_commands_group_show_and_drop_without_revealing_hidden_arguments(
@@ -266,7 +276,7 @@ def test_50_failures_among_100000_successes_survive_a_restart_of_every_service(
     MEASUREMENTS.append(f"{fast} tasks on the fast path\n{cluster.make('failed-list', 'LIMIT=3').stdout}")
     open_gate(store, gate)
     cluster.make("failed-retry", f"ERROR={gate}")
-    assert [one.get(timeout=WAIT_TIMEOUT) for one in sent] == [["again"]] * 50
+    assert [value_after_retry(one) for one in sent] == [["again"]] * 50
     assert ({runs(store, one) for one in sent}, kept(cluster, gate)) == ({2}, [])
 
 

@@ -66,7 +66,8 @@ class Worker:
 
 
 @pytest.fixture
-def worker(monkeypatch: pytest.MonkeyPatch) -> Iterator[Worker]:
+def worker(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> Iterator[Worker]:
+    caplog.set_level("WARNING")  # Celery's logging set-up in an earlier test may have raised the level
     monkeypatch.setattr(memory.Transport, "global_state", virtual.BrokerState())
     monkeypatch.setattr(counters, "blocked", 0.0)
     with ExitStack() as stack:
