@@ -62,7 +62,7 @@ class Pauses:
         # An app that has replaced the cluster's result backend by force may have no access to the store.
         cluster = consumer.app.conf.get("clusterkit_cluster_file") if store_of(consumer.app) else None
         self._names: tuple[str, ...] = cluster.queues if cluster else ()
-        self._store = cluster and store_client(cluster, retry_for=0, timeout=_STORE_TIMEOUT)
+        self._store: Any = cluster and store_client(cluster, retry_for=0, timeout=_STORE_TIMEOUT)
         #: Paused queue -> when the node learned of the pause, on the monotonic clock.
         self.queues: dict[str, float] = {}
         #: Whether the pauses were read since the node connected. Until then, it consumes no queue.
