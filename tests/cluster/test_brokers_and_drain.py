@@ -66,6 +66,7 @@ def broker_pids(cluster: LabCluster) -> dict[str, int]:
     return {host: int(cluster.on(host, command)) for host in cluster.model.group("brokers")}
 
 
+@pytest.mark.long
 def test_refuses_broker_restart_while_another_broker_is_down_or_in_alarm(cluster: LabCluster) -> None:
     before = broker_pids(cluster)
     ctl = "/opt/clusterkit/bin/rabbitmqctl set_vm_memory_high_watermark"

@@ -27,6 +27,7 @@ def _drained(cluster: LocalCluster) -> Iterator[None]:
         cluster.make("cluster-undrain", HOST)
 
 
+@pytest.mark.long
 def test_restarting_the_only_broker_warns_that_clients_must_wait(cluster: LocalCluster, app: Celery) -> None:
     before = cluster.pid_of("rabbitmq")
     done = cluster.make("broker-restart")

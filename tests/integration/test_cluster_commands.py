@@ -247,6 +247,7 @@ def test_up_reports_a_port_in_use_and_its_setting_before_any_change(tmp_path: Pa
     other.make("cluster-destroy", "YES=1")
 
 
+@pytest.mark.long
 def test_a_refused_first_release_leaves_no_broker_behind(tmp_path: Path) -> None:
     other = new_cluster("itest-refused", tmp_path, port_base=PORT_BASE + 1000, celery_app="tasks.missing:app")
     try:

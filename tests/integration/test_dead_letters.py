@@ -347,6 +347,7 @@ main()
 """
 
 
+@pytest.mark.long
 def test_killed_load_resumes_where_it_stopped(cluster: LocalCluster, tmp_path: Path) -> None:
     file = tmp_path / "many.jsonl"
     put(cluster, DEAD_LETTERS, *(b"[[%d],{},{}]" % number for number in range(MANY)))

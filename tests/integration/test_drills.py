@@ -137,6 +137,7 @@ def test_unconfirmed_tasks_of_a_killed_producer_count_as_unknown(cluster: LocalC
     assert "<svg" in report.read_text()
 
 
+@pytest.mark.long
 def test_an_interrupted_drill_undoes_its_fault(cluster: LocalCluster, tmp_path: Path) -> None:
     def alarmed() -> bool:
         with cluster.broker() as broker:
