@@ -43,7 +43,7 @@ class _InheritingStack(LocalStack):
 
 
 def patch_task_stack() -> None:
-    """Let ``current_task`` follow a coroutine into other threads and asyncio tasks, after `inherit`."""
+    """Make ``current_task`` follow a coroutine into other threads and asyncio tasks, after `inherit`."""
     _state._task_stack.__class__ = _InheritingStack
 
 
