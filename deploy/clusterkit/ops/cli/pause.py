@@ -55,7 +55,7 @@ def resume(
     cluster: ClusterName = DEFAULT_CLUSTER,
     as_json: Json = False,
 ) -> None:
-    """Let the worker nodes start a paused queue's tasks again.
+    """Resume a paused queue, so that its tasks start again.
 
     Returns when every node has confirmed. Otherwise names the other nodes and exits with 7; the queue is
     resumed anyway.
