@@ -26,14 +26,14 @@ app = Celery("comparison")
 app.conf.task_routes = {AWAIT: {"queue": "asyncio"}}
 
 
-@app.task(name=CALL)
+@app.task(name=CALL, shared=False)
 def call(function: str, arguments: list[Any]) -> Any:
     """Call `function` (`module:function`), or raise `PermissionError` if it is not on the allowlist."""
     _allow(function)
     return comparison.invoke(function, arguments)
 
 
-@app.task(name=AWAIT)
+@app.task(name=AWAIT, shared=False)
 async def call_async(function: str, arguments: list[Any]) -> Any:
     """Do the same as `call`, on the event loop."""
     _allow(function)

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 from asgiref.sync import async_to_sync
-from celery import Celery, Task
+from celery import Celery, Task, _state
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
@@ -38,6 +38,9 @@ def work() -> None:
 def app(monkeypatch: pytest.MonkeyPatch) -> Celery:
     monkeypatch.delenv("CLUSTERKIT_CONFIG", raising=False)
     monkeypatch.setitem(NO_LOSS, "task_default_queue", DEFAULT)
+    # Celery adds the tasks of every imported module to each new app, unless they have `shared=False`.
+    builtins = {add for add in _state._on_app_finalizers if add.__module__ == "celery.app.builtins"}
+    monkeypatch.setattr(_state, "_on_app_finalizers", builtins)
     app = Celery("unit", set_as_current=False, task_default_queue="overridden")
     app.conf.task_routes = [only_b, {"routed.*": {"queue": "by-route"}, "keyed": {"routing_key": "by-key"}}]
     protect(configure(app))
@@ -53,7 +56,7 @@ def tasks(app: Celery) -> dict[str, str | None]:
     found: dict[str, str | None] = manifest(app)["tasks"]
     return {
         name: found[name] for name in ("a", "b", "routed.a", "routed.b", "keyed")
-    }  # plus the shared tasks
+    }  # plus the built-in tasks
 
 
 def test_a_task_has_the_queue_that_it_names_or_that_a_route_names(app: Celery) -> None:
