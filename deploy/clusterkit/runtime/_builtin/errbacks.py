@@ -61,7 +61,7 @@ def register(app: Celery) -> None:
 
 
 def _decoded(app: Celery, message: dict[str, Any]) -> dict[str, Any]:
-    """Return the request fields in the body of `message`, or none if the app cannot or may not decode it."""
+    """Return the request fields in the body of `message`; {} if it is invalid or not in `accept_content`."""
     with contextlib.suppress(Exception):  # a decoder may raise anything
         args, kwargs, embed = Message(
             base64.b64decode(message["body"]),

@@ -24,9 +24,10 @@ on_new_app: list[Callable[[Celery], object]] = []
 
 
 def _rarely_set(name: str) -> property:
-    """Return a property that finds the default of a setting quickly. It caches no value.
+    """Return a property that reads the setting ``name`` faster than Celery does, without caching its value.
 
-    Celery raises and catches a KeyError for each spelling of the name in each source of settings.
+    Celery is slow for a setting that has its default: it raises and catches a KeyError for each spelling of
+    the name in each source of settings.
     """
 
     @functools.cache
@@ -150,7 +151,10 @@ def hold(app: Celery, **settings: Any) -> None:
 
 
 def derive(app: Celery, settings: Callable[[], Mapping[str, Any]]) -> None:
-    """Apply ``settings()`` last, whenever the configuration of ``app`` is loaded. It may call `own`."""
+    """Assign the result of ``settings()`` to ``app.conf`` each time Celery loads the app's configuration.
+
+    These values override those of `hold`. ``settings`` may call `own` to read the app's original values.
+    """
     overrides = _Overrides.of(app)
     overrides.derive = settings
     if app.configured:
@@ -158,7 +162,7 @@ def derive(app: Celery, settings: Callable[[], Mapping[str, Any]]) -> None:
 
 
 def own(app: Celery) -> Settings:
-    """Load the configuration of ``app``, and return a copy without the effects of `assign` and `hold`."""
+    """Load the configuration of ``app``, and return a copy without clusterkit's overrides."""
     conf, overrides = app.conf.finalize(), _Overrides.of(app)
     # Before Celery 5.7, the last mapping has the assigned values as well as the defaults.
     given = Settings(
@@ -207,7 +211,10 @@ def existing() -> list[Celery]:
 
 
 class _ChosenAfterLoading(AMQP):
-    """Loads the configuration before Celery creates ``app.amqp``, so that a receiver can `replace` it."""
+    """A placeholder for ``app.amqp_cls`` that loads the configuration before ``app.amqp`` is created.
+
+    A receiver of ``on_after_configure`` can then still `replace` the class.
+    """
 
     def __new__(cls, app: Celery) -> Any:
         app.conf.finalize()

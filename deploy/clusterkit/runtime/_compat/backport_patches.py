@@ -1,4 +1,4 @@
-"""Patches that only Celery 5.5 and 5.6 need. `registry` says what goes wrong without each."""
+"""Patches that only Celery 5.5 and 5.6 need. `registry` describes the defect that each one fixes."""
 
 from __future__ import annotations
 

@@ -81,7 +81,7 @@ class Backend(celery_redis.SentinelBackend):
             pipe.delete(*keys[:4]).set(keys[5], "done", ex=_DONE_EXPIRES).execute()
 
     def _header_values(self, group_id: str, count: int) -> Any:
-        """Return the body's argument, or None if the claim expired and another process finished the chord."""
+        """Return the results of a chord's header, or None if another process has finished the chord."""
         nested = self.restore_group(group_id)  # saved only if the header contains groups
         if nested is not None:
             nested.on_ready()

@@ -1,4 +1,4 @@
-"""Subclasses that give the workers of Celery 5.5 and 5.6 the behaviour of 5.7 that the guarantees need."""
+"""Backports to Celery 5.5 and 5.6 the fixes of 5.7 for acknowledgements, time limits and reconnects."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Request(celery.worker.request.Request):
             self.send_event("task-failed", exception=repr(TimeLimitExceeded(timeout)), traceback="")
 
     def on_failure(self, exc_info: ExceptionInfo, *args: Any, **options: Any) -> Any:
-        """Handle a failed task. A message that is rejected here cannot be acknowledged by Celery."""
+        """Handle a failed task. Reject its message if ``acks_on_failure`` or ``acks_on_timeout`` is False."""
         error = internals.exception_of(exc_info)
         if isinstance(error, SystemExit | KeyboardInterrupt):  # newer billiard versions report the exit
             if self._already_cancelled or self._already_revoked:
@@ -102,12 +102,12 @@ class Consumer(celery.worker.consumer.Consumer):
         return self.connection
 
     def loop_args(self) -> Any:
-        """Return the arguments of the event loop, which is about to add the timers of this connection."""
+        """Return the event loop's arguments. Record the existing timers, which must survive a reconnect."""
         self._lasting_timers = self._timers()
         return super().loop_args()
 
     def register_with_event_loop(self, hub: Any) -> None:
-        """Register with the event loop, as the last step that adds timers for this connection."""
+        """Register with the event loop. Record this connection's timers, which `on_close` cancels."""
         super().register_with_event_loop(hub)
         self._connection_timers = self._timers() - self._lasting_timers
         if self._waker:
@@ -117,7 +117,7 @@ class Consumer(celery.worker.consumer.Consumer):
         return {scheduled.entry for scheduled in self.timer.queue} if self.hub else set()
 
     def call_soon(self, p: Any, *args: Any, **kwargs: Any) -> Any:
-        """Schedule a call in the event loop. On gevent and eventlet, settle a message at once.
+        """Schedule a call in the event loop. On gevent and eventlet, run an ack or a reject immediately.
 
         The loop of those pools blocks for up to 2 s, and does not run during a warm shutdown.
         """
@@ -158,7 +158,7 @@ class Consumer(celery.worker.consumer.Consumer):
         state.reserved_requests.update(internals.snapshot(state.active_requests))
 
     def add_task_queue(self, queue: str, *args: Any, **options: Any) -> None:
-        """Start consuming from ``queue``. Celery would stop again at the next reconnect."""
+        """Start consuming from ``queue``, also after a reconnect, at which Celery would forget the queue."""
         super().add_task_queue(queue, *args, **options)
         self.app.amqp.queues.select_add(self.app.amqp.queues[queue])
 

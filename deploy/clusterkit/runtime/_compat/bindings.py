@@ -44,7 +44,10 @@ class UnboundKeyError(UnroutableError):
 
 
 class Bindings:
-    """The queues in ``conf``, an app's own settings. ``known`` holds the names of the cluster's queues."""
+    """Resolves a task's exchange and routing key to a queue, using the ``task_queues`` of an app.
+
+    ``conf`` is the app's settings without clusterkit's overrides. ``known`` has the cluster's queue names.
+    """
 
     def __init__(self, conf: Any, known: Container[str]) -> None:
         self._known = known

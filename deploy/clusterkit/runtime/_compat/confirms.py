@@ -32,7 +32,7 @@ _SENT()
 
 
 def speed_up(channel: Any) -> None:
-    """Replace ``basic_publish`` of this one ``channel``, if it is a py-amqp channel that awaits confirms."""
+    """Give ``channel`` a faster ``basic_publish``, if it is a py-amqp channel with publisher confirms."""
     if type(channel) is Channel and channel.basic_publish == channel.basic_publish_confirm:
         poll = getattr(select, "poll", None)  # eventlet removes it, and gevent replaces it
         if isinstance(poll, BuiltinFunctionType):

@@ -83,10 +83,11 @@ def run_timers(hub: Any) -> None:
 
 
 def delegate_timers(pool: Any) -> bool:
-    """Return True if a stopping ``pool`` does the work of `run_timers`. Otherwise it fires no timer at all.
+    """Return whether ``pool`` fires timers and sends acks while it stops. If not, call `run_timers`.
 
     Only the prefork pool of Celery 5.7 does, and only until a reconnect unsets the current event loop. The
     pool of Celery 5.6 would fire the timers, but hold back all acknowledgements until its last task finishes.
+    Before 5.7, this function therefore unsets the event loop, so that the pool fires no timer.
     """
     if versions.NEEDS_BACKPORTS:
         set_event_loop(None)

@@ -71,7 +71,10 @@ def call_errbacks(backend: Any, request: Any, error: BaseException) -> None:
 
 
 def without_errbacks(errbacks: list[Any], unwanted: list[Any]) -> list[Any]:
-    """Return ``errbacks`` without ``unwanted``. Before Celery 5.7, a group's copies have an extra option."""
+    """Return ``errbacks`` without those in ``unwanted``.
+
+    The comparison ignores the option ``immutable``, which a group adds to its errbacks before Celery 5.7.
+    """
 
     def comparable(errback: Any) -> dict[str, Any]:
         return {**errback, "options": {**errback.get("options", {}), "immutable": None}}

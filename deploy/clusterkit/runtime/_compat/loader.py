@@ -98,7 +98,10 @@ def _route(  # noqa: PLR0913, PLR0917 - Celery's signature
 def _broadcast(
     sender: Any, command: str, arguments: Any = None, destination: Any = None, *args: Any, **options: Any
 ) -> Any:
-    """Send a revoke through the task exchange, like `_publish.control`. Workers record it in the store."""
+    """Replace ``Control.broadcast``: send revokes through the task exchange, and other commands as usual.
+
+    A producer may not publish to the control exchange. The workers record the revoke in the result store.
+    """
     if command not in {"revoke", "revoke_by_stamped_headers"} or not isinstance(sender.app.loader, Loader):
         return _stock_broadcast(sender, command, arguments, destination, *args, **options)
     with sender.app.producer_or_acquire() as producer:
@@ -125,7 +128,10 @@ def _declare(channel: Any, user: str, queues: list[Any], queue: str = "", *args:
 
 
 def _result_serializer(own: str) -> str:
-    """Register a serializer for results that `_store.encoding` stored in format ``own``. Return its name."""
+    """Register a serializer that reads the cluster's stored results, and return its name.
+
+    Such a result is JSON that embeds the value in ``own``, the app's result serializer (`_store.encoding`).
+    """
 
     def decode(payload: Any) -> Any:
         data = json.loads(payload)
@@ -142,12 +148,15 @@ def _result_serializer(own: str) -> str:
 
 
 def _add_publish_time(headers: dict[str, Any], **_: Any) -> None:
-    """Add `counters.SENT`, which workers need to measure waiting times and to recognize a redelivery."""
+    """Add the publish time as a header. Workers use it to measure waiting times and to detect duplicates."""
     headers["clusterkit-sent"] = time.time()
 
 
 def _delayed_key(countdown: int, routing_key: str) -> str:
-    """Like `delays.patch_delay_limits`: kombu rejects a delay below 1 s, and misencodes one over 28 bits."""
+    """Return ``routing_key`` with a prefix that delays the message by ``countdown`` seconds (at least 1).
+
+    kombu's own function rejects a delay below 1 s, and misencodes one over 28 bits.
+    """
     if countdown.bit_length() > MAX_NUMBER_OF_BITS_TO_USE:
         raise ValueError(f"a task cannot be delayed by {countdown:,} s: the maximum is 8.5 years")
     return str(calculate_routing_key(max(countdown, 1), routing_key))

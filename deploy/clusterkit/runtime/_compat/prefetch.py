@@ -104,7 +104,10 @@ class TaskConsumer(kombu.Consumer):
         self.first_prefetch, self._fitted = prefetch, True
 
     def suspend(self, queues: set[str]) -> None:
-        """Make ``queues`` the suspended ones. Call this only from the connection's loop, then call `fit`."""
+        """Mark ``queues`` as paused by an operator, and all other queues as resumed.
+
+        Call this only from the connection's loop. Then call `fit`, which applies the change to the consumers.
+        """
         self.suspended, self.fits = queues, False
         self.consume()  # the queues that were suspended from the start
 

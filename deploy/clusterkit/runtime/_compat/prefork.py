@@ -79,9 +79,9 @@ class Pool(_Pool):
         return super().apply_async(func, args, *more, **options)
 
     def register_with_event_loop(self, hub: Any) -> None:
-        """Register with ``hub``. Check for jobs to write only if there are any, or if a write is watched.
+        """Register with the event loop ``hub``, and skip Celery's ``on_poll_start`` if no write is pending.
 
-        Otherwise Celery makes a system call for every process in each iteration of the loop.
+        That callback makes a system call for every pool process in each iteration of the loop.
         """
         super().register_with_event_loop(hub)
         if (check := self.on_poll_start) in hub.on_tick:  # not after a reconnect

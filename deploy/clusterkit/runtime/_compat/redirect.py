@@ -67,7 +67,7 @@ def _not_eager(app: Celery) -> Iterator[None]:
 
 @contextlib.contextmanager
 def connections(app: Celery, broker: kombu.Connection, backend: Callable[[], Any]) -> Iterator[None]:
-    """Make ``app`` use clones of ``broker`` and the result of ``backend()``, whatever its settings say."""
+    """Make ``app`` use clones of ``broker`` and the result of ``backend()``, regardless of its settings."""
     replacements = {
         "_connection": lambda *_, **__: broker.clone(),
         "_get_backend": backend,

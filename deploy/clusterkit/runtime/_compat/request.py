@@ -75,10 +75,10 @@ def replace_execution(request: BaseRequest, execute: Any) -> None:
 
 
 def send_ack(request: BaseRequest) -> None:
-    """Acknowledge the message of a ``request`` that already counts as acknowledged."""
+    """Send the ack for the message of ``request``, even if ``request.acknowledged`` is already set."""
     request._on_ack(celery.worker.request.logger, request._connection_errors)
 
 
 def send_reject(request: BaseRequest) -> None:
-    """Dead-letter the message of a ``request`` that already counts as acknowledged."""
+    """Reject the message of ``request`` without requeueing, even if ``request.acknowledged`` is set."""
     request._on_reject(celery.worker.request.logger, request._connection_errors, False)  # noqa: FBT003 - requeue

@@ -82,7 +82,7 @@ class _LineWriter:
 
 
 def write(lines: list[str]) -> None:
-    """Write held ``lines`` to standard error. Each write wakes the log's reader, so use few."""
+    """Write buffered log ``lines`` to standard error in few system calls: each one wakes the log's reader."""
     if not lines:
         return
     stream: Any = sys.__stderr__

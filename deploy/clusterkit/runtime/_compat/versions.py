@@ -43,7 +43,10 @@ def base_class(original: type, backport: type) -> type:
 
 
 def degradation() -> dict[str, Any]:
-    """Return the version (``celery``) and the guarantees that do not hold (``suspended``); {} if all hold."""
+    """Return {} if the installed Celery is a tested version.
+
+    Otherwise return its version (``celery``) and clusterkit's guarantees that do not hold (``suspended``).
+    """
     return {"celery": celery.__version__, "suspended": list(SUSPENDED)} if DEGRADED else {}
 
 

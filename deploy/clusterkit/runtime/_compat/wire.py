@@ -219,7 +219,7 @@ def _drain_events(connection: Any, timeout: float | None = None) -> None:
 
 
 def decode(header: bytes, body: bytes) -> tuple[dict[str, Any], bytes | str]:
-    """Return the properties and the body of a `Delivery` as py-amqp would."""
+    """Decode a message's raw AMQP properties (``header``) and its ``body`` as py-amqp would."""
     properties, _ = _properties(header, 0)
     try:
         return properties, body.decode(properties["content_encoding"])
@@ -245,14 +245,14 @@ class Delivery:
     type: str
     """The task's name, as in Celery's ``Request``."""
     id: None = None
-    """The task id is unknown."""
+    """Always None: the task id is in the headers, which are not parsed yet."""
     is_logged: bool = False
     """Whether it was sent to a pool process, which logs its arrival."""
     _state: str = ""
 
     @property
     def acknowledged(self) -> bool:
-        """Whether `Acks.add` has accepted this delivery."""
+        """Whether the acknowledgement of this delivery was sent or is scheduled."""
         return bool(self._state)
 
     def parse(self) -> Message:
@@ -262,7 +262,7 @@ class Delivery:
         return message
 
     def replace_with(self, message: Message) -> None:
-        """Record that ``message``, from `parse`, will be acknowledged or rejected instead."""
+        """Track ``message``, the result of `parse`, for acknowledgement in place of this raw delivery."""
         if self.channel is self.splitter.acks._channel:
             self.splitter.acks.track(message)
 
@@ -287,7 +287,8 @@ class Splitter:
     """Takes the task messages of ``consumer`` from the read buffer, and passes them to ``submit`` unparsed.
 
     ``task_named`` returns the task with a given name, or None if py-amqp must parse the task's messages.
-    py-amqp also gets all other frames, and any message that is large, redelivered, in ``revoked`` or special.
+    py-amqp also gets all other frames, and any message that is large, redelivered or in ``revoked``, or has a
+    header such as an ETA (`_is_special`).
     """
 
     def __init__(
@@ -304,7 +305,10 @@ class Splitter:
         self._connection.splitter = self
 
     def split(self) -> bool:
-        """Take the messages at the start of the buffer. Return whether more data must be read next."""
+        """Submit the task messages at the start of the read buffer, unparsed.
+
+        Return True if more data must be read from the socket, or False if py-amqp must read the next frame.
+        """
         transport, channel = self._connection.transport, self._channel
         if not transport or channel.is_closing or not channel.is_open:
             return False
@@ -375,7 +379,10 @@ def _delivery_at(buffer: bytes, at: int, channel: int) -> tuple[bytes, bytes, by
 
 
 def _value_of(key: bytes, header: bytes) -> bytes:
-    """Return the string that follows the encoded name ``key``. A nested table may have that name too."""
+    """Return the string value after the first occurrence of the encoded field name ``key``, or b"".
+
+    ``header`` is searched as raw bytes, so the match may be a field of a nested table.
+    """
     at = header.find(key) + len(key) + _LENGTH.size
     found = len(key) + _LENGTH.size <= at <= len(header)
     return header[at : at + _LENGTH.unpack_from(header, at - _LENGTH.size)[0]] if found else b""
@@ -386,7 +393,10 @@ def _is_revoked(header: bytes, revoked: Container[str]) -> bool:
 
 
 def _is_special(data: bytes) -> bool:
-    """Guess whether the main process must see a message in ``data``. Whoever parses it checks again."""
+    """Return whether the raw bytes ``data`` seem to have a header that the main process must handle.
+
+    Examples are an ETA, an expiry and a time limit. `lifecycle.check_immediate` checks the parsed headers.
+    """
     return (
         b"\x03etaS" in data
         or b"\x07expiresS" in data

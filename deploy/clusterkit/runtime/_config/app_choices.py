@@ -1,4 +1,7 @@
-"""The settings that the inventory keys `serializers` and `result_backend` leave to the app."""
+"""Selects and validates the app's own serializer and result backend settings, if the inventory allows them.
+
+The inventory keys are `serializers` and `result_backend`.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,10 @@ _BACKEND_SETTINGS: Final = ("result_expires", "result_extended", "redis_backend_
 
 
 def kept(own: Any, cluster: ClusterFile) -> dict[str, Any]:
-    """Return the settings that replace clusterkit's in an app whose own Celery settings are ``own``."""
+    """Return the serializer and result backend settings that ``cluster`` allows the app to keep.
+
+    ``own`` is the app's Celery settings without clusterkit's overrides.
+    """
     enabled = ["json", *cluster.serializers]
     settings: dict[str, Any] = {name: own[name] for name in SERIALIZER_SETTINGS if own[name] in enabled}
     settings["accept_content"] = enabled
@@ -33,7 +39,9 @@ def kept(own: Any, cluster: ClusterFile) -> dict[str, Any]:
 
 
 def check(choices: Mapping[str, Any], serializers: Collection[str], *, app_backend: bool) -> None:
-    """Check the `choices` in a release's manifest against the inventory.
+    """Validate an app's serializers and result backend (``choices``, from its manifest) for a cluster.
+
+    ``serializers`` are those that the inventory enables. ``app_backend`` is true for `result_backend: app`.
 
     Raises:
         BadInputError: the app needs a serializer that is not enabled, or lacks what the inventory names.
@@ -52,12 +60,13 @@ def check(choices: Mapping[str, Any], serializers: Collection[str], *, app_backe
         )
     if missing := sorted(set(serializers) - set(choices["installed"])):
         raise BadInputError(
-            f"serializers: the app has no {', '.join(missing)}; it has {', '.join(choices['installed'])}",
+            f"the inventory's `serializers` lists {', '.join(missing)}, which the app has not installed;"
+            f" it has {', '.join(choices['installed'])}",
             next_step="correct the name, or add the serializer's package to the app's dependencies",
         )
     if app_backend and choices["result_backend"] in {"", "disabled", "rpc"}:
         found = "rpc, whose reply queues are not allowed" if choices["result_backend"] == "rpc" else "not set"
         raise BadInputError(
             f"the inventory has `result_backend: app`, but the app's result_backend is {found}",
-            next_step="remove the key to use the cluster's result store, or set a backend in the app",
+            next_step="remove that line to use the cluster's result store, or set a backend in the app",
         )

@@ -80,9 +80,9 @@ class Counts:
     failed: int = 0
     retried: int = 0
     deferred: int = 0
-    """Messages that were republished with a delay because of their key."""
+    """Messages that were delayed because of `concurrency_limit`, `unique_key` or `debounce`."""
     deduplicated: int = 0
-    """Calls that got the result of another run. They also count as started and succeeded."""
+    """Skipped duplicate calls of a unique task. They also count as started and succeeded."""
     waited: Histogram = field(default_factory=Histogram)
     """The time from the publish or the ETA to the start."""
     ran: Histogram = field(default_factory=Histogram)
@@ -140,7 +140,10 @@ class Counters:
             counts.ran.add(seconds)
 
     def ran_once(self, task: str, waited: Histogram, ran: Histogram) -> None:
-        """Count the start and the success of first deliveries of ``task``: one for each run in ``ran``."""
+        """Count several runs of ``task`` that succeeded on their first delivery.
+
+        ``waited`` has their times from publish to start, and ``ran`` their run times.
+        """
         with self._lock:
             counts, number = self._of(task), sum(ran.buckets)
             counts.started += number
@@ -163,12 +166,12 @@ class Counters:
         self.blocked = (self.blocked or 0.0) + seconds
 
     def deferred(self, task: str) -> None:
-        """Count a message that has to wait for its key."""
+        """Count a message that is delayed because of `concurrency_limit`, `unique_key` or `debounce`."""
         with self._lock:
             self._of(task).deferred += 1
 
     def deduplicated(self, task: str) -> None:
-        """Count a call that gets the result of another run."""
+        """Count a duplicate call of a unique task that is skipped and gets the result of another call."""
         with self._lock:
             self._of(task).deduplicated += 1
 

@@ -31,7 +31,7 @@ class Failure:
 
     @classmethod
     def of(cls, headers: dict[str, Any]) -> Self | None:
-        """Return the failure in a message's ``headers``, or None. A dead letter has none."""
+        """Return the failure in a message's ``headers``; None if there is none or it is a dead letter."""
         found = headers.get(HEADER)
         if not isinstance(found, dict) or "x-death" in headers:
             return None

@@ -1,6 +1,7 @@
 """The record of a paused queue in the result store, and the control command that announces it.
 
-The record is the truth: the command only tells the worker nodes to read it now (docs/decisions/0029).
+Only the record determines whether a queue is paused. The command makes the worker nodes read the records
+immediately instead of at their next poll (docs/decisions/0029).
 """
 
 from __future__ import annotations
@@ -58,5 +59,5 @@ def _parsed(queue: str, record: bytes | str) -> Pause:
     try:
         fields = json.loads(record)
         return Pause(queue, *(str(fields[name]) for name in ("who", "since", "reason")))
-    except (ValueError, TypeError, KeyError):  # it must not keep the nodes from consuming other queues
+    except (ValueError, TypeError, KeyError):  # an invalid record must not stop the other queues
         return Pause(queue, "an unknown user", "an unknown time", "its record is invalid")

@@ -1,4 +1,7 @@
-"""The task options that group calls by a key, which is built from a call's arguments (docs/howto/keys.md)."""
+"""Validates the task options for concurrency limits, unique tasks and debouncing (docs/howto/keys.md).
+
+These options apply to the calls that have the same key, a string that is built from a call's arguments.
+"""
 
 from __future__ import annotations
 
@@ -28,12 +31,12 @@ _LONGEST: Final = 30 * 86_400
 
 
 class TaskKeyError(ValueError):
-    """A call's arguments do not fit the key of its task."""
+    """A task's `concurrency_key` or `unique_key` template cannot be filled in from a call's arguments."""
 
 
 @dataclass(frozen=True)
 class Rules:
-    """The validated `OPTIONS` of one task. A key is a template for `str.format`."""
+    """One task's concurrency, uniqueness and debounce options. The two keys are `str.format` templates."""
 
     signature: inspect.Signature
     concurrency_limit: int | None
@@ -44,12 +47,14 @@ class Rules:
 
     @property
     def waits(self) -> tuple[float, float]:
-        """The seconds without a new call after which a unique task starts, and the longest such wait."""
-        quiet = self.debounce or 0
-        return quiet, self.debounce_max_wait or _MAX_WAIT_FACTOR * quiet
+        """`debounce` and `debounce_max_wait` (default: 10 times `debounce`) in seconds; zeros if unset."""
+        debounce = self.debounce or 0
+        return debounce, self.debounce_max_wait or _MAX_WAIT_FACTOR * debounce
 
     def key(self, template: str | None, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
-        """Return ``template`` filled with a call's arguments, including their defaults. None means all.
+        """Return ``template`` filled with a call's arguments, including their defaults.
+
+        If ``template`` is None, return the ``repr`` of all arguments.
 
         Raises:
             TaskKeyError: the task does not take these arguments, or they lack a part of the key.
@@ -66,7 +71,7 @@ class Rules:
 
 
 def rules_of(tasks: Mapping[str, Any]) -> dict[str, Rules]:
-    """Return the rules of each task that has one of the `OPTIONS`, by task name.
+    """Return task name -> `Rules` for the ``tasks`` with concurrency, uniqueness or debounce options.
 
     Raises:
         BadInputError: an option is invalid. The error names every such task.
@@ -85,7 +90,7 @@ def rules_of(tasks: Mapping[str, Any]) -> dict[str, Rules]:
 
 
 def is_unique(task: Any) -> bool:
-    """Return whether calls with the same key share a run. ``task`` is a task or its `Rules`."""
+    """Return whether ``task`` (a task or its `Rules`) deduplicates calls with `unique_key` or `debounce`."""
     return any(getattr(task, option, None) is not None for option in ("unique_key", "debounce"))
 
 
@@ -100,15 +105,15 @@ def _problems(rules: Rules) -> Iterable[str]:
     yield from _debounce_problems(rules.debounce, rules.debounce_max_wait)
 
 
-def _debounce_problems(quiet: Any, longest: Any) -> Iterable[str]:
-    for option, value in (("debounce", quiet), ("debounce_max_wait", longest)):
+def _debounce_problems(debounce: Any, max_wait: Any) -> Iterable[str]:
+    for option, value in (("debounce", debounce), ("debounce_max_wait", max_wait)):
         if value is not None and not (type(value) in {int, float} and 0 < value <= _LONGEST):
             yield f"{option} must be a number of seconds above 0 and up to {_LONGEST:,}, not {value!r}"
             return
-    if longest is not None and quiet is None:
+    if max_wait is not None and debounce is None:
         yield "debounce_max_wait needs debounce"
-    elif longest is not None and longest < quiet:
-        yield f"debounce_max_wait ({longest}) must not be less than debounce ({quiet})"
+    elif max_wait is not None and max_wait < debounce:
+        yield f"debounce_max_wait ({max_wait}) must not be less than debounce ({debounce})"
 
 
 def _template_problems(option: str, template: Any, signature: inspect.Signature) -> Iterable[str]:

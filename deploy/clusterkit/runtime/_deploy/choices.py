@@ -21,7 +21,7 @@ _OPTIONAL: Final = ("msgpack", "yaml")
 
 
 def of(app: Celery) -> dict[str, Any]:
-    """Describe the choices of `app`, and check them if the app is connected to a cluster.
+    """Return the serializers and the result backend of `app`. On a cluster, also validate them.
 
     `serializers` maps each setting, task or schedule entry that does not use JSON to its serializer.
     `installed` lists the available serializers. `result_backend` is the URL scheme or name, or "".

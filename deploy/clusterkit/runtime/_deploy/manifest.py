@@ -140,14 +140,15 @@ def _check_bodies_run(app: Celery) -> None:
 
 
 def _check_keys(app: Celery) -> None:
-    """Refuse invalid `task_keys.OPTIONS`, and valid ones that the cluster's workers would ignore."""
+    """Refuse concurrency, uniqueness and debounce options that are invalid or that workers would ignore."""
     names = [name for name in task_keys.rules_of(app.tasks) if not name.startswith(DRILL)]
     cluster = app.conf.get("clusterkit_cluster_file")
     if names and (versions.DEGRADED or (cluster and cluster.stock)):
         title = f"Celery's own worker would ignore the options {', '.join(task_keys.OPTIONS)} of these tasks:"
         raise BadInputError(
             "\n  ".join([title, *names]),
-            next_step=f"use {versions.describe_tested()} without `celery_settings: stock`, or remove them",
+            next_step=f"use {versions.describe_tested()} without `celery_settings: stock`,"
+            " or remove those options",
         )
 
 

@@ -19,7 +19,10 @@ def load(name: str) -> Celery:
     try:
         app = find_app(name)
     except SystemExit as error:
-        raise BadInputError(f"importing the app {name} exits the process (exit {error.code})") from error
+        raise BadInputError(
+            f"importing the app {name} exits the process (exit {error.code})",
+            next_step="check the app's modules for code that calls sys.exit() or parses arguments on import",
+        ) from error
     if not isinstance(app, Celery):
         raise BadInputError(
             f"celery_app: {name} is a {type(app).__name__} object, not a Celery app",

@@ -69,7 +69,7 @@ class _Deadline:
         self._end = self._give_up_at
 
     def seconds_left(self) -> float:
-        """Return the longest timeout that a wait may have now. `confirms` calls this too."""
+        """Return the seconds until the deadline, at least `_MIN_TIMEOUT`. `confirms` calls this too."""
         return max(self._end - time.monotonic(), _MIN_TIMEOUT)
 
     def __call__(self, timeout: float | None) -> Any:

@@ -57,7 +57,7 @@ class Captured:
     args_body: Any
 
     def to_message(self, number: int) -> Message:
-        """Return the message in the form that a `Pipeline` sends."""
+        """Encode the message for a `Pipeline`. ``number`` is the caller's sequence number for the message."""
         return Message(
             number,
             self.content.properties["correlation_id"],

@@ -156,7 +156,7 @@ class DegradedAMQP(CapturableAMQP):
     """``app.amqp`` for an untested Celery version: Celery's own producer, with the cluster's routing."""
 
     def Router(self, queues: Any = None, create_missing: Any = None) -> Router:  # noqa: N802 - Celery's name
-        """Return a router whose messages the broker refuses if no queue receives them."""
+        """Return a router that sets ``mandatory``, so that the broker returns an unroutable message."""
         return _MandatoryRouter(self.routes, queues or self.queues, create_missing, app=self.app)
 
 

@@ -21,7 +21,7 @@ from clusterkit.runtime._store.chords import ChordBackend
 _EXACT: Final = "clusterkit-exact"
 #: The field with the preview of a value that is not a dict, such as a chord's part.
 _PREVIEW: Final = "clusterkit-preview"
-#: Levels of containers that a preview keeps around a value that is not JSON. This also ends cycles.
+#: Levels of containers that a preview keeps around a value that is not JSON. This also breaks cycles.
 _DEPTH: Final = 4
 
 

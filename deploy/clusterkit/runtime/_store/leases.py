@@ -1,13 +1,18 @@
-"""The leases and the waiting line of each task key in the result store (decision 30).
+"""A semaphore in the result store for each `concurrency_key` or `unique_key` value (decision 30).
 
-A running task holds a lease, which expires unless its worker renews it. A task that gets no lease waits in
-the broker. The line only estimates when each such task should return, and protects the oldest from starving.
+A running task holds a lease, which expires unless its worker renews it. A task that gets no lease is delayed
+in the broker, and requests a lease again when it returns to a worker. The Lua scripts use these terms:
 
-A unique task has a limit of 1, and each of its successful runs leaves a result. A waiting task takes that
-result instead of a lease if the run started after the task first asked, and thus after it was published.
+- ticket: the time of a task's first lease request.
+- line: the delayed tasks, sorted by ticket. It determines their delays, but is not a strict start order.
+- claim: the reservation of a lease for the oldest task in the line, so that this task does not starve.
+- pace: the expected time between two task starts.
 
-The scripts use the store's clock, in milliseconds, and only commands that the workers' ACL has always had.
-That is why they remove a member of a sorted set by its score.
+A unique task has a limit of 1, and each successful run stores its result. A waiting call takes that result
+instead of a lease if the run started after the call's ticket, and thus after the call was published.
+
+The scripts use the store's clock, in milliseconds, and only commands that the workers' ACL has always
+allowed. ZREM is not among those, so they remove a member of a sorted set by its score.
 """
 
 from __future__ import annotations
@@ -29,7 +34,7 @@ _COMMON: Final = """
 local STATE, LEASES, LINE, DUE, RESULT = unpack(KEYS)
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
-local KEPT = 3600
+local TTL = 3600
 
 local function remove(key, member)
   redis.call('ZADD', key, -1, member)
@@ -37,19 +42,21 @@ local function remove(key, member)
 end
 local function hold(token, lifetime)
   redis.call('ZADD', LEASES, now + lifetime, token)
-  redis.call('EXPIRE', LEASES, KEPT)
-  redis.call('EXPIRE', STATE, KEPT)
+  redis.call('EXPIRE', LEASES, TTL)
+  redis.call('EXPIRE', STATE, TTL)
 end
 local function load() return cjson.decode(redis.call('GET', STATE) or '{}') end
-local function save(state) redis.call('SET', STATE, cjson.encode(state), 'EX', KEPT + (state.quiet or 0)) end
+local function save(state)
+  redis.call('SET', STATE, cjson.encode(state), 'EX', TTL + (state.debounce_seconds or 0))
+end
 """
 
 _ACQUIRE: Final = """
 local token, lifetime, task = ARGV[1], ARGV[2], ARGV[3]
 local limit, since, jitter = tonumber(ARGV[4]), tonumber(ARGV[5]), tonumber(ARGV[6])
-local quiet, longest = tonumber(ARGV[7]), tonumber(ARGV[8]) -- only for a unique task
+local debounce, max_wait = tonumber(ARGV[7]), tonumber(ARGV[8]) -- only for a unique task
 local state = load()
--- The line's clock never goes back, even if the store's does.
+-- Tickets come from state.clock, which never goes back, even if the store's clock does.
 state.offset = math.max(state.offset or 0, (state.clock or 0) - now)
 state.clock = now + state.offset
 local ticket = math.min(since or state.clock, state.clock)
@@ -63,17 +70,17 @@ end
 
 -- Milliseconds until the task may start, and until it must.
 local early, deadline = 0, 0
-if quiet then
+if debounce then
   local result = (state.succeeded or 0) > ticket and redis.call('GET', RESULT)
   if result then
     leave()
-    redis.call('EXPIRE', RESULT, KEPT + state.quiet)
+    redis.call('EXPIRE', RESULT, TTL + state.debounce_seconds)
     return {ticket, 0, result}
   end
-  state.quiet = math.ceil(quiet / 1000)
+  state.debounce_seconds = math.ceil(debounce / 1000)
   if not since then state.called = state.clock end
-  deadline = ticket + longest - state.clock
-  early = math.min((state.called or ticket) + quiet - state.clock, deadline)
+  deadline = ticket + max_wait - state.clock
+  early = math.min((state.called or ticket) + debounce - state.clock, deadline)
   -- A new call goes to the end of its queue once, so that workers see the queued duplicates before it runs.
   if not since then early = math.max(early, 1) end
 end
@@ -102,19 +109,19 @@ end
 redis.call('ZADD', LINE, ticket, task)
 local ahead = redis.call('ZCOUNT', LINE, 0, ticket - 1)
 if ahead == 0 and early <= 0 and not yields then
-  -- Any task may take a free lease, until the oldest has been passed over for 5 s. Then a lease is kept for
-  -- it. That lease is idle while the task is in its queue, so a slow queue extends the 5 s.
+  -- Any task may take a free lease, until the oldest has been passed over for 5 s. Then its claim reserves a
+  -- lease. That lease is idle while the task is in its queue, so a slow queue extends the 5 s.
   local starts = claim and claim.task == task and claim.starts or now + 5000 + 10 * late
   state.claim = {task = task, ticket = ticket, starts = starts, expires = now + 10000 + 2 * late}
 end
 
--- The expected milliseconds between two starts. It grows while no task starts. Its upper bound keeps tasks
--- returning, in case the next ones are much shorter.
+-- The pace grows while no task starts. Its upper bound of 500 ms keeps tasks returning, in case the next ones
+-- are much shorter.
 if state.runtime then state.runtime = math.min(state.runtime, 500 * limit) end
 local stalled = (now - (state.granted or now)) / (state.runtime and 20 or limit)
 local pace = math.min(math.max(((state.runtime or 0) + 20) / limit, stalled), 500)
 -- One run serves the whole line of a unique task, so its delays double instead.
-local wait = quiet and state.clock - ticket or (ahead - limit) * pace
+local wait = debounce and state.clock - ticket or (ahead - limit) * pace
 if deadline > 0 then wait = math.min(wait, deadline) end
 -- The cap makes a long line return at about 20 tasks per second.
 wait = math.min(wait, math.max(30000, 50 * redis.call('ZCOUNT', LINE, 0, '+inf'))) * jitter
@@ -122,8 +129,8 @@ wait = math.min(wait, math.max(30000, 50 * redis.call('ZCOUNT', LINE, 0, '+inf')
 if ahead == 0 or redis.call('ZCOUNT', DUE, now + 1, now + 2000) < 1000 / pace then wait = 0 end
 local seconds = math.max(math.floor(wait / 1000), math.ceil(early / 1000), 1)
 redis.call('ZADD', DUE, now + 1000 * seconds, task)
-redis.call('EXPIRE', LINE, KEPT + seconds)
-redis.call('EXPIRE', DUE, KEPT + seconds)
+redis.call('EXPIRE', LINE, TTL + seconds)
+redis.call('EXPIRE', DUE, TTL + seconds)
 save(state)
 return {ticket, seconds}
 """
@@ -146,7 +153,7 @@ _SHARE: Final = """
 local state = load()
 if state.run and state.run.token == ARGV[1] then
   state.succeeded = state.run.started
-  redis.call('SET', RESULT, ARGV[2], 'EX', KEPT + state.quiet)
+  redis.call('SET', RESULT, ARGV[2], 'EX', TTL + state.debounce_seconds)
   save(state)
 end
 """
@@ -154,7 +161,7 @@ end
 
 @dataclass(frozen=True)
 class Lease:
-    """One run's permission to be among the ``limit`` running tasks of a key."""
+    """Permission for one task to run. At most ``limit`` leases with the same ``name`` are granted at once."""
 
     name: str
     limit: int
@@ -164,7 +171,11 @@ class Lease:
 
     @classmethod
     def of(cls, task: str, option: str, key: str, limit: int, waits: tuple[float, ...] = ()) -> Lease:
-        """Return a new lease for a ``key`` of ``task``. The key is hashed, because it may be secret."""
+        """Return a new, not yet acquired lease for the calls of ``task`` that share ``key``.
+
+        ``option`` is "unique" or "limit". The key is hashed, because it is built from the call's arguments,
+        which may be secret.
+        """
         digest = hashlib.sha256(key.encode(errors="backslashreplace")).hexdigest()[:32]
         return cls(f"{PREFIX}{task}:{option}:{digest}", limit, waits=waits)
 
@@ -173,15 +184,18 @@ class Answer(NamedTuple):
     """The result of `acquire`."""
 
     since: float
-    """The Unix time, on the store's clock, at which the task first asked."""
+    """The Unix time, on the store's clock, at which the task first requested a lease."""
     wait: int
-    """The seconds after which the task should ask again, or 0 if it has the lease or a `result`."""
+    """The seconds until the task should request a lease again, or 0 if it has the lease or a `result`."""
     result: bytes | None = None
     """What another run has passed to `share`. The task must use it instead of running."""
 
 
 def acquire(store: Any, lease: Lease, task_id: str, since: float | None) -> Answer:
-    """Take ``lease``, or put the task in line. ``since`` is from the task's previous `Answer`, if any."""
+    """Try to acquire ``lease`` for a task. If that fails, record the task as waiting, and return its delay.
+
+    ``since`` is `Answer.since` from the task's previous attempt, or None for its first attempt.
+    """
     jitter = random.uniform(0.7, 1)  # noqa: S311 - spreads the tasks that return
     ticket = "" if since is None else round(since * 1000)
     waits = [round(seconds * 1000) for seconds in lease.waits]
@@ -190,12 +204,18 @@ def acquire(store: Any, lease: Lease, task_id: str, since: float | None) -> Answ
 
 
 def share(store: Any, lease: Lease, result: bytes) -> None:
-    """Keep the ``result`` of a unique task's run for an hour, for the calls that asked before it started."""
+    """Store the ``result`` of the unique task that holds ``lease``, for an hour plus the task's ``debounce``.
+
+    Duplicate calls that requested a lease before this run started get the result instead of running.
+    """
     _call(store, _SHARE, lease, result)
 
 
 def update(store: Any, renew: Collection[Lease], release: Collection[tuple[Lease, float | None]]) -> None:
-    """Renew and release leases in one round trip. Each released lease has its task's run time, or None."""
+    """Renew and release leases in one round trip.
+
+    ``release`` pairs each lease with its task's run time in seconds, or with None if the task did not run.
+    """
     with store.pipeline(transaction=False) as commands:
         for lease in renew:
             _call(commands, _RENEW, lease, LIFETIME * 1000)

@@ -69,7 +69,7 @@ class ReplicatedBackend(BaseBackend):
     def try_write(self, key: bytes, value: str | bytes) -> bool:
         """Store and publish a small value without retries. Return whether the write is confirmed.
 
-        After False, call `set`, which sends the same commands, but also connects, retries and reports errors.
+        If the result is False, call `set`. It sends the same commands, but also connects, retries and raises.
         """
         if len(value) > _SMALL_VALUE:
             return False
@@ -85,6 +85,6 @@ class ReplicatedBackend(BaseBackend):
             pipe.execute_command("WAIT", 1, _CONFIRM_TIMEOUT)
 
     def check_confirmation(self, replies: list[Any]) -> None:
-        """Raise `NotConfirmedError` if WAIT's reply, ``replies[1]``, says that no replica has the write."""
+        """Raise `NotConfirmedError` if WAIT's reply, ``replies[1]``, shows that no replica has the write."""
         if self.cluster.result_master and not replies[1]:
             raise NotConfirmedError("no replica of the result store has confirmed a write")

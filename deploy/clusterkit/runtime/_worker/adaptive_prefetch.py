@@ -78,7 +78,7 @@ class AdaptivePrefetch:
         self._smaller = None
         if best > current:
             self._set_multiplier(best)
-            # Tasks get faster in larger batches, so look again soon.
+            # Tasks get faster in larger batches, so measure their duration again soon.
             self.sample.full_at = self.sample.tasks + self._consumer.initial_prefetch_count * 2
         elif best < current and current * mean_seconds > _SLACK * self._max_wait and self._is_consuming():
             # A smaller prefetch cancels a consumer, and the broker then requeues what was on its way to it.

@@ -106,7 +106,7 @@ class Progress:
         return self._tokens.acquire(block=False)
 
     def stop(self) -> int:
-        """Keep the batch from starting more tasks. Return how many have started, without the last."""
+        """Keep the batch from starting more tasks. Return the index of the last task that it has started."""
         return self._issued - self._take_tokens()
 
     def records(self, count: int) -> list[Record]:
@@ -136,10 +136,13 @@ def _job_of(request: Any) -> tuple[Any, ...]:
 def run(
     slot: int | None, jobs: list[tuple[Any, ...]], shared: lifecycle.Shared | None
 ) -> tuple[float, Outcome, list[str], Digest | None]:
-    """Run ``jobs`` in a pool process. Return the seconds, the last outcome and log lines, and a digest.
+    """Run a batch of tasks (``jobs``) in a pool process.
 
-    ``slot`` is the index of the shared `Progress` that records the other outcomes, or None for a single job.
-    The digest saves the main process from reading those records one by one.
+    Return the elapsed seconds, the last task's outcome and log lines, and a `Digest` of the earlier tasks or
+    None. The digest saves the main process from reading their outcomes one by one.
+
+    ``slot`` is the index of the shared `Progress` that records those outcomes, or None for a single job.
+    ``shared`` is needed to parse raw messages, and is None if ``jobs`` has none.
     """
     pid = os.getpid()
     first_started = started = time.monotonic()
@@ -233,7 +236,7 @@ class Batch:
 
     @property
     def is_opaque(self) -> bool:
-        """Whether Celery's worker state may not show the task that is running."""
+        """Whether `celery.worker.state` may miss the running task: it is one of several, or is unparsed."""
         return len(self.requests) > 1 or type(self.requests[0]) is Delivery
 
 
@@ -303,7 +306,7 @@ class Batches:
         self._watching = False
 
     def short_task(self, name: str) -> Any:
-        """Return the task ``name`` if it is short and can take the fast path, or else None."""
+        """Return the task ``name`` if it is short and a pool process may parse its messages, or else None."""
         is_running = self._consumer.blueprint.state == bootsteps.RUN and not lifecycle.is_stopping()
         longest = min(SPAN, FAST_PATH_INTERVAL * self._consumer.controller.concurrency)
         is_short = self._seconds.get(name, math.inf) <= longest
@@ -328,7 +331,7 @@ class Batches:
         self._consumer.fast_path.clear()  # the caller may set a rate limit or a time limit next
 
     def parse_waiting(self) -> None:
-        """Replace each waiting `Delivery` with a request."""
+        """Parse each raw message (`Delivery`) that waits for a pool process into a Celery ``Request``."""
         requests, declined = self._parse(self._waiting)
         self._waiting.clear()
         self._waiting.extend(requests)
@@ -336,7 +339,7 @@ class Batches:
             delivery.dispatch()
 
     def _parse(self, unstarted: Iterable[Any]) -> tuple[list[Any], list[Delivery]]:
-        """Return the requests for ``unstarted``, and the deliveries that the fast path declines."""
+        """Parse ``unstarted`` into requests. Return those, and the raw messages that Celery must handle."""
         found = [self._parsed(each) for each in tuple(unstarted)]
         declined = [each for each in found if type(each) is Delivery]
         return [each for each in found if type(each) is not Delivery], declined
@@ -530,7 +533,7 @@ class Batches:
                 logger.exception("cannot report the start of task %s[%s]", request.name, request.id)
 
     def _settle(self, request: Any, start: tuple[int, float] | None, outcome: Outcome) -> Any:
-        """Report a task's outcome and settle its message. Return ``request``, parsed if that was needed."""
+        """Report a task's outcome, and ack or reject its message. Return ``request`` or its parsed form."""
         returned, value, summary = outcome
         if (
             summary

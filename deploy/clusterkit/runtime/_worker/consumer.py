@@ -299,12 +299,12 @@ class Consumer(Lifecycle):
             self.batches.synchronize()
 
     def parse_waiting(self) -> None:
-        """Ensure that `waiting` has only requests."""
+        """Parse each raw message in `waiting`, the prefetched tasks, into a Celery ``Request``."""
         if self.batches:
             self.batches.parse_waiting()
 
     def unparsed(self) -> list[wire.Delivery]:
-        """Return the messages that this worker holds in addition to Celery's reserved requests."""
+        """Return the prefetched messages that are not parsed yet, and so not in ``reserved_requests``."""
         return (
             [each for each in self.batches.requests() if type(each) is wire.Delivery] if self.batches else []
         )

@@ -35,14 +35,14 @@ STATS: Final = "clusterkit_degraded"
 
 
 def concurrency() -> int | None:
-    """Return the size in ``$CLUSTERKIT_NODE_FILE`` (with autosizing, the maximum), or None if it is unset."""
+    """Return the pool size in the file ``$CLUSTERKIT_NODE_FILE`` (with autosizing, the maximum), or None."""
     path = os.environ.get(resize.NODE_FILE_VARIABLE)
     size = resize.read(Path(path)) if path else None
     return size.max if isinstance(size, Bounds) else size
 
 
 class Consumer(celery.worker.consumer.Consumer):
-    """Celery's consumer. It overrides only public methods, and none that runs a task."""
+    """The consumer for an untested Celery version. It overrides only public methods that run no task."""
 
     class Blueprint(celery.worker.consumer.Consumer.Blueprint):
         """Celery's bootsteps, adapted to a durable control queue, plus `SupervisionStep`."""
@@ -71,7 +71,11 @@ class Consumer(celery.worker.consumer.Consumer):
 
 
 class SupervisionStep(bootsteps.StartStopStep):
-    """Bootstep that serves the watchdog, the metrics, the dead-letter notifier and `cluster-scale`."""
+    """Bootstep that supervises a worker on an untested Celery version.
+
+    Its timer notifies the watchdog, reports metrics, starts the dead-letter notifier, and restarts the node
+    when `cluster-scale` has changed the concurrency.
+    """
 
     requires = ("celery.worker.consumer.tasks:Tasks",)
 
@@ -85,11 +89,11 @@ class SupervisionStep(bootsteps.StartStopStep):
         self._thread: threading.Thread | None = None
 
     def start(self, consumer: Consumer) -> None:
-        """Start the timer. This happens for each connection, because Celery may have dropped all timers."""
+        """Start this step's timer for a new connection: Celery may drop all timers at a reconnect."""
         self._timer = consumer.timer.call_repeatedly(resize.INTERVAL, self._tick, (consumer,))
 
     def stop(self, _consumer: Consumer) -> None:
-        """Notify the watchdog from a thread: no timer may fire while the node reconnects or stops."""
+        """Cancel the timer, and notify the watchdog from a thread while the node reconnects or stops."""
         if self._timer:
             self._timer.cancel()
         self._timer = None
@@ -102,7 +106,7 @@ class SupervisionStep(bootsteps.StartStopStep):
         self._reporter.report(final=True)
 
     def info(self, consumer: Consumer) -> dict[str, Any]:
-        """Return the guarantees that do not hold and the pool, for ``inspect stats``."""
+        """Return the pool's details and the guarantees lost with this Celery, for ``inspect stats``."""
         kind = type(consumer.pool)  # the status needs it, and Celery 5.2 does not report it
         pool = {"implementation": f"{kind.__module__}:{kind.__name__}", **consumer.pool.info}
         return {STATS: versions.degradation(), "pool": pool}

@@ -71,13 +71,16 @@ class FastPath(dict[str, Any]):
         return next((name for name, applies in obstacles.items() if applies), "")
 
     def stats(self) -> dict[str, Any]:
-        """Return the number of tasks that `finished` on the fast path, and task name -> `obstacles`."""
+        """Return statistics on the fast path, on which a pool process parses the messages.
+
+        ``finished`` counts the tasks that took it. ``obstacles`` maps a task's name to the reason it cannot.
+        """
         tasks = self._consumer.app.tasks.items()
         found = {name: why for name, task in tasks if (why := self.obstacle(task))}
         return {"finished": self._consumer.fast_path_count, "obstacles": found}
 
     def request_of(self, delivery: Delivery) -> Request | None:
-        """Return a reserved request for ``delivery``, or None if a pool process declines such a message.
+        """Parse ``delivery`` into a reserved ``Request``. Return None if it fails `check_immediate`.
 
         Celery's strategy cannot build the request, because the task may already have run.
         """
@@ -115,7 +118,7 @@ class FastPathStep(bootsteps.StartStopStep):
     """Bootstep that adds `FastPath.stats` to ``inspect stats``."""
 
     def info(self, consumer: Lifecycle) -> dict[str, Any]:
-        """Return the statistics, if the worker has a fast path."""
+        """Return `FastPath.stats` for ``inspect stats``, or {} if the worker does not batch tasks."""
         return {STATS: consumer.fast_path.stats()} if consumer.batches else {}
 
 

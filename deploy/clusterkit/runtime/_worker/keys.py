@@ -1,8 +1,8 @@
-"""Enforces the task options of `_config.task_keys` in the worker's main process.
+"""Enforces the task options `concurrency_limit`, `unique_key` and `debounce` in the worker's main process.
 
-When a slot of the pool is free for a task, the worker asks the result store for a lease. With the lease, the
-slot runs the task. Without it, the slot republishes the message with a delay. The main process renews the
-leases, so a task that blocks its own process keeps them.
+When a slot of the pool is free for such a task, the worker requests a lease (an expiring permission to run)
+from the result store. With the lease, the slot runs the task. Without it, the slot republishes the message
+with a delay. The main process renews the leases, so a task that blocks its own process keeps them.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 logger = get_logger(__name__)
 
-#: Seconds between checks for tasks that ended abnormally, and between renewals.
+#: Seconds between checks for killed, cancelled or requeued tasks, and between lease renewals.
 _CHECK_INTERVAL, _RENEW_INTERVAL = 1.0, 5.0
 #: Seconds to wait for each server of the result store. The main process is blocked meanwhile.
 _TIMEOUT: Final = 1.0
@@ -55,7 +55,7 @@ class _Run:
 
 
 class Keys:
-    """Starts the tasks of ``consumer`` as their keys allow. Thread-safe.
+    """Enforces `concurrency_limit`, `unique_key` and `debounce` for the tasks of ``consumer``. Thread-safe.
 
     Raises:
         BadInputError: a task has invalid options, or the app is not connected to a cluster.
@@ -68,7 +68,8 @@ class Keys:
         cluster = consumer.app.conf.get("clusterkit_cluster_file")
         if self.rules and cluster is None:
             raise BadInputError(
-                f"the options of task {min(self.rules)} need a cluster's result store",
+                f"task {min(self.rules)} has concurrency_limit, unique_key or debounce, which need a"
+                " cluster's result store, but this worker is not connected to a cluster",
                 next_step="start the worker with make cluster-up, or set CLUSTERKIT_CONFIG",
             )
         self._store = store_client(cluster, retry_for=0, timeout=_TIMEOUT) if self.rules else None
@@ -76,18 +77,18 @@ class Keys:
         self._lock = threading.RLock()
         self._runs: dict[Any, _Run] = {}
         #: Leases to release, with their tasks' run times.
-        self._ended: list[tuple[Lease, float | None]] = []
+        self._to_release: list[tuple[Lease, float | None]] = []
         self._renew_at = self._skip_store_until = 0.0
         self._down_since: float | None = None
         self._is_checking = False
 
     def prepare(self, request: Any) -> None:
-        """Make ``request`` ask for its leases when the pool has a slot for it."""
+        """Make ``request`` acquire its leases once the pool has a free slot, or be delayed if it cannot."""
         if getattr(request, "is_republished", False):  # by its rate limit
             return
         if request in self._runs:  # a pause took it from the pool's queue
             self.release(request)
-        request.is_republished = True  # it may be, so it must not join a batch
+        request.is_republished = True  # it may get republished, so it must not join a batch
         replace_execution(request, functools.partial(self._execute, request))
         if not self._is_checking:
             self._is_checking = True
@@ -134,7 +135,7 @@ class Keys:
 
     def _acquire(self, request: Any, wanted: list[Lease]) -> leases.Answer:
         """Take all ``wanted`` leases for ``request``, or none."""
-        answer, asked = leases.Answer(request.message.headers.get(SINCE), 0), time.monotonic()
+        answer, requested_at = leases.Answer(request.message.headers.get(SINCE), 0), time.monotonic()
         if self._down_since is not None:
             self.check()  # restore this worker's own leases first
         if self._down_since is not None:
@@ -145,12 +146,12 @@ class Keys:
                 # Each key has its own clock, and a unique task's result depends on the first.
                 answer = found._replace(since=answer.since) if position else found
                 if answer.wait or answer.result:
-                    self._ended += [(taken, None) for taken in wanted[:position]]
+                    self._to_release += [(taken, None) for taken in wanted[:position]]
                     self._update([])
                     return answer
         except (RedisError, OSError) as error:
-            self._ended += [(lease, None) for lease in wanted]  # only the reply may have been lost
-            self._store_failed(error, asked)
+            self._to_release += [(lease, None) for lease in wanted]  # only the reply may have been lost
+            self._store_failed(error, requested_at)
             return answer._replace(wait=self._outage_delay())
         self._runs[request] = _Run(wanted)
         return answer
@@ -194,7 +195,7 @@ class Keys:
 
     def _end(self, request: Any) -> None:
         if run := self._runs.pop(request, None):
-            self._ended += [(lease, time.monotonic() - run.started) for lease in run.leases]
+            self._to_release += [(lease, time.monotonic() - run.started) for lease in run.leases]
 
     def _check_forever(self) -> None:
         while True:
@@ -219,7 +220,7 @@ class Keys:
             self._update(renew)
 
     def close(self) -> None:
-        """Release the leases when the pool has stopped. A cold shutdown cannot stop threads."""
+        """Release the leases at shutdown, except those of running threads, which a shutdown cannot stop."""
         with self._lock:
             if not isinstance(self._consumer.pool, thread.TaskPool):
                 for request in list(self._runs):
@@ -227,20 +228,20 @@ class Keys:
             self.check()
 
     def _update(self, renew: list[Lease]) -> None:
-        asked, ended = time.monotonic(), self._ended
-        self._ended = []
+        requested_at, to_release = time.monotonic(), self._to_release
+        self._to_release = []
         try:
-            if renew or ended:
-                leases.update(self._store, renew, ended)
+            if renew or to_release:
+                leases.update(self._store, renew, to_release)
         except (RedisError, OSError) as error:
-            self._ended += ended
-            self._store_failed(error, asked)
+            self._to_release += to_release
+            self._store_failed(error, requested_at)
         else:
             self._down_since = None
 
-    def _store_failed(self, error: Exception, asked: float) -> None:
+    def _store_failed(self, error: Exception, requested_at: float) -> None:
         now = time.monotonic()
-        self._skip_store_until = now + max(_CHECK_INTERVAL / 2, _PAUSE_FACTOR * (now - asked))
+        self._skip_store_until = now + max(_CHECK_INTERVAL / 2, _PAUSE_FACTOR * (now - requested_at))
         if self._down_since is None:
             self._down_since = now
             logger.warning("tasks with a key are delayed until the result store is back: %s", error)

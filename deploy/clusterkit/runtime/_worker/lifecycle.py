@@ -269,7 +269,11 @@ class Lifecycle(BaseConsumer):
             return self.boundary.abandon(request, error)
 
     def settle_unparsed(self, deliveries: list[wire.Delivery], totals: Totals) -> bool:
-        """Acknowledge and report successes on the fast path. Return False if each needs a `Request`."""
+        """Acknowledge the unparsed messages of successful tasks, and report their metrics and events.
+
+        Return False, and do nothing, if the acks cannot be grouped, as during a shutdown. The caller must
+        then parse and acknowledge each message.
+        """
         if not self.acks or self._drain or not self.acks.add(*deliveries):
             return False
         self.fast_path_count += len(deliveries)
@@ -406,7 +410,10 @@ class Shared(NamedTuple):
 
 
 def shared_state(accept: Collection[str] | None, events: Any, batch: list[Any]) -> Shared:
-    """Return the argument of `parse` for ``batch``. ``events`` is the main process's event dispatcher."""
+    """Return what a pool process needs to parse the messages of ``batch`` and to build their task events.
+
+    ``accept`` lists the accepted content types. ``events`` is the main process's event dispatcher.
+    """
     if not (events and events.enabled and (not events.groups or "task" in events.groups)):
         return Shared(accept, (), "", 0)
     count = _EVENTS * len(batch)
@@ -429,7 +436,7 @@ class Call:
 def parse(shared: Shared, jobs: list[tuple[Any, ...]]) -> list[Any]:
     """Replace each unparsed message in ``jobs`` with a `Call`, and log its arrival. For a pool process.
 
-    None stands for a declined message, which is invalid or needs the main process.
+    A message that is invalid, or that the main process must handle (`check_immediate`), becomes None.
     """
     calls = [_parse(shared, *job[:4]) if isinstance(job[1], bytes) else job for job in jobs]
     offset, unlogged = time.time() - time.monotonic(), []
@@ -500,7 +507,7 @@ def execute(call: Call) -> tuple[Any, Summary | None]:
 
 
 class Totals(NamedTuple):
-    """What the main process reports about several successes on the fast path."""
+    """The metrics and events of a batch's successful tasks, summed up for the main process to report."""
 
     names: dict[str, int]
     """The number of tasks by display name."""
@@ -511,7 +518,7 @@ class Totals(NamedTuple):
 
 
 def total(summaries: list[Summary]) -> Totals:
-    """Add up the ``summaries`` of a batch."""
+    """Combine the counts, durations and events of a batch's successful tasks, one `Summary` per task."""
     names: dict[str, int] = {}
     durations: dict[str, tuple[Histogram, Histogram]] = {}
     for task, name, waited, seconds, _ in summaries:
@@ -524,7 +531,10 @@ def total(summaries: list[Summary]) -> Totals:
 
 
 def check_immediate(message: Any, name: str) -> None:
-    """Raise unless ``message`` is what its bytes suggested: a valid, immediate call of task ``name``."""
+    """Raise unless ``message`` is a valid call of task ``name`` that a pool process can handle by itself.
+
+    The main process must handle a message with an ETA, an expiry, compression, a time limit or a dict body.
+    """
     validation.check(message)
     get = message.headers.get
     is_special = get("eta") or get("expires") or get("compression") or any(get("timelimit") or ())

@@ -1,4 +1,4 @@
-"""Keeps a worker from starting the tasks of paused queues, without using up their deliveries.
+"""Keeps a worker from starting the tasks of paused queues, without using up their delivery limit.
 
 A node reads the pauses from the result store before it consumes, on a control command, and every 10 s. When a
 queue is paused, the node takes three steps, `_STEP` seconds apart (docs/decisions/0029):
@@ -55,7 +55,7 @@ class _Consumer(requeue.Backlog, Protocol):
 
 
 class Pauses:
-    """The paused queues, as the worker of ``consumer`` knows them."""
+    """Tracks which queues an operator has paused, and stops ``consumer`` from starting their tasks."""
 
     def __init__(self, consumer: _Consumer) -> None:
         self._consumer = consumer
@@ -83,7 +83,7 @@ class Pauses:
         return bool(self.queues.keys() - self._stopped.keys())
 
     def before_consuming(self) -> None:
-        """Read the pauses, and keep a new connection from consuming from the paused queues."""
+        """Read the paused queues from the result store, so that a new connection does not consume them."""
         if not self._store:
             return
         self._known = False
@@ -92,13 +92,13 @@ class Pauses:
         self._consumer.task_consumer.suspended = set(self._stopped)
 
     def refresh(self) -> None:
-        """Read the pauses, and start to apply them."""
+        """Read the paused queues from the result store, and start to stop or resume their consumers."""
         if self._store:
             self._read()
             self._schedule()
 
     def state(self) -> dict[str, Any]:
-        """Return what the node knows of the pauses, and how far it has applied them.
+        """Return this node's progress in pausing and resuming queues.
 
         ``known`` is False until the node has read the pauses. ``queues`` lists the node's queues, ``paused``
         the cluster's paused queues, and ``settling`` those whose pause or resumption is not complete.
@@ -131,7 +131,7 @@ class Pauses:
         return True
 
     def withdraw(self) -> list[Any]:
-        """Remove and return the requests that were held back."""
+        """Remove and return the prefetched requests that were held back because their queue is paused."""
         requests = [request for _, request in (*self._held, *self._kept)]
         self._held.clear()
         self._kept.clear()
@@ -181,7 +181,7 @@ class Pauses:
             self._consumer.depths.query(queue.name for queue in self._consumer.task_consumer.queues[:1])
 
     def _apply(self) -> None:
-        """Take the steps that are due, and schedule the next."""
+        """Hold back paused queues' tasks, cancel their consumers and republish, each step when it is due."""
         if not (self._is_running() and self._known):
             return
         self._hold_waiting()
@@ -252,5 +252,5 @@ class PauseStep(bootsteps.StartStopStep):
     """Bootstep that adds `Pauses.state` to ``inspect stats``."""
 
     def info(self, consumer: _Consumer) -> dict[str, Any]:
-        """Return the state of the pauses."""
+        """Return this node's progress in pausing and resuming queues, for ``inspect stats``."""
         return {pauses.STATS: consumer.pauses.state()}

@@ -53,7 +53,7 @@ class Prefetching(Connected, Protocol):
     initial_prefetch_count: int
 
     def unparsed(self) -> list[Delivery]:
-        """Return the prefetched messages that have no request yet."""
+        """Return the prefetched messages that are not yet parsed into a Celery ``Request``."""
 
 
 class Settling(Protocol):

@@ -43,9 +43,9 @@ class DeliveredTooOftenError(RuntimeError):
 
 
 class Delay:
-    """A delay of ``request`` by ``seconds``, which are rounded up. The copy gets the extra ``headers``.
+    """Republishes the message of ``request`` with a delay of ``seconds`` (rounded up) and extra ``headers``.
 
-    ``reason`` completes the log line "Task name[id] ...".
+    ``reason`` completes the log line "Task name[id] ...". ``boundary`` handles a failure to publish.
 
     Raises:
         DeliveredTooOftenError: the task's messages were redelivered more than 20 times in total.
@@ -66,7 +66,7 @@ class Delay:
             self._headers[REDELIVERED] = True
 
     def execute(self, pool: Any, **_: Any) -> None:
-        """Publish the copy in ``pool``. This stands in for the request's ``execute_using_pool``."""
+        """Publish the delayed message from a slot of ``pool``, in place of ``request.execute_using_pool``."""
         request, message = self._request, self._request.message
         if request.revoked():
             raise TaskRevokedError(request.id)

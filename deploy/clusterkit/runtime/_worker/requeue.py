@@ -41,7 +41,7 @@ class Backlog(Prefetching, PoolOwner, Protocol):
     requeue_log: RequeueLog
 
     def parse_waiting(self) -> None:
-        """Ensure that ``waiting`` has only requests."""
+        """Parse each raw message in ``waiting``, the prefetched tasks, into a Celery ``Request``."""
 
 
 @control_command(name=REQUEUE_COMMAND)  # type: ignore[untyped-decorator]
@@ -76,7 +76,7 @@ def requeue_waiting(consumer: Backlog, requests: Container[Any]) -> int:
 
 
 def withdraw_waiting(consumer: Backlog, requests: Container[Any]) -> list[Any]:
-    """Keep those ``requests`` that are still waiting from starting, and return them."""
+    """Remove those ``requests`` that still wait for a pool slot, so that they never start. Return them."""
     removed = consumer.boundary.withdraw(requests)
     for request in [each for each in consumer.waiting if each in requests]:
         consumer.waiting.remove(request)

@@ -85,7 +85,7 @@ def outcome() -> trace_ok_t:
 
 
 def is_outcome(result: Any) -> bool:
-    """Return whether a pool's ``result`` says that the task was skipped because it is revoked."""
+    """Return whether a pool's ``result`` reports that the task was skipped because it is revoked."""
     return (
         isinstance(result, tuple)
         and isinstance(result[1], ExceptionInfo)

@@ -1,4 +1,4 @@
-"""The pool's part in unique and debounced tasks: shares a run's result, and uses it for skipped calls.
+"""Stores the result of a unique or debounced task, and returns it for the duplicate calls that are skipped.
 
 A skipped call passes through Celery's tracer with only its body replaced. Its result is therefore stored in
 whichever backend the task has, and its callbacks, chain and chord continue as usual.
@@ -27,7 +27,10 @@ _MAX_RESULT: Final = 2**20
 
 
 def wrap_body(task: Any, wrap: Wrapper) -> Wrapper:
-    """Extend ``wrap``, so that a skipped call of ``task`` returns the shared result instead of running."""
+    """Extend ``wrap``, a decorator for the body of ``task``, to skip the duplicate calls of a unique task.
+
+    A skipped call returns the result of the call that ran.
+    """
 
     def wrap_or_skip(function: Callable[..., Any]) -> Callable[..., Any]:
         body = wrap(function)
@@ -46,7 +49,7 @@ def wrap_body(task: Any, wrap: Wrapper) -> Wrapper:
 
 
 def wrap_tracer(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap Celery's tracer of ``task`` to share the result of each successful run."""
+    """Wrap Celery's tracer ``run`` to store each result of a unique ``task`` for its duplicate calls."""
 
     def trace(uuid: str, args: Any, kwargs: Any, request: Any = None) -> Any:
         if not isinstance((request or {}).get(UNIQUE), list):

@@ -1,4 +1,4 @@
-"""Runs the app's own beat scheduler under the cluster's lock, so that a standby sends no task."""
+"""Runs the app's own beat scheduler under a lock in the result store, so that only one instance is active."""
 
 from __future__ import annotations
 
@@ -27,7 +27,10 @@ def create(app: Celery, **options: Any) -> Scheduler:
     interval: float = app.conf.beat_max_loop_interval
 
     class Locked(own):
-        """Loads its schedule only once it has the lock: until then, another scheduler changes it."""
+        """The app's scheduler, idle until it holds the lock that selects the cluster's active scheduler.
+
+        It loads the schedule only then, because the previously active scheduler may have changed it.
+        """
 
         __active = False
         lock_key = getattr(own, "lock_key", None)  # RedBeat's receiver of `beat_init` reads it

@@ -221,7 +221,7 @@ def _is_json(message: amqp.Message) -> bool:
 
 
 def _needs_app(request: Context, message: amqp.Message) -> bool:
-    """Return whether reporting the failure takes the app's result backend or one of its serializers."""
+    """Return whether reporting a dead-lettered task needs the app's own result backend or serializer."""
     cluster = app.conf.clusterkit_cluster_file
     if request.task.startswith("clusterkit."):  # or a dead-lettered ERRBACKS task would cause another
         return False
@@ -229,7 +229,7 @@ def _needs_app(request: Context, message: amqp.Message) -> bool:
 
 
 def _delegate(notification: Notification, message: amqp.Message, error: Exception) -> None:
-    """Send a task that makes a worker report the failure. This process decodes nothing but JSON."""
+    """Send a task that makes a worker report a dead letter's failure, with the app's backend and decoders."""
     request, body = notification.request, bytes(message.body or b"")
     names = (*_ERRBACK_FIELDS, "chain", "chord", "group_index", "ignore_result")
     fields = {name: request.get(name) for name in names} | {"delivery_info": {}}

@@ -165,7 +165,11 @@ class Scheduler(RedBeatScheduler):
 
 
 def scheduler_of(app: Celery, **options: Any) -> BeatScheduler:
-    """Return the app's scheduler if the inventory says so, else django-celery-beat's or RedBeat's."""
+    """Create the beat scheduler for `app`.
+
+    With `beat_scheduler: app` in the inventory, use the class in the app's settings. Otherwise use
+    django-celery-beat's scheduler if that Django app is installed, or else RedBeat's.
+    """
     # As in a worker. Collecting the imported modules at exit would delay the next release's scheduler.
     gc.freeze()
     scheduler = _create(app, **options)

@@ -1,4 +1,4 @@
-"""The value of the `local_cluster` fixture."""
+"""Deploys the temporary cluster of the `local_cluster` fixture, and connects Celery apps to it."""
 
 from __future__ import annotations
 

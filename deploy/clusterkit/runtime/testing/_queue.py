@@ -1,4 +1,4 @@
-"""The value of the `task_queue` fixture."""
+"""`TaskQueue`, the object with which the `task_queue` fixture records and runs tasks without a broker."""
 
 from __future__ import annotations
 

@@ -238,7 +238,7 @@ def test_names_everything_that_needs_a_serializer_that_is_not_enabled(tmp_path: 
 @pytest.mark.parametrize(
     ("keys", "message"),
     [
-        ({"serializers": ("pikle",)}, "the app has no pikle"),
+        ({"serializers": ("pikle",)}, "lists pikle, which the app has not"),
         ({"app_backend": True}, "result_backend is rpc"),
         ({"app_scheduler": True}, "No module named 'absent'"),
     ],

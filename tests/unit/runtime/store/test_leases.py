@@ -22,7 +22,7 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
 
 
 class Key:
-    """A new key with a limit. Each task remembers its lease and when it first asked."""
+    """A new key with a limit. Each task remembers its lease and the time of its first request."""
 
     def __init__(self, store: Store, limit: int) -> None:
         self.client: Any = store_client(store.file("worker"), retry_for=0, timeout=60)
@@ -30,14 +30,14 @@ class Key:
         self.leases: dict[str, Lease] = {}
         self.since: dict[str, float | None] = {}
 
-    def ask(self, task: str, **options: Any) -> Answer:
+    def acquire(self, task: str, **options: Any) -> Answer:
         self.leases[task] = Lease(self.name, self.limit, **options)
         answer = leases.acquire(self.client, self.leases[task], task, self.since.get(task))
         self.since[task] = answer.since
         return answer
 
     def starts(self, tasks: str) -> list[bool]:
-        return [not self.ask(task).wait for task in tasks.split()]
+        return [not self.acquire(task).wait for task in tasks.split()]
 
     def release(self, task: str, seconds: float | None = None) -> None:
         leases.update(self.client, [], [(self.leases[task], seconds)])
@@ -66,7 +66,7 @@ def test_a_lease_expires_unless_it_is_renewed(store: Store, monkeypatch: pytest.
     key = Key(store, 1)
     with monkeypatch.context() as patch:
         patch.setattr(leases, "LIFETIME", 0.05)
-        key.ask("a")
+        key.acquire("a")
     wait_until("the lease has expired", lambda: key.starts("b") == [True])
     key.release("b")
     leases.update(key.client, [key.leases["a"]], [])  # as after a failover that lost it
@@ -94,10 +94,10 @@ def test_no_lease_is_kept_for_a_task_that_does_not_return(store: Store) -> None:
 
 def test_a_long_line_returns_slowly_but_its_head_at_once(store: Store) -> None:
     key = Key(store, 1)
-    key.ask("slow")
+    key.acquire("slow")
     key.release("slow", seconds=60)
-    key.ask("running")
-    waits = [key.ask(str(number)).wait for number in range(2_000)]
+    key.acquire("running")
+    waits = [key.acquire(str(number)).wait for number in range(2_000)]
     assert waits[0] == 1
     assert sum(1 / wait for wait in waits) < 200, "messages per second; 2,000 if all polled"
     assert max(waits) <= 100
@@ -105,11 +105,11 @@ def test_a_long_line_returns_slowly_but_its_head_at_once(store: Store) -> None:
 
 def test_a_line_of_purged_tasks_does_not_delay_a_new_task(store: Store) -> None:
     key = Key(store, 1)
-    key.ask("running")
+    key.acquire("running")
     purged = [str(number) for number in range(1_000)]
     key.client.zadd(f"{key.name}:line", dict.fromkeys(purged, 1))
     key.client.zadd(f"{key.name}:due", dict.fromkeys(purged, 2**42))
-    assert key.ask("new").wait == 1
+    assert key.acquire("new").wait == 1
 
 
 class UniqueKey(Key):
@@ -119,10 +119,10 @@ class UniqueKey(Key):
         super().__init__(store, 1)
         self.waits = (debounce, max_wait)
 
-    def ask(self, task: str, **_: Any) -> Answer:
+    def acquire(self, task: str, **_: Any) -> Answer:
         if task in self.since:
             self.skip(0.01)  # it was in the broker meanwhile
-        return super().ask(task, waits=self.waits)
+        return super().acquire(task, waits=self.waits)
 
     def skip(self, seconds: float) -> None:
         self.change(offset=self.state["offset"] + round(seconds * 1000))
@@ -136,43 +136,43 @@ def test_a_call_gets_only_the_result_of_a_run_that_started_after_it(store: Store
     key = UniqueKey(store)
     assert key.starts("a before a during before") == [False, False, True, False, False]
     key.succeed("a")
-    assert key.ask("before").result == b"a"
-    assert key.ask("during")[1:] == (0, None)
+    assert key.acquire("before").result == b"a"
+    assert key.acquire("during")[1:] == (0, None)
 
 
 def test_a_waiting_call_runs_if_the_run_fails(store: Store) -> None:
     key = UniqueKey(store)
     key.starts("a b a")
     key.release("a")
-    assert key.ask("b")[1:] == (0, None)
+    assert key.acquire("b")[1:] == (0, None)
 
 
 def test_a_later_call_is_not_skipped_after_the_stores_clock_went_back(store: Store) -> None:
     key = UniqueKey(store)
-    key.ask("a")
+    key.acquire("a")
     key.skip(3_600)
-    key.ask("a")
+    key.acquire("a")
     key.succeed("a")
     key.change(offset=0)
-    assert key.ask("b").result is None
-    assert key.ask("b")[1:] == (0, None)
+    assert key.acquire("b").result is None
+    assert key.acquire("b")[1:] == (0, None)
 
 
 def test_a_run_whose_start_was_lost_shares_no_result(store: Store) -> None:
     key = UniqueKey(store)
     key.starts("a b")
     before = key.client.get(f"{key.name}:state")
-    key.ask("a")
+    key.acquire("a")
     key.client.set(f"{key.name}:state", before)
     key.succeed("a")
-    assert key.ask("b")[1:] == (0, None)
+    assert key.acquire("b")[1:] == (0, None)
 
 
 def test_a_debounced_task_waits_for_a_pause_in_the_calls(store: Store) -> None:
     key = UniqueKey(store, debounce=1_000, max_wait=9_000)
-    assert key.ask("a").wait == 1_000
+    assert key.acquire("a").wait == 1_000
     key.skip(900)
-    key.ask("b")
+    key.acquire("b")
     key.skip(900)
     assert key.starts("a") == [False]
     key.skip(100)
@@ -181,9 +181,9 @@ def test_a_debounced_task_waits_for_a_pause_in_the_calls(store: Store) -> None:
 
 def test_a_debounced_task_starts_after_its_maximum_wait(store: Store) -> None:
     key = UniqueKey(store, debounce=1_000, max_wait=1_500)
-    key.ask("a")
+    key.acquire("a")
     key.skip(900)
-    key.ask("b")
-    assert 0 < key.ask("a").wait <= 600
+    key.acquire("b")
+    assert 0 < key.acquire("a").wait <= 600
     key.skip(600)
     assert key.starts("a") == [True]
