@@ -61,7 +61,7 @@ def make(
 ) -> App:
     """Build the app's wheel in ``target``, or raise `ReleaseError`. ``name`` is the app's import path.
 
-    ``python`` returns the interpreter to build a project's folder with.
+    ``python`` is called with the project's folder, and returns the interpreter for the build.
     """
     if source.kind == "wheel":
         return App(Path(source.location), source.extras, packages=source.requirements)
@@ -137,10 +137,10 @@ def build(folder: Path, target: Path, python: str = sys.executable) -> Path:
 
 
 def _link_repository(folder: Path, copy: Path) -> None:
-    """Make the git repository of ``folder`` available in ``copy``: some projects read their version from it.
+    """Link ``copy`` to the git repository of ``folder``, because some builds read their version from git.
 
-    The copy lacks the inventories. It gets its own index that hides this, because setuptools-scm adds the
-    date to the version of a modified tree.
+    ``copy`` lacks the inventories, so it gets its own git index that marks them skip-worktree. Otherwise
+    setuptools-scm would see a modified tree and add the date to the version.
     """
     if "version" in plain_folder.pyproject(folder).get("project", {}) or not (folder / CLUSTERS).is_dir():
         (copy / ".git").symlink_to(folder / ".git")
@@ -161,7 +161,7 @@ def _link_repository(folder: Path, copy: Path) -> None:
 
 
 def _check_private(folder: Path, wheel: Path) -> None:
-    """Reject a wheel with a cluster's files. A backend that builds in place may have been told to add all."""
+    """Raise `ReleaseError` if the app's ``wheel`` includes files from a cluster's inventory or state."""
     with zipfile.ZipFile(wheel) as archive:
         found = [name for name in archive.namelist() if project.is_private(folder, name)]
     if found:

@@ -1,4 +1,4 @@
-"""Detect releases that were built before the runtime had an entry point, so that a rollback can run them."""
+"""Detect old releases that lack `clusterkit.runtime.entry`, so that a rollback can still run them."""
 
 from __future__ import annotations
 
@@ -32,9 +32,11 @@ def _has(state_dir: Path, release_id: str, module: str) -> bool:
 
 
 def check_keys(cluster: Cluster, release_id: str) -> None:
-    """Raise `ReleaseError` if the release would ignore inventory keys that were added with the entry point.
+    """Raise `ReleaseError` if an old release does not support a setting that the inventory uses.
 
-    Its workers would dead-letter other serializers' messages, or store results where no caller reads them.
+    The settings are `serializers`, `result_backend: app`, `beat_scheduler: app` and `pool: asyncio`. The old
+    workers would, for example, dead-letter other serializers' messages, or store results where no caller
+    reads them.
     """
     used = {
         "serializers": bool(cluster.serializers),

@@ -22,7 +22,7 @@ _DEPENDENCY: Final = re.compile(r"^Requires-Dist: (?!.*\bextra\b)(.*\S)", re.MUL
 
 
 def wheels(kit: Path) -> list[Path]:
-    """Return the helpers' wheels from ``kit``, the folder of clusterkit's pinned wheels for one platform."""
+    """Return the wheels of Flower, the metrics exporter and their dependencies from the folder ``kit``."""
     offered = {name_of(path): path for path in kit.glob("*.whl")}
     found = [offered.pop(name) for name in _PACKAGES]
     for wheel in found:  # dependencies are appended during the loop

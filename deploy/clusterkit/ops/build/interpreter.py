@@ -69,7 +69,7 @@ class Interpreter:
         return path
 
     def install(self) -> Path:
-        """Install into the user's cache, once, and return the executable. Raises like `archive`."""
+        """Install this Python in the user's cache if needed; return its executable. Raises like `archive`."""
         archive, prefix = self.archive(), conda.cache() / self.name
         with conda.locked(prefix):
             if not (prefix / relocate.COMPLETE).exists():
@@ -82,7 +82,7 @@ class Interpreter:
 
 
 def digest() -> str:
-    """Return a digest that changes whenever one of the interpreters' archives does."""
+    """Return a digest of the pinned CPython builds and of how they are packed, for use in cache keys."""
     return hashlib.sha256(LOCK.read_bytes() + _SCRIPT.read_bytes() + _OMITTED.pattern.encode()).hexdigest()
 
 

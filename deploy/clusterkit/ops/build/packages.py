@@ -52,7 +52,7 @@ class _Package:
 
 @dataclass(frozen=True)
 class Fetcher:
-    """Puts wheels for ``target`` into ``folder``. ``report`` receives progress messages."""
+    """Downloads or builds wheels for ``target`` into ``folder``. ``report`` receives progress messages."""
 
     folder: Path
     cache: Path
@@ -64,7 +64,9 @@ class Fetcher:
     report: Callable[[str], None]
 
     def fetch(self, lines: list[str], files: Mapping[str, dict[str, Any]]) -> None:
-        """Fetch ``lines`` of a requirements file. ``files`` maps names to their ``pylock.toml`` tables.
+        """Put a wheel into `folder` for each requirement in ``lines``, from the cache, the index or a build.
+
+        ``files`` maps package names to their ``pylock.toml`` tables, which have the URLs and hashes.
 
         Raises:
             CompileError: lists every package that has no wheel and cannot be built.

@@ -36,23 +36,23 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Wanted:
-    """The limits on the app's Python version. An empty string sets no limit."""
+    """The constraints on the app's Python version. An empty string means no constraint."""
 
     setting: str = ""
     """The inventory's `python`, such as ``3.13``."""
     required: str = ""
     """The app's ``requires-python``, such as ``>=3.12``."""
     preferred: tuple[str, ...] = ()
-    """Further version specifiers. Each applies unless it contradicts the limits before it."""
+    """Optional version specifiers, by priority. One that conflicts with earlier constraints is ignored."""
 
     def on(self, host: Target) -> Target:
-        """Return the app's platform on ``host``. Raise `ReleaseError` if no available version fits."""
+        """Choose the app's Python for the platform ``host``. Raise `ReleaseError` if no version fits."""
         builds = {version: interpreter.pinned(version, host.machine) for version in PYTHONS}
         offered = [host, *(Target(version, host.machine, one) for version, one in builds.items() if one)]
         allowed = _matching(offered, self.required)
         fitting = [one for one in allowed if self.setting in {"", one.python}]
         if not fitting:
-            wanted = [f"python is {self.setting}"] * bool(self.setting)
+            wanted = [f"the inventory's python is {self.setting}"] * bool(self.setting)
             wanted += [f"the app requires Python {self.required}"] * bool(self.required)
             versions = " or ".join(sorted({one.python for one in allowed or offered}))
             change = "set python in the inventory to" if allowed else "make the app's requires-python allow"
@@ -118,9 +118,9 @@ def of_version_file(folder: Path) -> str:
 
 
 def of_packages(requirements: tuple[str, ...], cache: Path) -> tuple[str, ...]:
-    """Return the ``requires-python`` of the first of ``requirements``, and of those with an exact version.
+    """Return the ``requires-python`` of the first of ``requirements``, and of those pinned with ``==``.
 
-    For the others, the resolver can choose a version that fits. Answers are kept in the folder ``cache``.
+    For the others, the resolver can choose a compatible version. Results are cached in the folder ``cache``.
     """
     requirements = tuple(
         one for one in requirements if canonicalize_name(Requirement(one).name) not in wheels.RUNTIME_NAMES

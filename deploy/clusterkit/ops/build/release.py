@@ -151,18 +151,22 @@ def _additions(cluster: Cluster) -> Additions:
 
 
 def check_pools(cluster: Cluster, built: Release) -> None:
-    """Raise `ReleaseError` if a release that was built earlier lacks the package for a worker node's pool."""
+    """Raise `ReleaseError` if a worker node's pool needs a package, such as gevent, that ``built`` lacks."""
     for archive in built.archives.values():
         if missing := " and ".join(sorted(_pools(cluster) - wheelhouse.versions(archive).keys())):
             raise ReleaseError(
-                f"release {built.id} was built without {missing}, which a worker node now has as its pool",
+                f"release {built.id} was built without {missing}, but a worker node now uses that pool",
                 next_step=f"change that node's pool back, or run {cluster.make('cluster-release')} to build a"
                 " release for it; APP_SOURCE= selects an older version of the app",
             )
 
 
 def is_outdated(cluster: Cluster, release_id: str) -> bool:
-    """Return whether a release lacks a pool's package, or contradicts `python` or `dependency_overrides`."""
+    """Return whether a release must be rebuilt to match the inventory.
+
+    That is the case if it lacks a pool's package, such as gevent, or does not satisfy the inventory's
+    `python` or `dependency_overrides`.
+    """
     overrides = {canonicalize_name(one.name): one for one in map(Requirement, cluster.dependency_overrides)}
     archives = existing(cluster, release_id, targets_of(cluster, release_id)).archives
     pythons = {wheelhouse.shipped_python(archive) or host.python for host, archive in archives.items()}

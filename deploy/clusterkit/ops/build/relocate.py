@@ -1,4 +1,4 @@
-"""Adapt an unpacked interpreter to the folder that contains this script, and to the machine.
+"""Make an unpacked conda-forge Python run from the folder that contains this script.
 
 The script is part of each interpreter's archive (see `interpreter.py`). Hosts, image builds and the control
 machine run it once with their own Python, so it may import only the standard library.
@@ -27,21 +27,26 @@ _SYSTEM_DATA = {
 
 
 def replace_prefix(content: bytes, placeholder: bytes, prefix: bytes, *, binary: bool) -> bytes:
-    """Replace a conda package's build path. Strings in a binary are padded, so that offsets stay valid.
+    """Replace conda's build path ``placeholder`` with the install path ``prefix`` in ``content``.
+
+    In a ``binary`` file, strings are padded with NUL bytes, so that offsets stay valid.
 
     Raises:
-        ValueError: ``prefix`` does not fit into the binary.
+        ValueError: the file is binary, and ``prefix`` is longer than ``placeholder``.
     """
     if not binary:
         return content.replace(placeholder, prefix)
     if len(prefix) > len(placeholder):
-        raise ValueError(f"the path {os.fsdecode(prefix)} is longer than {len(placeholder)} bytes")
+        raise ValueError(
+            f"cannot install Python in {os.fsdecode(prefix)}: the path is longer than {len(placeholder)}"
+            " bytes, the space reserved for it in Python's binaries. Use a directory with a shorter path"
+        )
     strings = re.compile(re.escape(placeholder) + rb"[^\0]*")
     return strings.sub(lambda old: old[0].replace(placeholder, prefix).ljust(len(old[0]), b"\0"), content)
 
 
 def _configure(path: Path, placeholder: str, prefix: Path) -> None:
-    """Make extension modules build with the machine's linker and libraries, and without a search path.
+    """Rewrite the sysconfig data at ``path`` for ``prefix``, without conda's compiler and linker paths.
 
     With conda's flags, an extension would search a folder in the builder's home directory on every host.
     """
@@ -56,7 +61,7 @@ def _configure(path: Path, placeholder: str, prefix: Path) -> None:
 
 
 def main(prefix: Path) -> None:
-    """Rewrite the paths in ``prefix``, link the machine's CA certificates, and compile the library."""
+    """Set up the Python in ``prefix``: rewrite its paths, link the system's CAs, and compile its bytecode."""
     for name, placeholder, binary in json.loads((prefix / PLACEHOLDERS).read_bytes()):
         path = prefix / name
         if path.match("_sysconfigdata*.py"):

@@ -71,7 +71,10 @@ def _exactly(versions: Mapping[str, str]) -> tuple[str, ...]:
 
 
 class Resolver:
-    """Resolves ``app`` and the wheel ``runtime``. The folder ``kit`` has clusterkit's preferred wheels."""
+    """Resolves the dependencies of ``app`` and of clusterkit's ``runtime`` wheel for ``target``, with uv.
+
+    The folder ``kit`` has the wheels of clusterkit's lock file, whose versions are preferred.
+    """
 
     def __init__(self, app: App, runtime: Path, kit: Path, target: Target, additions: Additions) -> None:
         self._app, self._runtime, self.kit = app, runtime, kit
@@ -111,7 +114,7 @@ class Resolver:
         return self._if_possible(request, _exactly(own)) or self._compile(request)
 
     def _with_celerys_libraries(self, lines: list[str], request: _Request) -> list[str]:
-        """Move kombu, billiard and amqp to the series of the resolved Celery, where the app allows it."""
+        """Downgrade kombu, billiard and amqp to the series released with this Celery, if possible."""
         celery = Version(pins(lines).get("celery", "0"))
         series = map(Requirement, _RELEASED_WITH.get((celery.major, celery.minor), ()))
         wanted = [one for one in series if one.name not in self.locked]

@@ -124,7 +124,7 @@ def repack(archive: Path, app: App, earlier: Path) -> None:
 
 
 def complete(archive: Path, runtime: Path, kit: Path, target: Target) -> None:
-    """Append ``helpers/`` to ``archive``, and ``python/`` if the app's ``target`` has its own interpreter.
+    """Add the wheels for Flower and the exporter, and any bundled Python, to a release's ``archive``.
 
     ``kit`` has clusterkit's wheels for the host's Python. Raises `ReleaseError` if a download fails.
     """

@@ -71,7 +71,7 @@ class Target:
         return self.shipped.version if self.shipped else f"{self.python}.0"
 
     def builder(self) -> str:
-        """Return the interpreter to build a project with. Download it only if the release ships it anyway."""
+        """Return the Python for builds: the release's bundled version if any, else `sys.executable`."""
         return interpreter.executable(self.python) if self.shipped else sys.executable
 
     @property

@@ -26,7 +26,7 @@ _MESSAGE_KEYS = frozenset({"problems", "warnings", "remarks", "findings", "next_
 
 
 class _HintConsole(Console):
-    """A console that converts the hints in strings. Print data, such as a log line, as a `Text` instead."""
+    """A console that rewrites `make` commands in strings (`hints`). To print data unchanged, use `Text`."""
 
     def render_str(self, text: str, **options: Any) -> Text:
         """Convert a string into a `Text`. Rich calls this for every string, including table cells."""

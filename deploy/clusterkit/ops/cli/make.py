@@ -92,7 +92,10 @@ def variables(command: Any) -> dict[str, Variable]:
 
 
 def syntax(typed: Sequence[str]) -> hints.Syntax:
-    """Return the converter of hints for a `clusterkit` command that has the arguments ``typed``."""
+    """Return the converter from `make` commands in messages to `clusterkit` commands.
+
+    ``typed`` has the command-line arguments, which identify the running command.
+    """
     known = {target: variables(command) for target, command in targets().items()}
     candidates = ("-".join(typed[:2]), *typed[:1])
     return hints.Syntax(known, next((one for one in candidates if one in known), ""))

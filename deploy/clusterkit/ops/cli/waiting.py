@@ -20,7 +20,7 @@ _Wait = Annotated[bool, typer.Option("--wait", help="Wait if another command is 
 def locking(command: Callable[..., None]) -> Callable[..., None]:
     """Add `--wait` to ``command``, and restart it if the cluster changed before it got the lock.
 
-    A command decides what to do from the state that it loaded, such as the drained hosts.
+    The restart reloads the deployment state, such as the drained hosts, on which the command's plan depends.
     """
 
     @functools.wraps(command)

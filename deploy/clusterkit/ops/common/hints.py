@@ -39,7 +39,10 @@ class Parameter:
     many: bool
 
     def shown(self, value: str) -> str:
-        """Return the command-line text for a shell-quoted ``value``. An empty value only names the option."""
+        """Return this parameter as command-line text, such as `--host h4`, for a shell-quoted ``value``.
+
+        For an empty ``value``, return only the parameter's name.
+        """
         if self.is_flag:
             return "".join(
                 self.words[:1] if not value or BOOLEANS.get(value.lower(), True) else self.words[1:]
@@ -85,7 +88,10 @@ syntax = Syntax({})
 
 
 def as_typed(text: str) -> str:
-    """Return ``text`` with commands in the user's syntax. An installed kit shows the full path of docs."""
+    """Convert the make commands in ``text`` to `clusterkit` commands, if the user ran `clusterkit`.
+
+    If clusterkit is installed from a wheel, also make the paths of `docs/` pages absolute.
+    """
     text = syntax.convert(text)
     return _PAGE.sub(_installed_page, text) if resources.INSTALLED else text
 

@@ -13,7 +13,10 @@ if TYPE_CHECKING:
 
 
 def check(cluster: Cluster, manifest: dict[str, Any]) -> None:
-    """Raise `ReleaseError` if the app does not match the keys. On hosts, the import check does this."""
+    """Raise `ReleaseError` if the app conflicts with the inventory's `serializers` or `result_backend`.
+
+    ``manifest`` describes the imported app. On hosts, the import check does the same validation.
+    """
     try:
         app_choices.check(
             manifest["choices"], cluster.serializers, app_backend=cluster.result_backend == "app"
@@ -23,7 +26,7 @@ def check(cluster: Cluster, manifest: dict[str, Any]) -> None:
 
 
 def warnings(cluster: Cluster) -> list[str]:
-    """Return one warning for each key that weakens a guarantee."""
+    """Return a warning for each unsafe choice of `serializers`, `result_backend` or `beat_scheduler`."""
     found = []
     # By name, because the app registers its variants: dill, cloudpickle, jsonpickle.
     if unsafe := " or ".join(name for name in cluster.serializers if "pickle" in name or "dill" in name):

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def wanted(cluster: Cluster, hosts: Mapping[str, HostFacts]) -> list[str]:
-    """Return the addresses and networks that a deployment admits. ``hosts`` holds the preflight facts."""
+    """Return the operators' addresses and networks for the firewall. ``hosts`` has preflight facts."""
     if cluster.operator_networks:
         return list(cluster.operator_networks)
     found = _guarded(cluster, hosts).values()

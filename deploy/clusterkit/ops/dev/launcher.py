@@ -23,7 +23,7 @@ import sys
 import traceback
 from typing import Final
 
-#: Placeholder for the slot in arguments and in $CLUSTERKIT_SERVICE.
+#: Placeholder for the worker name's suffix, such as `.b`, in arguments and in $CLUSTERKIT_SERVICE.
 SLOT: Final = "{slot}"
 #: Older releases lack this module; their apps configure themselves.
 _ENTRY_POINT: Final = "clusterkit.runtime.entry"

@@ -47,7 +47,7 @@ _SLOTS: Final = tuple(f".{letter}" for letter in string.ascii_lowercase[1:])
 _NOT_RUNNING: Final = {"STOPPED", "EXITED", "FATAL"}
 #: Name of the process that imports the app before each restart.
 _CHECK: Final = "import"
-#: Touched after a build for `dev`. A build with an unchanged result leaves no trace in the release record.
+#: Touched after a build for `dev`. A build with an unchanged result adds no entry to the release history.
 _BUILT: Final = "dev-built"
 
 
@@ -90,7 +90,11 @@ def needs_release(cluster: Cluster, source: Source) -> bool:
 
 
 class _Session:
-    """The `make dev` loop. Single-threaded: a child process exits with the thread that started it."""
+    """The `make dev` loop, which restarts the app's services when a source file changes.
+
+    It must stay single-threaded. The children set PR_SET_PDEATHSIG (`launcher.main`), so Linux sends them
+    SIGTERM as soon as the thread that started them exits.
+    """
 
     def __init__(self, cluster: Cluster, source: Source, console: Console) -> None:
         self._cluster, self._source = cluster, source

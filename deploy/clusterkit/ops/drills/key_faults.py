@@ -1,4 +1,4 @@
-"""Drills of the task options that group calls by a key. Each fault is a context manager."""
+"""Drills of the task options `concurrency_limit` and `unique`. Each fault is a context manager."""
 
 from __future__ import annotations
 
@@ -66,12 +66,13 @@ def limit(context: FaultContext) -> Iterator[None]:
 
 @contextlib.contextmanager
 def unique(context: FaultContext) -> Iterator[None]:
-    """Call a unique task after each change of a number that it reads, and kill pool processes meanwhile.
+    """Check that no call of a `unique` task gets a stale result while pool processes are killed.
 
-    These calls are not in the drill's publish log, where a call that does not run would count as lost.
+    Before each call, the drill increases a number in the result store that the task returns. The calls are
+    not in the drill's publish log, where a deduplicated call would count as lost.
 
     Raises:
-        DeployError: a call got no result, or that of a run that started before the call.
+        DeployError: a call got no result, or the result of a run that started before the call.
     """
     context.log(f"{_UNIQUE_CALLS} calls of a unique task with {_UNIQUE_KEYS} keys")
     context.mark_start()

@@ -43,7 +43,7 @@ Modules = dict[Path, ast.Module]
 
 @dataclass(frozen=True)
 class Detected:
-    """What was found in a repository."""
+    """The Celery app, queues and Python version that `detect` found in a repository."""
 
     app: str
     """The value for `celery_app`."""

@@ -39,7 +39,7 @@ PORT_BASES: Final = range(27_000, 32_000, 50)
 
 @dataclass
 class Initialized:
-    """The result of `init`."""
+    """The result of `clusterkit init`: the detected app, the files written, and warnings."""
 
     found: Detected | None
     """None if the project already had inventories."""
@@ -49,7 +49,10 @@ class Initialized:
 
 
 def init(root: Path, app: str = "", *, github: bool = False) -> Initialized:
-    """Add the missing files to the project ``root``. Write inventories only if the project has none.
+    """Create the missing inventories, schemas and `.gitignore` lines in the app's repository ``root``.
+
+    ``app`` is the Celery app's name, which is detected if empty. ``github`` adds a GitHub Actions workflow.
+    Inventories are written only if the project has none.
 
     Raises:
         BadInputError: the Celery app was not found, or a file cannot be read or written.

@@ -75,7 +75,7 @@ def clusters(root: Path) -> list[str]:
 
 
 def scale_marks(state_dir: Path) -> dict[str, Any]:
-    """Return worker node -> the record of its last `cluster-scale`."""
+    """Return worker node name -> the concurrency override that `cluster-scale` saved in `scale.json`."""
     path = state_dir / SCALE_FILE
     return dict(json.loads(path.read_bytes())) if path.exists() else {}
 
@@ -252,7 +252,7 @@ class _Loader:
             self.positions = places | self.positions
 
     def _check_version(self) -> None:
-        """Report an outdated clusterkit alone: the other problems may be keys that it does not know yet."""
+        """Raise at once if clusterkit is too old for the inventory, whose new keys would look invalid."""
         key = "min_clusterkit_version"
         wanted = self.raw.get(key)
         if not isinstance(wanted, str) or not KIT_VERSION.fullmatch(wanted):
@@ -309,7 +309,7 @@ class _Loader:
         return settings
 
     def _keep_scaled(self, written: rules.RawSettings) -> None:
-        """Apply another operator's `cluster-scale`, if this inventory still has a value that it replaced."""
+        """Apply the concurrency that `cluster-scale` set, if this inventory still has the older value."""
         marks = scale_marks(self.root / ".cluster" / self.directory.name)
         for path, node in written.nodes():
             mark = marks.get(str(node.get("name")))

@@ -35,7 +35,10 @@ class Routing(Model):
 
 
 def fill(written: RawSettings, state_dir: Path) -> Derivation | None:
-    """Add the omitted keys to ``written``. Return None if the inventory has `queues`."""
+    """Add the default `worker_nodes` and `queues` to the raw inventory settings ``written``, in place.
+
+    Return the inputs for deriving the queues from the app, or None if the inventory sets `queues`.
+    """
     raw = written.raw
     raw.setdefault("worker_nodes", _default_nodes(written))
     for_all = [node for _, node in written.nodes() if "queues" not in node]

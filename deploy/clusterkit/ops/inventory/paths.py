@@ -32,7 +32,11 @@ def rebase(raw: dict[str, Any], inventory: Path, root: Path) -> None:
 
 
 def _from_root(written: str, inventory: Path, root: Path, contents: tuple[str, ...]) -> str:
-    """Return ``written`` relative to ``root``. If both readings exist, prefer a folder with ``contents``."""
+    """Return the path ``written`` relative to ``root``.
+
+    If it exists relative to both ``inventory`` and ``root``, prefer the folder with a file that matches one
+    of the patterns ``contents``.
+    """
     near, far = ((base / Path(written).expanduser()).resolve() for base in (inventory, root))
     if near in {far, inventory} or not near.exists():
         return written

@@ -46,9 +46,9 @@ def is_kit(root: Path) -> bool:
 
 
 def check_owns(root: Path, cluster: str) -> None:
-    """Raise `BadInputError` if ``cluster`` is a path into another project, which has that state.
+    """Raise `BadInputError` if ``cluster`` is the path of an inventory in a project other than ``root``.
 
-    clusterkit's own checkout keeps the state of any inventory that it is given.
+    That project has the cluster's state directory. clusterkit's own checkout may use any inventory.
     """
     inventory = Path(cluster).expanduser().resolve()
     other = inventory.parent.parent.parent

@@ -58,7 +58,10 @@ def compared_definitions(outcome: Outcome) -> bool:
 def of_hosts(
     cluster: Cluster, hosts: Mapping[str, HostFacts], outcome: Outcome, operators: Sequence[str]
 ) -> Iterator[Change]:
-    """Yield the changes in ``outcome``, except the release's. ``operators`` are the networks to admit."""
+    """Yield the changes that the check-mode run ``outcome`` found on the hosts, except a new release.
+
+    ``operators`` are the addresses and networks that the firewall would admit.
+    """
     for host, facts in hosts.items():
         yield from (Change("add", "package", name, (host,)) for name, at in facts.programs.items() if not at)
     marker = str(cluster.home / "cluster")
@@ -121,7 +124,7 @@ def _files(cluster: Cluster, step: Step) -> Iterator[Change]:
 
 
 def definitions(cluster: Cluster, lines: Iterable[str]) -> Iterator[Change]:
-    """Yield the changes for the ``lines`` that the module `rabbitmq_definitions` reports."""
+    """Convert the output ``lines`` of the Ansible module `rabbitmq_definitions` into `Change` objects."""
     found = [_definition(cluster, line) for line in lines]
     added = {(one.kind, one.name) for one in found if one.action == "add"}
     yield from (one for one in found if one.action == "add" or (one.kind, one.name) not in added)

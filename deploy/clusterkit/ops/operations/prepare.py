@@ -200,7 +200,8 @@ def check_hosts(
 ) -> dict[str, HostFacts]:
     """Run the preflight checks and return each host's facts. ``app_only`` checks only the app's hosts.
 
-    ``taking_over`` accepts an unfinished takeover, and skips the check for alarms, which needs a password.
+    ``taking_over`` is for `cluster takeover`: it allows an unfinished earlier run, and skips the check for
+    broker alarms, which needs a password.
     """
     broker_upgrade.refuse(cluster)
     if not taking_over:

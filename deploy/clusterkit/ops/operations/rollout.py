@@ -284,7 +284,7 @@ def _for_rollout(ready: Prepared, order: tuple[tuple[str, ...], ...]) -> dict[st
 
 @contextlib.contextmanager
 def _early_health_check(cluster: Cluster, progress: Progress) -> Iterator[threading.Event]:
-    """Try the health check while the rollout waits for the scheduler. The event is set if it passed."""
+    """Run the health check in a thread during the rollout's last play. Yield an event, set if it passes."""
     healthy = threading.Event()
 
     def check() -> None:

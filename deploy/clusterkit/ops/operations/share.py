@@ -37,9 +37,10 @@ _EXAMPLE_HOST: Final = b"h1: {ansible_host: 192.0.2.1}"
 
 
 def share(cluster: Cluster, console: Console) -> bool:
-    """Bring the vault file and the state on the hosts up to date. Return whether the vault file changed.
+    """Store the secrets in `vault.yml` and the deployment state on the hosts, for other operators.
 
-    No service is changed. For a cluster that was never deployed, generate the passwords and the CA.
+    Return whether `vault.yml` changed. No service is changed. For a cluster that was never deployed, generate
+    the passwords and the CA.
 
     Raises:
         BadInputError: the cluster runs on a single machine.
@@ -76,7 +77,7 @@ def _check(cluster: Cluster) -> None:
 
 @contextlib.contextmanager
 def moved(name: str, source: Path, root: Path) -> Iterator[None]:
-    """Copy cluster ``name`` from the checkout ``source`` to the project ``root``; the block must share it.
+    """Copy cluster ``name`` from the checkout ``source`` to the project ``root``; call `share` inside.
 
     An inventory that already exists in ``root`` is kept. If the block succeeds, the secrets in ``source`` are
     deleted, because an older clusterkit there would change the hosts without taking their lock.

@@ -31,7 +31,7 @@ _PLAYBOOKS: Final = ("send", "down", "takeover", "up")
 
 @dataclass(frozen=True)
 class TakeoverResult:
-    """The result of a takeover."""
+    """The result of `cluster takeover`, which replaces a cluster's CA and all of its passwords."""
 
     release: str
     resumed: bool
@@ -43,7 +43,10 @@ class TakeoverResult:
 
 
 def check(cluster: Cluster) -> None:
-    """Raise `PreflightError` if the cluster is not on hosts, or its new secrets could not be kept."""
+    """Raise `PreflightError` if this machine cannot replace the cluster's CA and passwords.
+
+    The cluster must run on hosts, this must not be a CI job, and a shared cluster needs a vault password.
+    """
     certificates.require(cluster)
     if keystore.in_ci():
         raise PreflightError(
@@ -62,7 +65,7 @@ def check(cluster: Cluster) -> None:
 
 
 def steps(cluster: Cluster) -> str:
-    """Describe the takeover for the confirmation prompt."""
+    """Return the confirmation text that lists the steps of replacing the CA and all passwords."""
     longest = max(map(cluster.stop_timeout_of, cluster.worker_nodes), default=0)
     return f"""\
 Replace the CA and all passwords of cluster {cluster.name} on {", ".join(cluster.hosts)}:
@@ -139,7 +142,7 @@ def _releases(cluster: Cluster) -> Record:
 
 
 def _placeholders(cluster: Cluster) -> Credentials:
-    """Return throwaway credentials for importing the app, which sends no password to a host."""
+    """Return throwaway credentials for a trial import of the app, which needs no real password."""
     with tempfile.TemporaryDirectory() as folder:
         users = [one.user for one in cluster.producers]
         return Credentials(secrets.ensure(Path(folder, "passwords"), producers=users), None)

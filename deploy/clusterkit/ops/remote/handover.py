@@ -145,7 +145,7 @@ def _check_nodes(
 def _has_pause(app: Celery, pair: Pair) -> bool:
     try:
         return bool(pauses.read(app.backend.client, pair.queues))
-    except RedisError:  # the health check after the handover looks again
+    except RedisError:  # the health check after the handover checks the paused queues again
         return False
 
 

@@ -229,7 +229,10 @@ def of_logs(cluster: Cluster, unsent: dict[str, str]) -> list[Problem]:
 
 
 def of_degraded(degraded: dict[str, Any]) -> list[Problem]:
-    """Return a notice of the guarantees that do not hold. ``degraded`` is `versions.degradation`'s result."""
+    """Return a problem that lists the guarantees lost on an untested Celery version, if there are any.
+
+    ``degraded`` is the result of `versions.degradation`.
+    """
     if not degraded:
         return []
     title = f"degraded mode: Celery {degraded['celery']} is untested, so these guarantees do not hold:"

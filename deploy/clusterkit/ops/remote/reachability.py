@@ -20,9 +20,9 @@ _CONNECT_TIMEOUT: Final = 1.0
 def check(cluster: Cluster) -> None:
     """Raise PreflightError if no broker answers this machine, and a broker's firewall rules explain why.
 
-    An admitted machine pays one TCP handshake. Other outages are left for the command to report.
+    If a broker is reachable, this costs one TCP handshake. The caller must report other outages.
     """
-    if not (cluster.tls and cluster.firewall) or not _is_silent(cluster):
+    if not (cluster.tls and cluster.firewall) or not _all_brokers_time_out(cluster):
         return
     from clusterkit.ops.remote import playbook, session  # noqa: PLC0415 - slow to import, and rarely needed
 
@@ -36,8 +36,8 @@ def check(cluster: Cluster) -> None:
             )
 
 
-def _is_silent(cluster: Cluster) -> bool:
-    """Return whether no broker host accepts or refuses a connection: the firewall drops packets."""
+def _all_brokers_time_out(cluster: Cluster) -> bool:
+    """Return whether TCP connections to all brokers time out, as they do when a firewall drops packets."""
     with contextlib.ExitStack() as stack, selectors.DefaultSelector() as selector:
         for host in cluster.group("brokers"):
             connection = stack.enter_context(socket.socket())

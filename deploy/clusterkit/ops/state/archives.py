@@ -27,12 +27,12 @@ if TYPE_CHECKING:
 
 #: The number of deployed releases that stay available for a rollback.
 KEEP_DEPLOYED: Final = 10
-#: Small enough that a renewal of the lock can wait behind one chunk on a link of 1 Mbit/s.
+#: Lock renewals share the SSH session with uploads. At 1 Mbit/s, one chunk must not make a renewal time out.
 _CHUNK_BYTES: Final = 512 << 10
 
 
 class Store:
-    """Moves chunks between local archives and the hosts of ``links``."""
+    """Uploads and downloads release archives, in chunks, over the SSH sessions ``links``."""
 
     def __init__(self, links: Iterable[Link]) -> None:
         self._links = list(links)
@@ -41,7 +41,7 @@ class Store:
         self._places: dict[str, tuple[Path, int, int]] = {}
 
     def add(self, archive: Path) -> str:
-        """Make a local ``archive`` available to `replicate`, and return the digest of its index."""
+        """Hash the local tar ``archive`` in chunks. Return the digest to pass to `replicate` to upload it."""
         members: dict[str, list[str]] = {}
         with tarfile.open(archive) as tar, archive.open("rb") as file:
             for member in tar.getmembers():
@@ -58,7 +58,10 @@ class Store:
         return _digest(index)
 
     def replicate(self, indexes: Collection[str]) -> dict[str, str]:
-        """Give each host the chunks of ``indexes`` that it lacks. Return host -> why that failed."""
+        """Upload the chunks that each host lacks. Return host -> error message for the hosts that failed.
+
+        ``indexes`` identifies the release archives, by the digests that `add` returns.
+        """
         pool = ThreadPoolExecutor()
         try:
             copies = {link.host: pool.submit(self._complete, link, list(indexes)) for link in self._links}
@@ -67,7 +70,11 @@ class Store:
             pool.shutdown(wait=False)  # after Ctrl-C, the copies fail as soon as the lock is released
 
     def download(self, index: str, archive: Path) -> None:
-        """Write ``archive`` atomically. Raise `LinkError` if no host has an intact copy of a chunk."""
+        """Download a release archive from the hosts, and write it atomically to the path ``archive``.
+
+        ``index`` is the digest that `add` returned. Raise `LinkError` if no host has an intact copy of a
+        chunk.
+        """
         archive.parent.mkdir(parents=True, exist_ok=True)
         members = TypeAdapter(dict[str, list[Digest]]).validate_json(self._get(index))
         with tempfile.TemporaryDirectory(dir=archive.parent) as folder:

@@ -2,7 +2,7 @@
 
 The log is stored outside the cluster's state directory, so that it survives ``cluster destroy`` and shows who
 ran that command. The log is append-only, and is written through ``clusterkit.ops.state.lock``. For a cluster
-on hosts, this file and the hosts' copies exchange the lines that they lack (``clusterkit.ops.state.shared``).
+on hosts, the local log is synchronized with copies on the hosts (``clusterkit.ops.state.shared``).
 """
 
 from __future__ import annotations
@@ -173,7 +173,7 @@ def lines(cluster: Cluster) -> list[str]:
 
 
 def validated(line: str) -> AuditEntry | None:
-    """Parse a line that comes from a host. Return None unless each field has the right type."""
+    """Parse an audit log line from a host. Return None unless each field has the right type."""
     if not line or len(line.splitlines()) > 1:
         return None
     try:
@@ -190,7 +190,7 @@ def _adapter() -> TypeAdapter[AuditEntry]:
 
 
 def merge(cluster: Cluster, others: Iterable[str]) -> None:
-    """Append those of the lines ``others`` that are valid and new, oldest first."""
+    """Append the valid lines of ``others`` that the local audit log lacks, oldest first."""
     found = {
         line: datetime.fromisoformat(one.since).timestamp() for line in others if (one := validated(line))
     }
@@ -201,7 +201,7 @@ def merge(cluster: Cluster, others: Iterable[str]) -> None:
 
 
 def record_killed(cluster: Cluster, earlier: AuditEntry | None) -> None:
-    """Log the lock's ``earlier`` holder as killed, unless the log already has its outcome."""
+    """Log ``earlier``, the cluster lock's previous holder, as killed, unless its outcome is logged."""
     if earlier:
         logged = (AuditEntry.from_json(line) for line in lines(cluster) if earlier.since in line)
         if not any(one and (one.id, one.pid) == (earlier.id, earlier.pid) for one in logged):

@@ -1,8 +1,8 @@
-"""The program that holds a cluster's lock and stores its state on one host.
+"""The agent that runs on a host to hold the cluster lock and store the deployment state for all operators.
 
 It is sent over SSH for each session and is never installed, so it may use only the standard library. Each
-request and each reply is one line of JSON. The kernel releases the lock when this program exits: at the end
-of its input, or when no request arrives within the lease.
+request and each reply is one line of JSON. The kernel releases the lock when this program exits: when its
+standard input closes, or when no request arrives for `host_link.LEASE` seconds.
 """
 
 from __future__ import annotations
@@ -29,7 +29,10 @@ def line_key(line: str) -> str:
 
 
 class Agent:
-    """The requests for the cluster ``name``, whose services are installed in ``home``."""
+    """Handles the control machine's requests for this host's cluster lock, state and release archives.
+
+    ``root`` is the file system's root, ``name`` the cluster's name, and ``home`` its installation directory.
+    """
 
     def __init__(self, root: Path, name: str, home: str) -> None:
         self._folder = root / "var/lib/clusterkit-state" / name
@@ -40,7 +43,10 @@ class Agent:
         self._lock: int | None = None
 
     def read(self, known: list[str]) -> dict[str, Any]:
-        """Return the state, the lock's holder, and the audit lines whose keys are not ``known``."""
+        """Return this host's deployment state, lock holder, CA certificate and new audit log lines.
+
+        ``known`` has the `line_key` of each audit log line that the caller already has.
+        """
         keys = set(known)
         return {
             "state": _read(self._folder / "state.json"),
@@ -51,9 +57,10 @@ class Agent:
         }
 
     def lock(self, holder: str, epoch: int) -> bool:
-        """Take or keep the lock; return whether this session has it.
+        """Acquire or keep this host's cluster lock, without blocking; return whether this session has it.
 
-        A holder that reconnects passes its ``epoch``, and is refused if a later holder has written here.
+        ``holder`` is the command's audit entry in JSON. ``epoch`` is a fencing token, or 0 on the first
+        attempt: a command that reconnects is refused if this host's state has a higher epoch.
         """
         if self._lock is not None:
             return True
@@ -72,17 +79,17 @@ class Agent:
         return True
 
     def unlock(self) -> None:
-        """Release the lock, if this session has it."""
+        """Release this host's cluster lock, if this session has it."""
         if self._lock is not None:
             os.close(self._lock)
             self._lock = None
 
     def write(self, state: str) -> None:
-        """Replace the state. Needs the lock."""
+        """Atomically replace this host's `state.json` with ``state``. Needs the cluster lock."""
         self._replace(self._folder / "state.json", state.encode())
 
     def audit_keys(self) -> list[str]:
-        """Return the key of each line of the audit log."""
+        """Return the digest (`line_key`) of each line of this host's audit log."""
         return list(self._audit())
 
     def append(self, lines: list[str]) -> None:
@@ -93,11 +100,15 @@ class Agent:
             os.fsync(file.fileno())
 
     def missing(self, indexes: list[str]) -> list[str]:
-        """Return the digests of the absent ``indexes``, and of the absent chunks that the others list."""
+        """Return the digests of the release archive chunks that this host lacks.
+
+        ``indexes`` has the digest of each archive's index, a chunk that lists the archive's other chunks. If
+        an index is missing, upload it and call this method again.
+        """
         return sorted(one for one in self._needed(indexes) if not (self._chunks / one).exists())
 
     def put(self, content: str) -> None:
-        """Store a chunk, given in base64, under its SHA-256 digest. Needs the lock."""
+        """Store a base64 chunk of a release archive under its SHA-256 digest. Needs the cluster lock."""
         disk = os.statvfs(self._folder)
         if disk.f_bavail * disk.f_frsize < _RESERVE:
             raise OSError(f"less than 1 GiB is free in {self._folder}")
@@ -105,11 +116,11 @@ class Agent:
         self._replace(self._chunks / hashlib.sha256(chunk).hexdigest(), chunk)
 
     def get(self, digest: str) -> str:
-        """Return a chunk in base64."""
+        """Return the release archive chunk that has the SHA-256 ``digest``, in base64."""
         return base64.b64encode((self._chunks / digest).read_bytes()).decode()
 
     def prune(self, indexes: list[str]) -> None:
-        """Delete the chunks that none of ``indexes`` lists. Needs the lock."""
+        """Delete all chunks except those of the release archives ``indexes``. Needs the cluster lock."""
         self._require_lock()
         needed = self._needed(indexes)
         for path in self._chunks.glob("*"):
@@ -165,7 +176,10 @@ def _read(path: Path) -> str:
 
 
 def serve(root: str, name: str, home: str, lease: int) -> None:
-    """Answer requests until the input ends, or is silent for ``lease`` seconds."""
+    """Serve JSON requests from stdin. Exit at end of file, or after ``lease`` seconds without a request.
+
+    The other arguments are those of `Agent`.
+    """
     os.umask(0o077)
     agent = Agent(Path(root), name, home)
     signal.signal(signal.SIGALRM, signal.SIG_DFL)

@@ -24,10 +24,10 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-#: Seconds that a host has to reply, and that a holder continues without replies from a majority.
+#: Seconds to wait for a host's reply. A lock holder also stops after this long without a majority's replies.
 TIMEOUT: Final = 30.0
-#: Seconds after which a host releases the lock of a silent holder: `TIMEOUT`, plus the 60 s that running
-#: Ansible tasks get to finish (``ops.remote.orphans``).
+#: Seconds after which a host releases the lock of an unresponsive holder: `TIMEOUT`, plus the 60 s that
+#: running Ansible tasks get to finish (``ops.remote.orphans``).
 LEASE: Final = 90
 _MAX_REPLY_BYTES: Final = 256 << 20
 
@@ -42,7 +42,10 @@ def now() -> float:
 
 
 class Link:
-    """Runs jobs for one host in order, in its own thread, so that a dead host delays no other host."""
+    """An SSH session to one host's agent. Jobs run in order, in one thread per host.
+
+    A dead host therefore delays no other host. ``command`` starts Python on the host (`host_ssh.commands`).
+    """
 
     def __init__(self, cluster: Cluster, host: str, command: list[str]) -> None:
         self.host = host
@@ -55,27 +58,27 @@ class Link:
         threading.Thread(target=self._work, daemon=True, name=f"state-{host}").start()
 
     def submit(self, job: Callable[[Link], T]) -> Future[T]:
-        """Queue ``job``. Only jobs may use `connect` and `call`."""
+        """Queue ``job(self)`` for this host's thread. Only such jobs may use `connect` and `call`."""
         future: Future[T] = Future()
         self._jobs.put((future, job))
         return future
 
     def request(self, method: str, *arguments: object) -> Future[Any]:
-        """Queue a single `call`."""
+        """Queue a call of the host agent's ``method``, and return a future for its result."""
         return self.submit(lambda link: link.call(method, *arguments))
 
     def close(self) -> None:
-        """End the session and the thread after the queued jobs."""
+        """Close the SSH session and stop the thread, once the queued jobs have run."""
         self._jobs.put(None)
 
     @property
     def socket(self) -> socket.socket | None:
-        """The session's socket. A child process that inherits it keeps the session open."""
+        """The SSH session's socket. A child process that inherits it keeps the session open."""
         session = self._session
         return session.socket if session else None
 
     def connect(self) -> None:
-        """Start a session, unless one is open. Raise `LinkError` if SSH cannot be started."""
+        """Start the agent over SSH, unless a session is open. Raise `LinkError` if SSH cannot be started."""
         if self._session and (self._session.process.poll() is not None or now() - self._used > TIMEOUT):
             self._disconnect()
         if not self._session:
@@ -144,7 +147,7 @@ class _Session:
         raise ConnectionError("the connection was closed")
 
     def close(self) -> str:
-        """End the process, and return its error output."""
+        """Stop the SSH process, and return its error output."""
         self._replies.close()
         self.socket.close()
         with contextlib.suppress(subprocess.TimeoutExpired):

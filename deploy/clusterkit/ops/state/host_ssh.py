@@ -49,7 +49,7 @@ _LAST: Final = ("StrictHostKeyChecking=yes", "ConnectTimeout=25", "ServerAliveIn
 
 
 def commands(cluster: Cluster, hosts: Sequence[str]) -> dict[str, list[str]]:
-    """Return host -> the command that runs `BOOTSTRAP` there.
+    """Return host -> the command line, normally `ssh`, that starts Python as root there with `BOOTSTRAP`.
 
     Raises:
         InventoryError: Ansible cannot evaluate a host's connection settings.
@@ -65,7 +65,7 @@ def commands(cluster: Cluster, hosts: Sequence[str]) -> dict[str, list[str]]:
 
 
 def _cache_key(cluster: Cluster, hosts: Sequence[str]) -> str:
-    """Return a digest of all that the settings depend on, or "" if they use a lookup or the vault."""
+    """Return a digest of the inputs of the SSH settings, or "" if they use an Ansible lookup or Vault."""
     files = [cluster.directory / HOSTS_FILE, *sorted(cluster.directory.glob("*_vars/**/*"))]
     texts = {str(path): path.read_text(errors="replace") for path in files if path.is_file()}
     relevant = {path: text for path, text in texts.items() if "ansible_" in text.lower()}

@@ -69,7 +69,7 @@ def claim(cluster: Cluster, *, state_only: bool = False) -> None:
 
 @contextlib.contextmanager
 def any_ca() -> Iterator[None]:
-    """Accept hosts with any CA during the block. The preflight still checks the name of their cluster."""
+    """Skip the check that the hosts have this checkout's CA during the block, for `cluster takeover`."""
     token = _any_ca.set(True)
     try:
         yield
@@ -106,7 +106,10 @@ def check_hosts(cluster: Cluster, host_cas: Mapping[str, str]) -> None:
 
 
 def accepts(cluster: Cluster, host_ca: str) -> bool:
-    """Return whether a host whose `ca.pem` has this content is blank, or belongs to this checkout."""
+    """Return whether a host's CA certificate ``host_ca`` (PEM) is empty or known to this checkout.
+
+    Also return true if the hosts need no check (`needs_host_check`).
+    """
     pki, found = cluster.state_dir / "pki", _digests(host_ca)
     known = {*_read(pki / _CA_DIGESTS_FILE).split(), *_digests(_read(pki / "ca.pem"))}
     return not found or bool(found & known) or not needs_host_check(cluster)

@@ -62,7 +62,7 @@ _pushers: dict[Path, Callable[[], None]] = {}
 
 @dataclass(frozen=True, repr=False)
 class _Sealed:
-    """The content of `sealed`."""
+    """The decrypted content of the file `sealed`: the secrets that the hosts store for all operators."""
 
     vault: dict[str, Any]
     superseded: list[str] = field(default_factory=list)
@@ -87,7 +87,7 @@ class Section:
 
     @contextlib.contextmanager
     def opened(self) -> Iterator[OpenedSection]:
-        """Yield the section's content. Raises the same errors as `refresh`."""
+        """Lock the state directory, and yield the decrypted passwords or CA. Raises like `refresh`."""
         cluster = self.cluster
         with locked(cluster.state_dir):
             if not has_secrets(cluster) and cluster.state_dir in _pushers:
@@ -108,13 +108,13 @@ class Section:
 
 @dataclass
 class OpenedSection:
-    """The content of a `Section` while the state directory is locked."""
+    """The decrypted passwords or certificates of a shared cluster, valid within `Section.opened`."""
 
     section: Section
     content: Mapping[str, Any] = field(repr=False)
 
     def save(self, content: Mapping[str, Any]) -> None:
-        """Store ``content``. Do nothing without the cluster's lock: read-only commands change no secret."""
+        """Encrypt and save ``content``. Do nothing without the cluster lock, as in a read-only command."""
         cluster, name = self.section.cluster, self.section.name
         if cluster.state_dir not in _pushers:
             return
@@ -174,7 +174,7 @@ def last_change(cluster: Cluster) -> float:
 def refresh(cluster: Cluster) -> bool:
     """Rebuild a shared cluster's connection files and CA certificates. Return whether any file changed.
 
-    Pull the state from the hosts first.
+    Call `shared.pull` first: the files are rebuilt from the deployment state.
 
     Raises:
         PreflightError: the vault file is missing, outdated or damaged, or its password is missing or wrong.
@@ -187,7 +187,10 @@ def refresh(cluster: Cluster) -> bool:
 
 @contextlib.contextmanager
 def publishing(cluster: Cluster) -> Iterator[None]:
-    """Make the connection files that the block writes available to other clones, if the cluster is shared."""
+    """After the block, upload the connection files to the hosts, encrypted, for other operators.
+
+    Do nothing unless the cluster is shared and this command holds the cluster lock.
+    """
     if not (cluster.state_dir in _pushers and is_shared(cluster) and has_secrets(cluster)):
         yield
         return
@@ -254,7 +257,7 @@ def share(cluster: Cluster) -> None:
 def reset(cluster: Cluster) -> None:
     """Discard the passwords and the CA without reading them. Needs the cluster's lock.
 
-    If a vault password is set, start an empty vault file with a new key. Earlier ones are then refused.
+    If a vault password is set, write an empty vault file with a new key, which invalidates older vault files.
 
     Raises:
         PreflightError: the cluster is shared and the vault password is unusable; nothing was changed.
@@ -267,7 +270,7 @@ def reset(cluster: Cluster) -> None:
 
 
 def password(cluster: Cluster) -> vault.Vault:
-    """Return the vault for the password in the environment. Raise PreflightError if none is set."""
+    """Return a `Vault` that uses the environment's vault password. Raise PreflightError if none is set."""
     if found := vault.from_environment():
         return found
     raise PreflightError(
@@ -278,7 +281,7 @@ def password(cluster: Cluster) -> vault.Vault:
 
 
 def in_ci() -> bool:
-    """Return whether this process is a CI job, which would discard a new vault file."""
+    """Return whether this process runs in GitHub Actions or GitLab CI."""
     return any(os.environ.get(name) for name in _CI_VARIABLES)
 
 
@@ -347,7 +350,7 @@ def _recover(cluster: Cluster) -> None:
 
 
 def _load(cluster: Cluster) -> _Sealed:
-    """Return the hosts' state with the content of this clone's vault file, unless that file is outdated."""
+    """Return the secrets stored on the hosts, combined with this clone's vault file. Raise if outdated."""
     content = _read_vault(cluster)
     sealed = _read_sealed(cluster, content["key"])
     if not sealed and _is_deployed(cluster):
@@ -436,7 +439,7 @@ def _read_sealed(cluster: Cluster, key: str) -> _Sealed | None:
 
 
 def _seal(cluster: Cluster, sealed: _Sealed) -> None:
-    """Store ``sealed`` on the hosts, unless they already have it."""
+    """Encrypt the secrets ``sealed`` and upload them to the hosts, unless they are unchanged."""
     before = _read_sealed(cluster, sealed.vault["key"])
     if before and before.vault != sealed.vault:
         sealed = replace(sealed, superseded=[*before.superseded, _digest(before.vault)])

@@ -1,8 +1,9 @@
 """The cluster lock: only one command at a time may change a cluster. Each such command is audit-logged.
 
-An flock in the state directory keeps out other commands of this checkout. A cluster on hosts is also locked
-there (`shared.locked`). Both locks end when their holder exits; if the holder is killed during a playbook,
-they last until the playbook stops. The lock file contains the holder's audit entry.
+An flock in the state directory excludes other commands of this checkout. A cluster on remote hosts is also
+locked on those hosts (`shared.locked`). Both locks are released when their holder exits; if the holder is
+killed during a playbook, they are held until the playbook stops. The lock file contains the holder's audit
+entry.
 """
 
 from __future__ import annotations
@@ -152,7 +153,7 @@ def _is_running(pid: int) -> bool:
 
 @contextlib.contextmanager
 def descriptors() -> Iterator[tuple[int, ...]]:
-    """Yield the held lock's file descriptors, if any. Pass them to a child to share the lock."""
+    """Yield the cluster lock's file descriptors, if it is held. A child that inherits them shares it."""
     with shared.descriptors() as sessions:
         yield (*_descriptors.get(), *sessions)
 
@@ -196,7 +197,7 @@ def _audited(cluster: Cluster, entry: AuditEntry) -> Iterator[None]:
 
 
 def add_to_audit(hosts: Iterable[str] = (), release: str = "", hooks: Iterable[dict[str, Any]] = ()) -> None:
-    """Add hosts, a release or hook results to this command's audit entry. Do nothing without the lock."""
+    """Add hosts, a release or hook results to this command's audit entry, if it holds the cluster lock."""
     entry = _entry.get()
     if entry:
         entry.changed(hosts, release)
@@ -247,7 +248,7 @@ def _locked_error(cluster: Cluster, other: AuditEntry | None, *, here: bool = Tr
         f"another command is changing cluster {cluster.name!r}: {details}",
         next_step=f"{wait}, or {stop}"
         if here
-        else f"{wait}; if that command has died, its lock ends within {LEASE} s",
+        else f"{wait}; if that command has died, its lock expires within {LEASE} s",
     )
 
 

@@ -1,4 +1,4 @@
-"""Read the state from a majority of the brokers, and hold the lock on a majority of them.
+"""Read the shared deployment state from a majority of the brokers, and hold the cluster lock on a majority.
 
 Any two majorities share a host. So only one command has the lock, and each command finds the newest state
 (``docs/decisions/0024-host-state.md``).
@@ -59,7 +59,9 @@ def is_majority(hosts: Collection[str], of: Collection[str]) -> bool:
 
 
 def members(cluster: Cluster) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return the hosts that vote, and all hosts that get a copy. Only the voters' copies are trusted.
+    """Return the voters (by default the brokers), and all hosts that store the deployment state.
+
+    The cluster lock needs a majority of the voters. Only the voters' copies of the state are trusted.
 
     Raises:
         BadInputError: `OVERRIDE` names an unknown host.
@@ -81,38 +83,38 @@ def members(cluster: Cluster) -> tuple[tuple[str, ...], tuple[str, ...]]:
 
 @dataclass
 class View:
-    """The voters' replies, by host."""
+    """The result of reading the deployment state and the cluster lock from the voters (the broker hosts)."""
 
     replies: dict[str, _Reply] = field(default_factory=dict)
     states: dict[str, Snapshot] = field(default_factory=dict)
     problems: dict[str, str] = field(default_factory=dict)
     """Why a voter gave no reply, or has a state that cannot be used."""
     standbys: list[str] = field(default_factory=list)
-    """The other hosts that report a copy."""
+    """The non-voting hosts that have a copy of the deployment state."""
 
     @property
     def newest(self) -> Snapshot | None:
-        """The state with the highest version."""
+        """The newest snapshot of the deployment state among the replies, or None."""
         return max(self.states.values(), key=lambda state: state.version, default=None)
 
     @property
     def locked(self) -> set[str]:
-        """The voters that gave this command their lock."""
+        """The voting hosts on which this command holds the cluster lock."""
         return {host for host, reply in self.replies.items() if reply.locked}
 
     @property
     def holder(self) -> audit.AuditEntry | None:
-        """The other command that has the lock on the most voters."""
+        """The audit entry of the other command that holds the cluster lock on the most hosts, or None."""
         found = [reply.holder for reply in self.replies.values() if reply.holder]
         return audit.validated(max(found, key=found.count, default=""))
 
     def reasons(self) -> list[str]:
-        """Return one line for each of `problems`."""
+        """Return a `host: problem` line for each voting host that gave no usable reply."""
         return [f"{host}: {problem}" for host, problem in sorted(self.problems.items())]
 
 
 class Quorum:
-    """The sessions to the hosts that store a cluster's state."""
+    """The SSH sessions to the hosts that store a cluster's deployment state and its lock."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -122,7 +124,7 @@ class Quorum:
         self._reads: dict[Future[_Reply], str] = {}
 
     def read(self, timeout: float, holder: str = "") -> View:
-        """Query the hosts, waiting up to ``timeout`` seconds, and add their audit entries to the local log.
+        """Read the hosts' deployment state within ``timeout`` seconds, and merge their audit logs into ours.
 
         With ``holder``, an audit entry in JSON, first try to take each host's lock.
 
@@ -153,7 +155,7 @@ class Quorum:
         return view
 
     def suffices(self, hosts: Collection[str], state: Snapshot | None) -> bool:
-        """Return whether ``hosts`` are a majority of the voters, and of the brokers that ``state`` records.
+        """Return whether ``hosts`` form a quorum, both of the current voters and of ``state.brokers``.
 
         The second majority keeps two inventories with different brokers from both getting the lock.
         """
@@ -186,7 +188,7 @@ class Quorum:
     def broadcast(self, job: Callable[[Link], object], grace: float = 0.0) -> list[str]:
         """Run ``job`` for every host. Return [] once a majority succeeded, else a line for each failure.
 
-        The other hosts then get ``grace`` more seconds, and continue in the background.
+        After a majority, wait up to ``grace`` seconds for the other hosts, whose jobs are not cancelled.
         """
         futures = {link.submit(job): host for host, link in self.links.items()}
         done, problems = [], []
@@ -201,7 +203,10 @@ class Quorum:
         return sorted(problems)
 
     def responsive(self, grace: float) -> list[Link]:
-        """Return the hosts that reply within ``grace`` seconds after the majority, fastest first."""
+        """Ping all hosts, and return the sessions of those that replied, fastest first.
+
+        Once a majority has replied, the others get ``grace`` more seconds.
+        """
         found = []
 
         def ping(link: Link) -> None:
@@ -213,17 +218,20 @@ class Quorum:
         return found.copy()
 
     def unlock(self, timeout: float) -> None:
-        """Release the lock on all hosts, waiting up to ``timeout`` seconds for their replies."""
+        """Release the cluster lock on all hosts, waiting up to ``timeout`` seconds for their replies."""
         wait([link.request("unlock") for link in self.links.values()], timeout)
 
     def close(self) -> None:
-        """End the sessions."""
+        """Close the SSH sessions to all hosts."""
         for link in self.links.values():
             link.close()
 
 
 class Heartbeat:
-    """Renews the lock, retakes it on hosts that come back, and interrupts the command if the lock is lost."""
+    """A thread that renews the cluster lock on the hosts, and interrupts the command if the lock is lost.
+
+    It also reacquires the lock on a host that becomes reachable again.
+    """
 
     def __init__(self, quorum: Quorum, holder: str, epoch: int, locked: Collection[str]) -> None:
         self._quorum, self._request = quorum, ("lock", holder, epoch)
@@ -237,12 +245,12 @@ class Heartbeat:
         self._thread.start()
 
     def stop(self) -> None:
-        """Stop renewing the lock."""
+        """Stop renewing the cluster lock."""
         self._stopped.set()
         self._thread.join()
 
     def check(self) -> None:
-        """Raise `DeployError` if the lock was lost."""
+        """Raise `DeployError` if this command no longer holds the cluster lock on a majority of hosts."""
         if reason := self._lost or self._problem():
             raise DeployError(
                 f"stopped, because the lock of cluster {self._quorum.cluster.name!r} was lost: {reason}",
@@ -252,7 +260,7 @@ class Heartbeat:
 
     @contextlib.contextmanager
     def outage(self) -> Iterator[None]:
-        """Continue without a majority during the block, unless another command takes the lock."""
+        """Tolerate unreachable hosts during the block: the cluster lock is lost only to another command."""
         self._outage = True
         try:
             yield
@@ -274,7 +282,7 @@ class Heartbeat:
         return ""
 
     def renew(self, link: Link) -> None:
-        """Renew or retake the lock on one host. Run it as a job of ``link``."""
+        """Renew or reacquire the cluster lock on the host of ``link``. Call it only through `Link.submit`."""
         if self._stopped.is_set():
             return
         sent = host_link.now()

@@ -1,4 +1,4 @@
-"""The record of `cluster scale`, which keeps an inventory that lacks the edit from undoing it.
+"""Record the concurrency that `cluster scale` set, so that deploying an older inventory does not undo it.
 
 `scale.json` maps a worker node to its ``concurrency``, and to the inventory values that it ``replaces``. The
 inventory loader applies it. All functions need the cluster lock.
@@ -38,7 +38,7 @@ def set_concurrency(cluster: Cluster, node: str, size: int) -> Cluster:
 
 
 def forget_replaced(cluster: Cluster) -> None:
-    """Delete the records of nodes that a deployment of ``cluster`` gave another concurrency."""
+    """Delete the `cluster scale` override of each worker node now deployed with another concurrency."""
     sizes = {node.name: node.concurrency for node in cluster.worker_nodes}
     marks = loader.scale_marks(cluster.state_dir)
     kept = {node: mark for node, mark in marks.items() if sizes.get(node) == mark["concurrency"]}

@@ -1,7 +1,7 @@
-"""The state that all operators of a cluster share: it lives on the hosts, and the state directory caches it.
+"""The deployment state that all operators share, such as the release history and the drained hosts.
 
-Commands read and write the files in the state directory (`snapshot.FILES`). `pull` updates those files, and
-`push` uploads them. Clusters that run on this machine have no shared state, so both do nothing there.
+The hosts store it, and commands read and write cached files in the state directory (`snapshot.FILES`). `pull`
+updates those files, and `push` uploads them. Both do nothing for a cluster that runs on this machine.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ _seen: dict[Path, dict[str, str]] = {}
 
 
 class BusyError(Exception):
-    """Another command has the lock on the hosts. ``holder`` is None if it has not named itself yet."""
+    """Another command holds the cluster lock on the hosts. ``holder`` is its audit entry, if known."""
 
     def __init__(self, holder: AuditEntry | None) -> None:
         super().__init__()
@@ -65,9 +65,10 @@ class OutdatedError(PreflightError):
 
 
 def pull(cluster: Cluster) -> None:
-    """Update the cache without taking the lock. Warn, and keep the cache, if the hosts are unreachable.
+    """Download the deployment state from the hosts to the local cache, without taking the cluster lock.
 
-    Load the inventory again afterwards: its hosts, queues and concurrency depend on the state.
+    If the hosts are unreachable, warn and keep the cache. Load the inventory again afterwards: its hosts,
+    queues and concurrency depend on the state.
 
     Raises:
         PreflightError: a newer version of clusterkit has changed the cluster.
@@ -87,7 +88,7 @@ def pull(cluster: Cluster) -> None:
 
 
 def push(cluster: Cluster) -> None:
-    """Upload the shared files to a majority of the hosts. Do nothing without the lock.
+    """Upload the local deployment state to a majority of the hosts. Do nothing without the cluster lock.
 
     Raises:
         DeployError: the lock was lost, or no majority could store the state.
@@ -97,7 +98,7 @@ def push(cluster: Cluster) -> None:
 
 
 def publish_routing(cluster: Cluster, tasks: dict[str, str | None]) -> None:
-    """Share the deployed queues, and the ``tasks`` (name -> queue) that clients may send. See `push`."""
+    """Upload the deployed queues, and the ``tasks`` (name -> queue) that clients may send, with `push`."""
     if cluster.tls:
         routing = omitted.Routing(
             queues=tuple(cluster.queues), default_queue=cluster.default_queue, tasks=tasks
@@ -115,24 +116,27 @@ def clear(cluster: Cluster) -> None:
 
 
 def holder(cluster: Cluster) -> AuditEntry | None:
-    """Return the audit entry of the other command that has the lock on the hosts, or None."""
+    """Return the audit entry of the other command that holds the cluster lock on the hosts, or None."""
     return _quorum(cluster).read(_READ_TIMEOUT).holder if cluster.tls else None
 
 
 def push_audit(cluster: Cluster) -> None:
-    """Upload new audit entries without the lock. If that fails, the next change from here uploads them."""
+    """Upload new audit log entries to the hosts, without the cluster lock.
+
+    If that fails, the next command that changes the cluster from this checkout uploads them.
+    """
     if cluster.tls and snapshot.stamp(cluster):
         _quorum(cluster).broadcast(_audit_upload(cluster), _GRACE)
 
 
 def archive_names(cluster: Cluster, release_id: str) -> dict[str, str]:
-    """Return file name -> index for the archives of a release that the hosts store."""
+    """Return file name -> digest (see `archives`) for the archives of a release that the hosts store."""
     stored = (snapshot.stamp(cluster) or Snapshot()).archives
     return {name: index for name, index in stored.items() if name.startswith(f"{release_id}-cp")}
 
 
 def fetch(cluster: Cluster, release_id: str) -> None:
-    """Download the archives of a release that `builds/` lacks. Raise `ReleaseError` if that fails."""
+    """Download a release's archives from the hosts, unless cached. Raise `ReleaseError` if that fails."""
     for name, index in archive_names(cluster, release_id).items():
         path = cluster.state_dir / "builds" / name
         if not path.exists():
@@ -147,20 +151,23 @@ def fetch(cluster: Cluster, release_id: str) -> None:
 
 
 def check(cluster: Cluster) -> None:
-    """Raise `DeployError` if this command has lost the lock on the hosts."""
+    """Raise `DeployError` if this command has lost the cluster lock on the hosts."""
     if held := _held.get(cluster.state_dir):
         held.heartbeat.check()
 
 
 def outage(cluster: Cluster) -> contextlib.AbstractContextManager[None]:
-    """Return a context in which the holder may itself switch off the hosts that have its lock."""
+    """Return a context manager in which this command can stop hosts without losing the cluster lock."""
     held = _held.get(cluster.state_dir)
     return held.heartbeat.outage() if held else contextlib.nullcontext()
 
 
 @contextlib.contextmanager
 def descriptors() -> Iterator[list[int]]:
-    """Yield file descriptors with which a child process keeps the lock, for at most the lease."""
+    """Yield duplicates of the SSH sockets that hold the cluster lock, for a child process to inherit.
+
+    If this command is killed, the child then keeps the lock for up to `host_link.LEASE` seconds.
+    """
     with contextlib.ExitStack() as stack:
         found = []
         for link in (link for held in _held.values() for link in held.quorum.links.values()):
@@ -171,7 +178,7 @@ def descriptors() -> Iterator[list[int]]:
 
 
 def disconnect() -> None:
-    """Close all sessions. A command need not call this: they end with its process."""
+    """Close the SSH sessions to all hosts. This is optional: they also close when the process exits."""
     while _quorums:
         _quorums.popitem()[1].close()
     _seen.clear()
@@ -179,9 +186,10 @@ def disconnect() -> None:
 
 @contextlib.contextmanager
 def locked(cluster: Cluster, entry: AuditEntry, owns: Callable[[str], bool]) -> Iterator[None]:
-    """Hold the lock on the hosts for ``entry``, with an up-to-date cache. Upload all changes at the end.
+    """Hold the cluster lock on the hosts. Download the deployment state first, and upload it at the end.
 
-    Hosts without state get this checkout's, if ``owns`` accepts the CA certificate that each of them has.
+    ``entry`` is this command's audit entry. If the hosts have no state yet, this checkout's is uploaded only
+    if ``owns`` returns true for each host's CA certificate.
 
     Raises:
         BusyError: another command has the lock.
@@ -241,7 +249,8 @@ def _check_view(quorum: Quorum, view: View) -> None:
         )
     if view.standbys and not newest and not os.environ.get(OVERRIDE):
         raise PreflightError(
-            f"{voters} has lost the state of cluster {name!r}, but {min(view.standbys)} has a copy",
+            f"the deployment state of cluster {name!r} is missing on {voters}, but {min(view.standbys)} has"
+            " a copy",
             next_step="if you trust that host, run the command once with the environment variable"
             f" {OVERRIDE}={min(view.standbys)}: {RECOVERY}",
         )
@@ -261,7 +270,7 @@ def _update_cache(cluster: Cluster, newest: Snapshot | None) -> None:
 
 
 class _Holder:
-    """Writes the state while this command has the lock."""
+    """Writes the deployment state to the hosts while this command holds the cluster lock."""
 
     def __init__(self, quorum: Quorum, view: View, running: str, owns: Callable[[str], bool]) -> None:
         self.quorum, self._cluster = quorum, quorum.cluster
@@ -275,7 +284,7 @@ class _Holder:
         self.heartbeat = Heartbeat(quorum, running, epoch, view.locked)
 
     def start(self) -> None:
-        """Store the new epoch, which shuts out an earlier holder that reconnects."""
+        """Store a new epoch (a fencing token) on the hosts, so an earlier lock holder cannot reconnect."""
         if self._is_stored:
             self.quorum.broadcast(_audit_upload(self._cluster))  # it may have a killed command's entry
             self._write()
@@ -330,7 +339,7 @@ class _Holder:
         epoch, count = self._state.version
         # Also after a failed write, which a minority may have stored, the next one gets a higher version.
         self._state = self._state.model_copy(update={"version": (epoch, count + 1)})
-        summary = f"cannot store the state of cluster {self._cluster.name!r} on its hosts:"
+        summary = f"cannot store the deployment state of cluster {self._cluster.name!r} on its hosts:"
         try:
             state = Snapshot(**{**dict(self._state), "brokers": self._cluster.group("brokers"), **changes})
         except ValidationError as error:
@@ -367,7 +376,7 @@ def _audit_upload(cluster: Cluster) -> Callable[[Link], None]:
 
 
 def _quorum(cluster: Cluster) -> Quorum:
-    """Return the cluster's sessions. One login to each host serves both `pull` and the lock."""
+    """Return the cluster's SSH sessions, reusing open ones, so that `pull` and `locked` share one login."""
     known = _quorums.get(cluster.state_dir)
     if known and (cluster.state_dir in _held or (known.voters, tuple(known.links)) == members(cluster)):
         return known
@@ -379,7 +388,7 @@ def _quorum(cluster: Cluster) -> Quorum:
 
 @contextlib.contextmanager
 def _cache_lock(cluster: Cluster) -> Iterator[None]:
-    """Keep other commands of this checkout from updating the cache."""
+    """Keep other commands of this checkout from updating the cached deployment state during the block."""
     cluster.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     with (cluster.state_dir / "snapshot.lock").open("a") as file:
         fcntl.flock(file, fcntl.LOCK_EX)

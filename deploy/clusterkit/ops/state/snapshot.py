@@ -1,4 +1,6 @@
-"""One version of the state that the hosts store, and its working copy in the cluster's state directory.
+"""Snapshots of the deployment state that all operators share, such as release history and drained hosts.
+
+The hosts store the current snapshot. Its *working copy* is the files `FILES` on the control machine.
 
 A snapshot comes from a host, so it is validated: nothing in it may name a path on the control machine or
 reach Ansible as a template.
@@ -41,18 +43,18 @@ Files = dict[str, tuple[str, Annotated[int, Field(ge=0, lt=2**63)]]]
 
 
 class Snapshot(Model):
-    """The shared state of a cluster."""
+    """One version of a cluster's deployment state, which the hosts store for all of its operators."""
 
     model_config = ConfigDict(defer_build=True)  # a local cluster never uses it
 
     version: tuple[int, int] = (0, 0)
-    """The epoch, which each holder of the lock raises, and the number of that holder's writes."""
+    """(epoch, write count). Each command that takes the cluster lock starts a higher epoch."""
     kit: str = __version__
     """The version of clusterkit that last changed the cluster."""
     brokers: tuple[str, ...] = ()
-    """The brokers in the last holder's inventory."""
+    """The broker hosts in the inventory of the command that wrote this snapshot."""
     running: str = ""
-    """The holder's audit entry. If the next holder finds one, that command was killed."""
+    """The lock holder's audit entry, cleared on exit. A leftover entry means that its command was killed."""
     files: Files = Field(default={})
     """File name -> (text, modification time in nanoseconds)."""
     archives: dict[Annotated[str, Field(pattern=r"^[\w-]+\.tar$")], Digest] = Field(default={})
@@ -99,12 +101,12 @@ def _is_safe(name: str, text: str) -> bool:
 
 
 def paths(cluster: Cluster) -> dict[str, Path]:
-    """Return the location of each shared file on the control machine."""
+    """Return file name -> path on the control machine for the deployment state files that operators share."""
     return {name: (cluster.directory if name == SCALED_FILE else cluster.state_dir) / name for name in FILES}
 
 
 def collect(cluster: Cluster) -> Files:
-    """Read the working copy."""
+    """Read the local deployment state files. Return file name -> (text, modification time in ns)."""
     return {
         name: (path.read_bytes().decode(), path.stat().st_mtime_ns)
         for name, path in paths(cluster).items()
@@ -118,7 +120,10 @@ def texts(files: Files) -> dict[str, str]:
 
 
 def apply(cluster: Cluster, snapshot: Snapshot) -> None:
-    """Make the working copy match ``snapshot``. Files that were never uploaded are kept in `unshared/`."""
+    """Overwrite or delete the local deployment state files, so that they match the hosts' ``snapshot``.
+
+    On a checkout's first synchronization, the files that this replaces are saved in `unshared/`.
+    """
     present, is_cache = collect(cluster), bool(stamp(cluster))
     for name, path in paths(cluster).items():
         if present.get(name) == snapshot.files.get(name):
@@ -136,12 +141,12 @@ def apply(cluster: Cluster, snapshot: Snapshot) -> None:
 
 
 def save_routing(cluster: Cluster, routing: Routing) -> None:
-    """Write `routing.json` to the working copy."""
+    """Write the deployed queues and task routes to `routing.json` in the cluster's state directory."""
     write_private(cluster.state_dir / ROUTING_FILE, routing.model_dump_json().encode())
 
 
 def stamp(cluster: Cluster) -> Snapshot | None:
-    """Return the working copy's snapshot, without files; None if the hosts' state was never seen here."""
+    """Return the metadata of the deployment state last read from or written to the hosts, or None."""
     try:
         return Snapshot.model_validate_json((cluster.state_dir / _STAMP).read_bytes())
     except (FileNotFoundError, ValueError):
@@ -149,5 +154,5 @@ def stamp(cluster: Cluster) -> Snapshot | None:
 
 
 def save_stamp(cluster: Cluster, snapshot: Snapshot) -> None:
-    """Record that the working copy matches ``snapshot``."""
+    """Save the metadata of ``snapshot``, to record which version of the deployment state is cached here."""
     write_private(cluster.state_dir / _STAMP, snapshot.model_dump_json(exclude={"files"}).encode())

@@ -17,27 +17,31 @@ _FILE: Final = "takeover.json"
 
 
 def save(cluster: Cluster, ca: str = "") -> None:
-    """Record an unfinished takeover. Pass the new ``ca`` (PEM) once no service accepts the old secrets."""
+    """Record that a takeover (the replacement of the CA and all passwords) is in progress.
+
+    Pass the new CA certificate ``ca`` (PEM) once no service accepts the old secrets.
+    """
     write_private(cluster.state_dir / _FILE, json.dumps({"ca": ca}).encode())
     shared.push(cluster)
 
 
 def installed_ca(cluster: Cluster) -> str:
-    """Return the CA certificate that an unfinished takeover has passed to `save`, or ""."""
+    """Return the new CA certificate (PEM) that an unfinished `cluster takeover` has installed, or ""."""
     path = cluster.state_dir / _FILE
     return str(json.loads(path.read_bytes())["ca"]) if path.exists() else ""
 
 
 def finish(cluster: Cluster) -> None:
-    """Record that all services have the new secrets."""
+    """Mark `cluster takeover` as finished: all services now use the new CA and passwords."""
     (cluster.state_dir / _FILE).unlink()
     shared.push(cluster)
 
 
 def refuse(cluster: Cluster) -> None:
-    """Raise `PreflightError` if a takeover is unfinished."""
+    """Raise `PreflightError` if `cluster takeover`, which replaces the CA and passwords, is unfinished."""
     if (cluster.state_dir / _FILE).exists():
         raise PreflightError(
-            f"the takeover of cluster {cluster.name!r} is unfinished, and its services may be stopped",
+            f"the takeover of cluster {cluster.name!r} (replacing its CA and passwords) is unfinished, and"
+            " its services may be stopped",
             next_step=f"finish it with {cluster.make('cluster-takeover')}",
         )

@@ -195,7 +195,7 @@ def _printed_by(command: str) -> bytes:
         problem = f"failed with exit code {done.returncode}" if done.returncode else "printed nothing"
         raise PreflightError(
             f"cannot get the vault password: the command in {COMMAND_VARIABLE} {problem}",
-            next_step="run the command by hand",
+            next_step="run that password command in a shell to see why",
         )
     return done.stdout.strip()
 

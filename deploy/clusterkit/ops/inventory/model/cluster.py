@@ -51,7 +51,7 @@ class Host(Model):
 
 
 class Derivation(Model):
-    """What, besides the app, determines the queues of an inventory that has no `queues`."""
+    """The inputs, besides the app, from which the queues are derived if the inventory omits `queues`."""
 
     listed: tuple[str, ...]
     """Queues that other keys of the inventory name."""
