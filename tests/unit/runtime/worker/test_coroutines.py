@@ -121,6 +121,21 @@ def test_tasks_share_one_loop(worker: Worker, pool: str) -> None:
     assert worker.run() == worker.run() == ("ack", id(event_loop.get().loop))
 
 
+def test_threads_that_block_after_their_coroutine_delay_no_other_task(worker: Worker) -> None:
+    """All coroutines finish at once, and each success handler waits until all other handlers have started."""
+    count = 100
+    coroutines_done, handlers = asyncio.Barrier(count), threading.Barrier(count, timeout=TIMEOUT)
+
+    async def wait() -> None:
+        await coroutines_done.wait()
+
+    worker.start(wait, slots=count, on_success=lambda *_: handlers.wait())
+    for _ in range(count):
+        worker.send()
+    assert {worker.node.outcome(number + 1) for number in range(count)} == {"ack"}
+    assert not handlers.broken
+
+
 def test_the_request_follows_the_coroutine_into_child_tasks_and_threads(worker: Worker) -> None:
     count = 50
     everyone = asyncio.Barrier(count)
