@@ -151,6 +151,19 @@ def test_two_copies_of_a_compressed_call_are_retried_once(
     assert (value_after_retry(result), runs(store, result), kept(cluster, gate)) == (["x"], 2, [])
 
 
+def test_a_retry_does_not_run_a_task_that_succeeded_after_a_redelivery(
+    cluster: LocalCluster, app: Celery, store: Any, gate: str
+) -> None:
+    result = app.send_task(TASK, [gate, ["x"]], queue="solo")
+    (failed,) = wait_for(cluster, gate, 1)
+    open_gate(store, gate)
+    with transport.connected(cluster.model) as connection:  # as after a lost acknowledgement
+        transport.Publisher(connection, cluster.model).publish(failed.message, "solo")
+    value_after_retry(result)
+    done = dead_letters.replay(cluster.model, Selection((result.id,), source=FAILURES), report=print)
+    assert (done.number, done.succeeded, kept(cluster, gate)) == (0, 1, [])
+
+
 def test_commands_group_show_and_drop_without_revealing_hidden_arguments(
     cluster: LocalCluster, app: Celery, gate: str
 ) -> None:

@@ -215,7 +215,8 @@ def replay_selected(loaded: Cluster, selection: Selection, *, to: str, force: bo
         progress.start("Replay")
         done = dead_letters.replay(loaded, selection, to=to, force=force, report=progress.doing)
     if as_json:
-        print_json({"replayed": done.number, "queues": dict(done.queues), "left": dict(done.left)})
+        counts = {"replayed": done.number, "queues": dict(done.queues), "left": dict(done.left)}
+        print_json(counts if selection.source == DEAD else counts | {"succeeded": done.succeeded})
     else:
         _show_replayed(done, selection.source)
 
@@ -225,7 +226,9 @@ def _show_replayed(done: Replayed, source: Source = DEAD) -> None:
         print_line(f"{number} replayed to queue {queue}", markup=False)
     for why, number in done.left.items():
         print_line(f"{number} skipped: {why}", markup=False)
-    if not done.queues and not done.left:
+    if done.succeeded:
+        print_line(f"{done.succeeded} removed without a retry: already succeeded after a redelivery")
+    if not (done.queues or done.left or done.succeeded):
         print_line(f"no {source.noun}s match")
 
 

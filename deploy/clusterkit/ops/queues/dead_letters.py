@@ -105,6 +105,8 @@ class Replayed:
 
     queues: Counter[str] = field(default_factory=Counter)
     left: Counter[str] = field(default_factory=Counter)
+    succeeded: int = 0
+    """The number of failed tasks that were removed instead of replayed, because they have since succeeded."""
 
     @property
     def number(self) -> int:
@@ -156,10 +158,12 @@ def replay(
                     replayed.left[reason] += 1
                     continue
                 queue = destination.queue(dead)
-                results.resend(dead, queue, publisher, reader)
-                replayed.queues[queue] += 1
+                if results.resend(dead, queue, publisher, reader):
+                    replayed.queues[queue] += 1
+                else:
+                    replayed.succeeded += 1
                 report(f"{replayed.number} of {found.matched} replayed")
-    if replayed.left and not replayed.queues:
+    if replayed.left and not (replayed.queues or replayed.succeeded):
         raise _all_skipped(replayed.left, selection.source)
     return replayed
 

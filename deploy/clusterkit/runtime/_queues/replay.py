@@ -103,24 +103,31 @@ class Results:
     def __exit__(self, *_: object) -> None:
         self._store.close()
 
-    def resend(self, dead: DeadLetter, queue: str, publisher: Publisher, reader: Reader) -> None:
+    def resend(self, dead: DeadLetter, queue: str, publisher: Publisher, reader: Reader) -> bool:
         """Publish ``dead`` to ``queue``, remove it from its ``reader``'s queue, and clear its failure.
 
         A task that failed again because its acknowledgement was lost has two copies. Only the first is sent.
+
+        Returns:
+            False if ``dead`` is a failed task that succeeded after a redelivery. It is removed, but not sent.
         """
         headers = dead.message.headers
         call = dead.id, str(headers.get(SENT))
         if dead.failure and SENT in headers and call in self._sent:
             reader.remove(dead.message)
-            return
+            return True
         deaths = [settled.Death(dead.id, identity(dead.id, headers), dead.times)] if dead.id else []
         deaths += [settled.Death(follower, follower, 0) for follower in dead.followers if dead.id]
         before = [self._call(partial(settled.result, self._store, death.task_id)) for death in deaths]
+        if dead.failure and before and settled.has_succeeded(headers, before[0]):
+            reader.remove(dead.message)
+            return False
         publisher.publish(_for_replay(dead), queue)
         reader.remove(dead.message)
         self._sent.add(call)
         for death, result in zip(deaths, before, strict=True):
             self._call(partial(settled.replayed, self._store, death, result))
+        return True
 
     def _call(self, request: Callable[[], Any]) -> Any:
         if not self._available:

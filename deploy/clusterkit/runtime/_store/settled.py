@@ -84,6 +84,11 @@ def result(store: redis.Redis, task_id: str) -> bytes | None:
     return found  # type: ignore[no-any-return]
 
 
+def has_succeeded(headers: dict[str, Any], value: bytes | None) -> bool:
+    """Return whether ``value``, from `result`, is a success of the message with these ``headers``."""
+    return bool(value and publish_ids.succeeded(headers, _meta(value)))
+
+
 def replayed(store: redis.Redis, death: Death, before: bytes | None = None) -> None:
     """Record that a dead-lettered message was resent, and delete its failure so that the task is PENDING.
 

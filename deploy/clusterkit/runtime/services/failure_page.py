@@ -46,6 +46,10 @@ _CONNECT_TIMEOUT: Final = 10.0  # seconds
 #: The directory of a release's packages, which would fill most of a traceback's column.
 _ENVIRONMENT: Final = re.compile(r'(?<=File ")/[^"\n]*/site-packages/')
 _SOURCES: Final = {source.command: source for source in (FAILURES, DEAD)}
+_OUTCOMES: Final = {
+    "sent": "The task was sent again.",
+    "succeeded": "The task has already succeeded after a redelivery. It was removed without a retry.",
+}
 #: One thread, so that the requests of one Flower take turns without polling the broker.
 _reading: Final = ThreadPoolExecutor(1)
 
@@ -76,7 +80,7 @@ _PAGE: Final = """
     </form>
   </div>
   {% if problem %}<div class="alert alert-danger" role="alert">{{ problem }}</div>{% end %}
-  {% if retried %}<div class="alert alert-success" role="status">The task was sent again.</div>{% end %}
+  {% if outcome %}<div class="alert alert-success" role="status">{{ outcome }}</div>{% end %}
   {% if found and not found.rows %}<p>No {{ source.noun }}s{% if query %} match{% end %}.</p>{% end %}
   {% if found and found.rows %}
   <table class="table table-sm mb-4" aria-label="Counts by error">
@@ -163,8 +167,11 @@ def _row(dead: DeadLetter) -> dict[str, str]:
     }
 
 
-def retry(app: Celery, file: ClusterFile, source: Source, name: str) -> None:
+def retry(app: Celery, file: ClusterFile, source: Source, name: str) -> bool:
     """Send the messages of ``source`` with the id ``name`` to their queues, as the user of ``file``.
+
+    Returns:
+        False if nothing was sent, because the task has already succeeded.
 
     Raises:
         ClusterkitError: as for `search`; or there is no such message, or it cannot be sent.
@@ -178,12 +185,13 @@ def retry(app: Celery, file: ClusterFile, source: Source, name: str) -> None:
         found = [one for one in map(DeadLetter.of, reader.messages(reader.ready)) if one.name == name]
         if not found:
             raise BadInputError(f"there is no {source.noun} {name!r} any more")
-        publisher = Publisher(publishing, file)
+        publisher, is_sent = Publisher(publishing, file), False
         for dead in found:
             # Flower does not know the release's tasks. A worker dead-letters an unknown one.
             if reason := Destination({dead.task}, file.queues).skip_reason(dead):
                 raise BadInputError(f"cannot retry {name!r}: {reason}", next_step="use the command line")
-            results.resend(dead, dead.queue, publisher, reader)
+            is_sent |= results.resend(dead, dead.queue, publisher, reader)
+    return is_sent
 
 
 @contextlib.contextmanager
@@ -228,14 +236,15 @@ class FailuresView(BaseHandler):
             raise web.HTTPError(HTTPStatus.FORBIDDEN, "Only the administrator's Flower can retry tasks")
         source, name = self._source(), self.get_body_argument("id", strip=False)
         try:
-            await asyncio.wrap_future(_reading.submit(retry, self.capp, self._retry_file, source, name))
+            is_sent = await asyncio.wrap_future(_reading.submit(retry, self.capp, self._retry_file, source, name))
         except ClusterkitError as error:
             self.set_status(HTTPStatus.CONFLICT)
             await self._show(_explained(error))
             return
-        logger.info("retried the %s %r", source.noun, name)
+        outcome = "sent" if is_sent else "succeeded"
+        logger.info("retry of the %s %r: %s", source.noun, name, _OUTCOMES[outcome])
         link = self._link(source, self.get_query_argument("q", ""))
-        self.redirect(f"{link}&retried=1", status=HTTPStatus.SEE_OTHER)
+        self.redirect(f"{link}&outcome={outcome}", status=HTTPStatus.SEE_OTHER)
 
     def _source(self) -> Source:
         return _SOURCES.get(self.get_query_argument("source", ""), FAILURES)
@@ -257,7 +266,7 @@ class FailuresView(BaseHandler):
             "found": found,
             "groups": found.groups.largest_first()[:_GROUPS] if found else [],
             "problem": readable(problem),
-            "retried": self.get_query_argument("retried", ""),
+            "outcome": _OUTCOMES.get(self.get_query_argument("outcome", "")),
             "may_retry": self._retry_file is not None,
         }
         self.set_header("Cache-Control", "no-store")
