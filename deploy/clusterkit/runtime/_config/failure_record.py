@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import asdict, dataclass, fields
 from typing import Any, Final, Self
 
@@ -9,6 +10,17 @@ from typing import Any, Final, Self
 FAILED: Final = "celery.failed"
 #: The header of such a copy. Its value is a table with the fields of `Failure`.
 HEADER: Final = "clusterkit-failure"
+#: The message of Celery's `MaxRetriesExceededError`, to the end of the text or the next chained exception.
+#: A `repr` may escape the apostrophe. `(?!{)` skips the format string, which a traceback can quote.
+_RETRY_ARGUMENTS: Final = re.compile(
+    r"(Can\\*'t retry (?!{)[^\n]{0,1000}?\]) args:.*?(?=\n\n(?:During handling|The above exception)|\Z)",
+    re.DOTALL,
+)
+
+
+def without_arguments(text: str) -> str:
+    """Remove the task arguments that Celery puts in an error or a traceback regardless of `argsrepr`."""
+    return _RETRY_ARGUMENTS.sub(r"\1", text)
 
 
 @dataclass(frozen=True)

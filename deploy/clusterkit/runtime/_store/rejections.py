@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from celery.utils.log import get_logger
 
+from clusterkit.runtime._config.failure_record import without_arguments
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util.backoff import Backoff
 
@@ -97,7 +98,8 @@ class Recorder:
         """Record that ``message`` was rejected because of ``error``. ``ran``: the task raised the error."""
         if self._cluster is None or not self._may_write(time.monotonic()):
             return
-        rejection = Rejection(type(error).__name__, str(error)[:LONGEST_REASON], self._node, ran)
+        detail = without_arguments(str(error))[:LONGEST_REASON]
+        rejection = Rejection(type(error).__name__, detail, self._node, ran)
         self._waiting.append((PREFIX + fingerprint(message), json.dumps(asdict(rejection))))
         self.flush()
 

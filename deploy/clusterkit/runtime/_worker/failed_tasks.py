@@ -32,7 +32,7 @@ from clusterkit.runtime._builtin.probe import PROBE
 from clusterkit.runtime._compat.internals import exception_of
 from clusterkit.runtime._compat.request import BaseRequest, send_ack, send_reject
 from clusterkit.runtime._config import size_limits, x_death
-from clusterkit.runtime._config.failure_record import FAILED, HEADER, Failure
+from clusterkit.runtime._config.failure_record import FAILED, HEADER, Failure, without_arguments
 from clusterkit.runtime._config.queues import named
 from clusterkit.runtime._publish import connecting
 from clusterkit.runtime._store import rejections
@@ -121,8 +121,8 @@ class KeptRequest(BaseRequest):
         return Failure(
             # Celery wraps an exception that cannot be pickled.
             kind=str(getattr(error, "exc_cls_name", type(error).__name__)),
-            error=safe_repr(error)[:_LONGEST_ERROR],
-            traceback=size_limits.shortened(str(traceback or "")),
+            error=without_arguments(safe_repr(error))[:_LONGEST_ERROR],
+            traceback=size_limits.shortened(without_arguments(str(traceback or ""))),
             node=self.hostname,
             queue=named(self.delivery_info) or "",
             time=datetime.now(UTC).isoformat(),
