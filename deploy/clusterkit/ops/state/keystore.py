@@ -125,6 +125,8 @@ class OpenedSection:
         if values == current.vault[name]:
             _seal(cluster, current)
             return
+        if name == "passwords" and _users(values) - _users(current.vault[name]):
+            refuse_new_password_in_ci(cluster)
         changed = {
             **current.vault,
             name: values,
@@ -291,6 +293,21 @@ def _refuse_in_ci(cluster: Cluster) -> None:
             f"a CI job cannot create {path_of(cluster)}: the cluster's secrets would be lost with the runner",
             next_step=f"run {cluster.make('cluster-share')} on your machine, then commit {VAULT_FILE}",
         )
+
+
+def refuse_new_password_in_ci(cluster: Cluster) -> None:
+    """Raise `PreflightError` in a CI job of a shared cluster: all clones would be left with an old vault."""
+    if in_ci() and is_shared(cluster):
+        raise PreflightError(
+            f"a CI job cannot write a new password to {path_of(cluster)}: the change would be lost with the"
+            " runner, and every clone would be out of date",
+            next_step=f"run {cluster.make('cluster-share')} (or the rotation) on your machine with this"
+            f" version of clusterkit, then commit {VAULT_FILE}",
+        )
+
+
+def _users(passwords: Mapping[str, Any]) -> set[tuple[str, str]]:
+    return {(group, user) for group, users in passwords.items() if isinstance(users, dict) for user in users}
 
 
 def _start_empty(cluster: Cluster) -> None:

@@ -82,6 +82,8 @@ def forget(cluster: Cluster, *users: str) -> None:
 
     A producer that is added again gets a new password, so copies of its old password do not work.
     """
+    if users:  # a rotation must fail before it deletes the old password
+        keystore.refuse_new_password_in_ci(cluster)
     current = {one.user for one in cluster.producers}
 
     def is_kept(user: str) -> bool:

@@ -309,6 +309,28 @@ def test_a_ci_job_can_only_repeat_a_migration(unshared: Cluster, monkeypatch: py
     migrate(clone(unshared))
 
 
+def test_a_ci_job_does_not_add_the_password_of_a_new_service_user(
+    first: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(secrets, "ROLES", (*secrets.ROLES, "added-by-an-upgrade"))
+    with monkeypatch.context() as patch:
+        patch.setenv("GITHUB_ACTIONS", "true")
+        with pytest.raises(PreflightError, match="cannot write a new password"):
+            deploy(clone(first, "runner"))
+        assert secrets.of(first).erlang_cookie, "the clone is not out of date, and CI may read secrets"
+    deploy(first)
+    monkeypatch.setenv("GITHUB_ACTIONS", "true")
+    deploy(clone(first, "next-runner"))
+
+
+def test_a_ci_job_does_not_rotate_a_password(first: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    before = stored(first)
+    monkeypatch.setenv("GITHUB_ACTIONS", "true")
+    with pytest.raises(PreflightError, match="cannot write a new password"):
+        deploy(first, rotate=True)
+    assert stored(first) == before
+
+
 def test_a_local_cluster_ignores_the_password(inventory: Inventory) -> None:
     inventory.hosts(ONE_HOST)
     inventory.settings(**PRIVATE)
