@@ -26,6 +26,7 @@ from tornado import template, web
 
 from clusterkit.runtime._compat import registry
 from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._publish import connecting
 from clusterkit.runtime._queues.dead_message import DEAD, FAILURES, DeadLetter, Groups, Source, readable
 from clusterkit.runtime._queues.messages import Publisher, SoleReader
@@ -118,6 +119,7 @@ _PAGE: Final = """
         <td>
           {% if may_retry %}
           <form method="post" action="{{ link(source, query) }}">{% module xsrf_form_html() %}
+            <input type="hidden" name="sent" value="{{ row['sent'] }}">
             <button class="btn btn-sm btn-primary" name="id" value="{{ row['id'] }}">Retry</button>
           </form>
           {% end %}
@@ -154,7 +156,7 @@ def search(app: Celery, source: Source, query: str) -> Found:
             text = " ".join([dead.kind, *row.values()]).casefold()
             if all(word in text for word in words):
                 found.groups.add(dead)
-                found.rows.appendleft(row)
+                found.rows.appendleft(row | {"sent": _sent(dead)})
     return found
 
 
@@ -167,8 +169,15 @@ def _row(dead: DeadLetter) -> dict[str, str]:
     }
 
 
-def retry(app: Celery, file: ClusterFile, source: Source, name: str) -> bool:
-    """Send the messages of ``source`` with the id ``name`` to their queues, as the user of ``file``.
+def _sent(dead: DeadLetter) -> str:
+    """Return the publish time, or else the failure time, to distinguish messages that have the same id."""
+    return readable(str(dead.message.headers.get(SENT) or dead.died))
+
+
+def retry(app: Celery, file: ClusterFile, source: Source, name: str, sent: str) -> bool:
+    """Republish the message of ``source`` with the id ``name`` and the time ``sent`` to its original queue.
+
+    ``file`` has the credentials of a user that may publish.
 
     Returns:
         False if nothing was sent, because the task has already succeeded.
@@ -182,9 +191,10 @@ def retry(app: Celery, file: ClusterFile, source: Source, name: str) -> bool:
         _connected(app, file.broker_url) as publishing,
         SoleReader(connection, source.queue) as reader,
     ):
-        found = [one for one in map(DeadLetter.of, reader.messages(reader.ready)) if one.name == name]
+        messages = map(DeadLetter.of, reader.messages(reader.ready))
+        found = [one for one in messages if (one.name, _sent(one)) == (name, sent)]
         if not found:
-            raise BadInputError(f"there is no {source.noun} {name!r} any more")
+            raise BadInputError(f"{source.noun} {name!r} was already retried or dropped, or has expired")
         publisher, is_sent = Publisher(publishing, file), False
         for dead in found:
             # Flower does not know the release's tasks. A worker dead-letters an unknown one.
@@ -234,9 +244,12 @@ class FailuresView(BaseHandler):
         """Retry one task, then show the page again."""
         if self._retry_file is None:
             raise web.HTTPError(HTTPStatus.FORBIDDEN, "Only the administrator's Flower can retry tasks")
-        source, name = self._source(), self.get_body_argument("id", strip=False)
+        source = self._source()
+        name, sent = (self.get_body_argument(key, strip=False) for key in ("id", "sent"))
         try:
-            is_sent = await asyncio.wrap_future(_reading.submit(retry, self.capp, self._retry_file, source, name))
+            is_sent = await asyncio.wrap_future(
+                _reading.submit(retry, self.capp, self._retry_file, source, name, sent)
+            )
         except ClusterkitError as error:
             self.set_status(HTTPStatus.CONFLICT)
             await self._show(_explained(error))

@@ -1,0 +1,37 @@
+"""The failure page retries only the selected row, and limits how much it reads from the broker."""
+
+from __future__ import annotations
+
+import contextlib
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from clusterkit.runtime._config.counters import SENT
+from clusterkit.runtime._queues.dead_message import DEAD
+from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.services import failure_page
+from tests.unit.ops.queues.test_dead_letters import FILE, DeadLetters, dead_letter, tags
+
+RETRY_FILE: Any = SimpleNamespace(**vars(FILE), queues=("cpu",), broker_url="amqp://")
+APP: Any = SimpleNamespace(conf=SimpleNamespace(clusterkit_cluster_file=RETRY_FILE))
+
+
+@pytest.fixture
+def dead(monkeypatch: pytest.MonkeyPatch) -> DeadLetters:
+    found = DeadLetters()
+    monkeypatch.setattr(failure_page, "_connected", lambda *_: contextlib.nullcontext())
+    monkeypatch.setattr(failure_page, "SoleReader", lambda *_: found)
+    monkeypatch.setattr(failure_page, "Publisher", lambda *_: found)
+    return found
+
+
+def test_retries_only_the_selected_row_of_a_reused_id(dead: DeadLetters) -> None:
+    headers: list[dict[str, Any]] = [{"id": "reused", SENT: sent} for sent in (1.5, 2.5)]
+    dead.queued = [dead_letter(number, **one) for number, one in enumerate(headers)]
+    row = failure_page.search(APP, DEAD, "").rows[0]
+    assert failure_page.retry(APP, RETRY_FILE, DEAD, row["id"], row["sent"])
+    with pytest.raises(BadInputError, match="already retried"):  # a second click
+        failure_page.retry(APP, RETRY_FILE, DEAD, row["id"], row["sent"])
+    assert (tags(dead.queued), len(dead.replayed)) == ([0], 1)
