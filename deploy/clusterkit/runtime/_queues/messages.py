@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 #: AMQP's maximum prefetch count. Reading a whole queue preserves its order on requeue; messages from a
 #: partial read would be requeued behind the rest (RabbitMQ 3.10, 4.0).
-_MAX_PREFETCH: Final = 65_535
+MAX_PREFETCH: Final = 65_535
 #: Seconds to wait for a publisher confirm.
 _CONFIRM_TIMEOUT: Final = 15.0
 #: Seconds to wait for the next delivery from a non-empty queue.
@@ -81,7 +81,7 @@ class Reader:
     ``window`` is the prefetch count. ``ready`` is the queue length when reading started.
     """
 
-    def __init__(self, connection: Connection, queue: str, window: int = _MAX_PREFETCH) -> None:
+    def __init__(self, connection: Connection, queue: str, window: int = MAX_PREFETCH) -> None:
         self._connection, self._queue, self._window = connection, queue, window
         self._received: deque[amqp.Message] = deque()
         self._held: set[int] = set()
@@ -190,10 +190,10 @@ class SoleReader(Reader):
         return False
 
 
-def check_queue(connection: Connection, queue: str) -> None:
-    """Raise `BadInputError` if ``queue`` does not exist."""
+def check_queue(connection: Connection, queue: str) -> int:
+    """Return the number of ready messages in ``queue``. Raise `BadInputError` if it does not exist."""
     with _must_exist(queue), connection.channel() as channel:
-        channel.queue_declare(queue, passive=True)
+        return int(channel.queue_declare(queue, passive=True).message_count)
 
 
 @contextlib.contextmanager

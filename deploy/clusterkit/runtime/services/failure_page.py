@@ -29,7 +29,7 @@ from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._publish import connecting
 from clusterkit.runtime._queues.dead_message import DEAD, FAILURES, DeadLetter, Groups, Source, readable
-from clusterkit.runtime._queues.messages import Publisher, SoleReader
+from clusterkit.runtime._queues.messages import MAX_PREFETCH, Publisher, SoleReader, check_queue
 from clusterkit.runtime._queues.replay import Destination, Results, with_reasons
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, ClusterUnreachableError
 
@@ -146,10 +146,10 @@ def search(app: Celery, source: Source, query: str) -> Found:
     """Return the messages of ``source`` whose visible texts contain each word of ``query``, in any case.
 
     Raises:
-        ClusterkitError: the broker is unreachable or refuses, or a command is reading the queue.
+        ClusterkitError: the broker is unreachable or denies access, or the queue is too long or is in use.
     """
     found, words = Found(), query.casefold().split()
-    with _connected(app) as connection, SoleReader(connection, source.queue) as reader:
+    with _connected(app) as connection, _reader(connection, source) as reader:
         messages = map(DeadLetter.of, reader.messages(reader.ready))
         for dead in with_reasons(app.conf.clusterkit_cluster_file, messages, logger.warning):
             row = _row(dead)
@@ -158,6 +158,16 @@ def search(app: Celery, source: Source, query: str) -> Found:
                 found.groups.add(dead)
                 found.rows.appendleft(row | {"sent": _sent(dead)})
     return found
+
+
+def _reader(connection: Connection, source: Source) -> SoleReader:
+    """Return a reader of the whole queue. A partial read would miss the newest messages, and reorder it."""
+    if (count := check_queue(connection, source.queue)) > MAX_PREFETCH:
+        raise BadInputError(
+            f"there are {count:,} {source.noun}s, and this page can read at most {MAX_PREFETCH:,}",
+            next_step=f"use make {source.command}-list, and replay or drop messages on the command line",
+        )
+    return SoleReader(connection, source.queue)
 
 
 def _row(dead: DeadLetter) -> dict[str, str]:
@@ -189,7 +199,7 @@ def retry(app: Celery, file: ClusterFile, source: Source, name: str, sent: str) 
         Results(file, logger.warning) as results,
         _connected(app, file.broker_url) as connection,
         _connected(app, file.broker_url) as publishing,
-        SoleReader(connection, source.queue) as reader,
+        _reader(connection, source) as reader,
     ):
         messages = map(DeadLetter.of, reader.messages(reader.ready))
         found = [one for one in messages if (one.name, _sent(one)) == (name, sent)]

@@ -24,6 +24,7 @@ def dead(monkeypatch: pytest.MonkeyPatch) -> DeadLetters:
     monkeypatch.setattr(failure_page, "_connected", lambda *_: contextlib.nullcontext())
     monkeypatch.setattr(failure_page, "SoleReader", lambda *_: found)
     monkeypatch.setattr(failure_page, "Publisher", lambda *_: found)
+    monkeypatch.setattr(failure_page, "check_queue", lambda *_: found.ready)
     return found
 
 
@@ -35,3 +36,10 @@ def test_retries_only_the_selected_row_of_a_reused_id(dead: DeadLetters) -> None
     with pytest.raises(BadInputError, match="already retried"):  # a second click
         failure_page.retry(APP, RETRY_FILE, DEAD, row["id"], row["sent"])
     assert (tags(dead.queued), len(dead.replayed)) == ([0], 1)
+
+
+def test_shows_only_the_length_of_a_queue_that_exceeds_the_prefetch_limit(dead: DeadLetters) -> None:
+    dead.queued = [dead_letter(1)] * 65_536
+    dead.before = lambda _: pytest.fail("a message was read")
+    with pytest.raises(BadInputError, match="there are 65,536 dead letters"):
+        failure_page.search(APP, DEAD, "")
