@@ -35,6 +35,8 @@ _CONFIRM_TIMEOUT: Final = 15.0
 _DELIVERY_TIMEOUT: Final = 5.0
 #: Seconds to wait for another reader to finish.
 _OTHER_READER_TIMEOUT: Final = 10.0
+#: The longest interval, in seconds, at which a waiting reader checks whether the queue is free.
+POLL_INTERVAL: Final = 0.5
 #: Prefixes of the headers that RabbitMQ adds on dead-lettering and on delivery.
 _DEATH_HEADERS: Final = ("x-death", "x-first-death-", "x-last-death-")
 _DELIVERY_HEADERS: Final = ("x-delivery-count", "x-acquired-count")
@@ -171,7 +173,7 @@ class SoleReader(Reader):
                     " visible",
                     next_step="wait for that command to finish",
                 )
-            time.sleep(random.uniform(0.05, 0.5))  # noqa: S311 - so that two readers do not collide again
+            time.sleep(random.uniform(0.05, POLL_INTERVAL))  # noqa: S311 - jitter separates two readers
         return self
 
     def _take_turn(self) -> bool:

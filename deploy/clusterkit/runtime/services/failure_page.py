@@ -10,12 +10,13 @@ import asyncio
 import contextlib
 import logging
 import re
+import time
 from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 from urllib.parse import urlencode
 
 import flower.urls
@@ -29,12 +30,18 @@ from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._publish import connecting
 from clusterkit.runtime._queues.dead_message import DEAD, FAILURES, DeadLetter, Groups, Source, readable
-from clusterkit.runtime._queues.messages import MAX_PREFETCH, Publisher, SoleReader, check_queue
+from clusterkit.runtime._queues.messages import (
+    MAX_PREFETCH,
+    POLL_INTERVAL,
+    Publisher,
+    SoleReader,
+    check_queue,
+)
 from clusterkit.runtime._queues.replay import Destination, Results, with_reasons
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, ClusterUnreachableError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from celery import Celery
     from kombu import Connection
@@ -51,8 +58,9 @@ _OUTCOMES: Final = {
     "sent": "The task was sent again.",
     "succeeded": "The task has already succeeded after a redelivery. It was removed without a retry.",
 }
-#: One thread, so that the requests of one Flower take turns without polling the broker.
-_reading: Final = ThreadPoolExecutor(1)
+#: The number of requests that may be reading a queue or waiting to read one.
+_MAX_REQUESTS: Final = 3
+_T = TypeVar("_T")
 
 _LINK: Final = """
 <li class="nav-item">
@@ -232,6 +240,35 @@ def _connected(app: Celery, url: str | None = None) -> Iterator[Connection]:
         connection.collect()  # requeues the messages that were read
 
 
+class Throttle:
+    """Runs one queue read at a time, with a gap after each, so that page views cannot lock out a command."""
+
+    def __init__(self) -> None:
+        self._thread = ThreadPoolExecutor(1)
+        self._requests = 0
+        self._next_start = 0.0
+
+    async def run(self, read: Callable[..., _T], *args: Any) -> _T:
+        """Return ``read(*args)``. Raise `ClusterkitError` if too many requests are already waiting."""
+        if self._requests >= _MAX_REQUESTS:
+            raise ClusterkitError("too many requests are waiting for this page", next_step="try again later")
+        self._requests += 1
+        try:
+            return await asyncio.wrap_future(self._thread.submit(self._after_gap, read, *args))
+        finally:
+            self._requests -= 1
+
+    def _after_gap(self, read: Callable[..., _T], *args: Any) -> _T:
+        time.sleep(max(self._next_start - time.monotonic(), 0))
+        try:
+            return read(*args)
+        finally:
+            self._next_start = time.monotonic() + POLL_INTERVAL
+
+
+_throttle: Final = Throttle()
+
+
 class FailuresView(BaseHandler):
     """Serves the page, and handles its Retry buttons."""
 
@@ -257,9 +294,7 @@ class FailuresView(BaseHandler):
         source = self._source()
         name, sent = (self.get_body_argument(key, strip=False) for key in ("id", "sent"))
         try:
-            is_sent = await asyncio.wrap_future(
-                _reading.submit(retry, self.capp, self._retry_file, source, name, sent)
-            )
+            is_sent = await _throttle.run(retry, self.capp, self._retry_file, source, name, sent)
         except ClusterkitError as error:
             self.set_status(HTTPStatus.CONFLICT)
             await self._show(_explained(error))
@@ -278,7 +313,7 @@ class FailuresView(BaseHandler):
     async def _show(self, problem: str) -> None:
         source, query, found = self._source(), self.get_query_argument("q", ""), None
         try:
-            found = await asyncio.wrap_future(_reading.submit(search, self.capp, source, query))
+            found = await _throttle.run(search, self.capp, source, query)
         except ClusterkitError as error:
             self.set_status(HTTPStatus.SERVICE_UNAVAILABLE)
             problem = problem or _explained(error)

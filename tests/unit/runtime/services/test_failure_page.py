@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from types import SimpleNamespace
 from typing import Any
@@ -10,7 +11,7 @@ import pytest
 
 from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._queues.dead_message import DEAD
-from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.errors import BadInputError, ClusterkitError
 from clusterkit.runtime.services import failure_page
 from tests.unit.ops.queues.test_dead_letters import FILE, DeadLetters, dead_letter, tags
 
@@ -43,3 +44,17 @@ def test_shows_only_the_length_of_a_queue_that_exceeds_the_prefetch_limit(dead: 
     dead.before = lambda _: pytest.fail("a message was read")
     with pytest.raises(BadInputError, match="there are 65,536 dead letters"):
         failure_page.search(APP, DEAD, "")
+
+
+def test_refuses_a_fourth_request_and_leaves_gaps_for_commands(monkeypatch: pytest.MonkeyPatch) -> None:
+    sleeps: list[float] = []
+    monkeypatch.setattr(failure_page, "time", SimpleNamespace(monotonic=lambda: 1.0, sleep=sleeps.append))
+    throttle = failure_page.Throttle()
+
+    async def requests() -> list[Any]:
+        burst = await asyncio.gather(*(throttle.run(str, one) for one in range(4)), return_exceptions=True)
+        return [*burst, await throttle.run(str, "later")]
+
+    *served, refused, later = asyncio.run(requests())
+    assert (served, type(refused), later) == (["0", "1", "2"], ClusterkitError, "later")
+    assert sleeps == [0, 0.5, 0.5, 0.5]
