@@ -5,8 +5,10 @@ A command leaves the messages unacknowledged until it has read them all, so that
 
 from __future__ import annotations
 
+import contextlib
 from collections import Counter
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.queues.files import Writer
@@ -20,10 +22,11 @@ from clusterkit.ops.queues.transport import (
     interruptible,
 )
 from clusterkit.runtime._config.cluster_file import ClusterFile
-from clusterkit.runtime._queues.dead_message import DEAD, DeadLetter, Selection, Source
+from clusterkit.runtime._queues.dead_message import DEAD, FAILURES, DeadLetter, Selection, Source
 from clusterkit.runtime._queues.replay import Destination, Report, Results, with_reasons
 from clusterkit.runtime.errors import (
     BadInputError,
+    ClusterkitError,
     ClusterUnreachableError,
     InterruptedByUserError,
     UnknownTaskError,
@@ -137,6 +140,7 @@ def replay(
         raise _all_skipped(found.skipped, selection.source)
     replayed = Replayed()
     with (
+        _advising_until(selection, replayed),
         Results(file, report) as results,
         connected(cluster) as connection,
         connected(cluster) as publishing,
@@ -166,6 +170,19 @@ def replay(
     if replayed.left and not (replayed.queues or replayed.succeeded):
         raise _all_skipped(replayed.left, selection.source)
     return replayed
+
+
+@contextlib.contextmanager
+def _advising_until(selection: Selection, replayed: Replayed) -> Iterator[None]:
+    """Add UNTIL= to the advice of an interrupted retry: a retried task that fails again matches again."""
+    now = datetime.now(UTC)
+    until = min(selection.until or now, now).astimezone(UTC)
+    try:
+        yield
+    except ClusterkitError as error:
+        if selection.source == FAILURES and replayed.number and error.next_step:
+            error.next_step += f"; add UNTIL={until:%Y-%m-%dT%H:%M:%S} so that no task is retried twice"
+        raise
 
 
 def _all_skipped(reasons: Counter[str], source: Source) -> UnknownTaskError:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import signal
 from collections.abc import Callable, Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Self
@@ -19,7 +21,7 @@ from clusterkit.runtime._config import task_keys
 from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._config.x_death import DEATHS
-from clusterkit.runtime._queues.dead_message import Selection
+from clusterkit.runtime._queues.dead_message import FAILURES, Selection
 from clusterkit.runtime.errors import (
     BadInputError,
     ClusterUnreachableError,
@@ -180,3 +182,18 @@ def test_replay_restores_the_original_headers_and_counts_deaths(cluster: Cluster
         {"task": "shop.ping", "id": "id-2", "expires": None, DEATHS: 4},
         {"task": "shop.ping", "id": "id-3", DEATHS: 1},
     ]
+
+
+def test_an_interrupted_retry_advises_a_filter_that_excludes_new_failures(
+    cluster: Cluster, dead: DeadLetters
+) -> None:
+    def interrupt(number: int) -> None:
+        if dead.replayed:
+            raise ClusterUnreachableError(f"lost at {number}", next_step="run the same command to resume")
+
+    dead.queued, dead.before = [dead_letter(1), dead_letter(2)], interrupt
+    start = datetime.now(UTC).replace(microsecond=0)
+    with pytest.raises(ClusterUnreachableError) as error:
+        dead_letters.replay(cluster, Selection(source=FAILURES), report=lambda _: None)
+    (until,) = re.findall(r"to resume; add UNTIL=(\S+)", error.value.next_step)
+    assert start <= datetime.fromisoformat(f"{until}Z") <= datetime.now(UTC)
