@@ -17,6 +17,7 @@ from clusterkit.ops.queues.transport import (
     Publisher,
     Reader,
     SoleReader,
+    check_destination,
     check_queue,
     connected,
     interruptible,
@@ -128,11 +129,13 @@ def replay(
     skipped unless ``to`` is set.
 
     Raises:
+        BadInputError: ``to`` is an internal queue.
         UnknownTaskError: all matching messages were skipped.
         ClusterUnreachableError, PublishTimeoutError, BadInputError, InterruptedByUserError: the connection
             was lost, a queue is full or missing, publishers are blocked, another command is reading, or
             Ctrl-C was pressed. The remaining messages stay in the dead-letter queue.
     """
+    check_destination(cluster, to)
     file = _file(cluster)
     destination = Destination(file.tasks, cluster.queues, to, force)
     found = survey(cluster, selection, report, destination)

@@ -14,7 +14,14 @@ from typing import TYPE_CHECKING, Final, Self
 
 from clusterkit.ops.queues import files
 from clusterkit.ops.queues.files import Writer, writing
-from clusterkit.ops.queues.transport import Publisher, Reader, check_queue, connected, interruptible
+from clusterkit.ops.queues.transport import (
+    Publisher,
+    Reader,
+    check_destination,
+    check_queue,
+    connected,
+    interruptible,
+)
 from clusterkit.runtime._config.x_death import DEAD_LETTERS
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError
 
@@ -108,7 +115,7 @@ def load(cluster: Cluster, path: Path, queue: str, report: Report, *, force: boo
 
     Raises:
         BadInputError: the queue does not exist, or the file is corrupt, already loaded or being loaded.
-            A truncated file is also refused, unless ``force`` is set.
+            An internal queue is refused unless the file came from it, and a truncated file unless ``force``.
         PublishTimeoutError: the queue is full, or the broker is blocking publishers.
         InterruptedByUserError: Ctrl-C was pressed; some messages have not been loaded yet.
     """
@@ -121,6 +128,8 @@ def load(cluster: Cluster, path: Path, queue: str, report: Report, *, force: boo
             next_step="check that queue; FORCE=1 loads the file anyway, but tasks may run twice",
         )
     queue = queue or summary.queue
+    if queue != summary.queue:  # dropped dead letters and failed tasks may return to their own queue
+        check_destination(cluster, queue)
     with connected(cluster) as connection:
         publisher = Publisher(connection, cluster)
         check_queue(connection, queue)

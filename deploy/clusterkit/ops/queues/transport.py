@@ -16,12 +16,14 @@ from amqp.exceptions import AMQPError
 from celery import Celery
 from kombu.exceptions import OperationalError
 
+from clusterkit.ops.remote.queue_problems import INTERNAL_QUEUES
 from clusterkit.runtime import configure
 from clusterkit.runtime._compat import registry
 from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.runtime._config.x_death import DEAD_LETTERS
 from clusterkit.runtime._queues.messages import Message, Publisher, Reader, SoleReader, check_queue
 from clusterkit.runtime._setup import join
-from clusterkit.runtime.errors import ClusterUnreachableError
+from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -30,7 +32,16 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
 
-__all__ = ["Message", "Publisher", "Reader", "SoleReader", "check_queue", "connected", "interruptible"]
+__all__ = [
+    "Message",
+    "Publisher",
+    "Reader",
+    "SoleReader",
+    "check_destination",
+    "check_queue",
+    "connected",
+    "interruptible",
+]
 
 #: Seconds to wait for a connection to one broker.
 _CONNECT_TIMEOUT: Final = 5.0
@@ -70,6 +81,15 @@ def connected(cluster: Cluster) -> Iterator[Connection]:
         ) from error
     finally:
         connection.collect()  # unlike close(), this does not wait for the broker
+
+
+def check_destination(cluster: Cluster, queue: str) -> None:
+    """Raise `BadInputError` if ``queue`` is one of Celery's or clusterkit's own, where no task would run."""
+    if queue not in cluster.queues and (queue == DEAD_LETTERS or INTERNAL_QUEUES.match(queue)):
+        raise BadInputError(
+            f"cannot send tasks to queue {queue!r}: it is internal to Celery or clusterkit",
+            next_step=f"choose a task queue: {', '.join(cluster.queues)}",
+        )
 
 
 @contextlib.contextmanager

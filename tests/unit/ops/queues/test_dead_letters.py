@@ -197,3 +197,10 @@ def test_an_interrupted_retry_advises_a_filter_that_excludes_new_failures(
         dead_letters.replay(cluster, Selection(source=FAILURES), report=lambda _: None)
     (until,) = re.findall(r"to resume; add UNTIL=(\S+)", error.value.next_step)
     assert start <= datetime.fromisoformat(f"{until}Z") <= datetime.now(UTC)
+
+
+@pytest.mark.parametrize("to", ["celery.dead", "celery.failed", "celery.dead.notices", "celery_delayed_3"])
+def test_replay_refuses_an_internal_destination(to: str, cluster: Cluster, dead: DeadLetters) -> None:
+    dead.queued = [dead_letter(1)]
+    with pytest.raises(BadInputError, match="it is internal"):
+        replay(cluster, to=to)

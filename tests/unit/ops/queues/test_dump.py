@@ -59,3 +59,8 @@ def test_rejects_a_truncated_file_before_connecting(file: Path, inventory: Inven
         dump.load(cluster, file, "io", print)
     with pytest.raises(NoClusterError):
         dump.load(cluster, file, "io", print, force=True)
+
+
+def test_rejects_an_internal_queue_that_the_file_did_not_come_from(file: Path, inventory: Inventory) -> None:
+    with pytest.raises(BadInputError, match="it is internal"):
+        dump.load(inventory.load(), file, "celery.failed", print)
