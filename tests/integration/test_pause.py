@@ -14,8 +14,10 @@ from everypool import POOLS
 from harness import WAIT_TIMEOUT, LocalCluster, eventually
 
 from clusterkit.ops.operations import pause
+from clusterkit.ops.queues import removal
 from clusterkit.ops.remote import metrics, session
 from clusterkit.runtime._config import pauses
+from clusterkit.runtime.errors import BadInputError
 
 SETTINGS = everypool.SETTINGS
 #: The nodes that can prefetch a message while their tasks run. Each has a queue of its own name.
@@ -120,6 +122,19 @@ def test_the_commands_know_of_a_pause(cluster: LocalCluster, app: Celery, operat
 
     change(cluster, "solo", paused=False)
     assert app.AsyncResult(submitted.stdout.strip()).get(timeout=WAIT_TIMEOUT) == 7
+
+
+def test_a_paused_queue_that_left_the_inventory_must_be_resumed_before_its_removal(
+    cluster: LocalCluster, operator: Celery
+) -> None:
+    operator.backend.client.set(f"{pauses.PREFIX}old", "{}", ex=3_600)
+    with pytest.raises(BadInputError, match="cannot remove a paused queue"):
+        removal.remove(cluster.model, "old", "default", print)
+    assert pause.resume(cluster.model, "old", print).changed
+    with pytest.raises(BadInputError, match="there is no queue 'old'"):
+        removal.remove(cluster.model, "old", "default", print)
+    with pytest.raises(BadInputError, match="has no task queue 'old'"):
+        pause.resume(cluster.model, "old", print)
 
 
 @pytest.mark.long

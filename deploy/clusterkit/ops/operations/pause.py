@@ -107,13 +107,14 @@ def resume(cluster: Cluster, queue: str, report: Callable[[str], None], timeout:
     """Resume ``queue``, and wait up to ``timeout`` seconds until its worker nodes consume it.
 
     Raises:
-        BadInputError: the queue is not in the inventory.
+        BadInputError: the queue is neither paused nor in the inventory.
         ClusterUnreachableError: the result store or the broker does not answer.
     """
-    _check(cluster, queue)
     app = session.operator_app(cluster)
     with _store(cluster, app) as store:
         found = pauses.read(store, [queue]).get(queue)
+        if found is None:  # a pause outlives the queue's removal from the inventory
+            _check(cluster, queue)
         store.delete(pauses.PREFIX + queue)
     nodes = _wait(cluster, app, queue, report, timeout, paused=False)
     return Outcome(queue, paused=False, changed=found is not None, pause=found, nodes=nodes)

@@ -5,13 +5,18 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Any
 
+from redis.exceptions import RedisError
+
 from clusterkit.ops.config.topology import DELAY_EXCHANGE, EXCHANGE
 from clusterkit.ops.queues import shovel
 from clusterkit.ops.queues.transport import connected
 from clusterkit.ops.remote import queue_problems, session
+from clusterkit.runtime._config import pauses
+from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._config.x_death import DEAD_LETTERS
+from clusterkit.runtime._store.connection import RETRY_TIMEOUT, store_client
 from clusterkit.runtime._util.suggest import did_you_mean
-from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -29,12 +34,13 @@ def remove(cluster: Cluster, queue: str, to: str, report: Callable[[str], None])
     Killing the command can duplicate a message, because the copy is published before the acknowledgement.
 
     Raises:
-        BadInputError: ``queue`` is in the inventory, internal, missing, in use, or has undeliverable dead
-            letters; or ``to`` is not in the inventory.
+        BadInputError: ``queue`` is in the inventory, internal, missing, paused, in use, or has undeliverable
+            dead letters; or ``to`` is not in the inventory.
         ClusterUnreachableError, PublishTimeoutError, InterruptedByUserError: the connection was lost, ``to``
             is full, publishers are blocked, or Ctrl-C was pressed. A rerun resumes.
     """
     _check_names(cluster, queue, to)
+    _check_not_paused(cluster, queue, to)
     with session.administrator(cluster) as broker, connected(cluster) as connection:
         exists, bindings = queue in broker.queues(), broker.declared()["bindings"]
         if not exists and queue not in queue_problems.unbound_delay_targets(bindings):
@@ -84,6 +90,24 @@ def _check_names(cluster: Cluster, queue: str, to: str) -> None:
         raise BadInputError(
             f"the inventory has no queue {to!r} to move messages to",
             next_step=did_you_mean(to, cluster.queues),
+        )
+
+
+def _check_not_paused(cluster: Cluster, queue: str, to: str) -> None:
+    file = ClusterFile.load(cluster.state_dir / "operator.json")
+    try:
+        with store_client(file, retry_for=RETRY_TIMEOUT) as store:
+            pause = pauses.read(store, [queue]).get(queue)
+    except RedisError as error:
+        raise ClusterUnreachableError(
+            f"cannot check whether queue {queue} is paused: the result store is not responding: {error}",
+            next_step=f"check {cluster.make('cluster-status')}, then repeat this command",
+        ) from error
+    if pause:
+        raise BadInputError(
+            f"cannot remove a paused queue; {pause}",
+            next_step=f"run {cluster.make('queue-resume', QUEUE=queue)}, then repeat this command;"
+            f" if the tasks must not run yet, pause queue {to} first",
         )
 
 
