@@ -107,6 +107,6 @@ def _show_moved(old: Cluster, new: Cluster, done: Moved) -> None:
         table.add_row(queue, f"{done.waiting.get(queue, 0):,}", f"{done.delayed.get(queue, 0):,}")
     stdout.print(table)
     print_line(
-        f"[green]moved[/]     these tasks, {done.dead_letters:,} dead letters, {done.results:,} results"
-        f" and the schedule to {new.name}; {old.name} is empty"
+        f"[green]moved[/]     these tasks, {done.dead_letters:,} dead letters, {done.failed_tasks:,} failed"
+        f" tasks, {done.results:,} results and the schedule to {new.name}; {old.name} is empty"
     )

@@ -59,6 +59,7 @@ class Moved:
     delayed: dict[str, int] = field(default_factory=dict)
     dead_letters: int = 0
     results: int = 0
+    failed_tasks: int = 0
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as a JSON-serializable dict."""
@@ -85,6 +86,8 @@ def check(old: Cluster, new: Cluster, *, schedule_only: bool = False, force: boo
     ]
     with session.administrator(old) as broker:
         reasons += _missing_queues(old, new, broker)
+        if not schedule_only:
+            reasons += _no_room_for_failed_tasks(old, new, broker)
         if not force:
             reasons += _missing_tasks(old, new)
         if not (force or schedule_only):
@@ -129,6 +132,21 @@ def _missing_queues(old: Cluster, new: Cluster, broker: Broker) -> Iterator[str]
     }
     if missing := sorted({*old.queues, *non_empty} - {*new.queues, DEAD_LETTERS}):
         yield f"it lacks queues: {', '.join(missing)}; add them there and run {new.make('cluster-up')}"
+
+
+def _no_room_for_failed_tasks(old: Cluster, new: Cluster, broker: Broker) -> Iterator[str]:
+    source = broker.queues().get(FAILED)
+    if not (source and source.messages):
+        return
+    with session.monitor(new) as new_broker:
+        target = new_broker.queues().get(FAILED)
+    if target is None:
+        yield f"it lacks the queue {FAILED} for the failed tasks; run {new.make('cluster-up')}"
+    elif (total := source.messages + target.messages) > new.failed_max_length:
+        yield (
+            f"it would have {total:,} failed tasks, but keeps only {new.failed_max_length:,}; raise its"
+            f" `failed_max_length`, or drop some with {old.make('failed-drop')}"
+        )
 
 
 def _missing_tasks(old: Cluster, new: Cluster) -> Iterator[str]:
@@ -232,7 +250,8 @@ def move(old: Cluster, new: Cluster, console: Console, *, schedule_only: bool = 
         progress.done(f"no messages left on {old.name}", changed=bool(shovel.waiting or shovel.delayed))
     own = {DEAD_LETTERS, NOTIFICATIONS, FAILED}
     tasks = {queue: count for queue, count in shovel.waiting.items() if queue not in own}
-    return Moved(entries, tasks, dict(shovel.delayed), shovel.waiting[DEAD_LETTERS], stored)
+    dead, failed = shovel.waiting[DEAD_LETTERS], shovel.waiting[FAILED]
+    return Moved(entries, tasks, dict(shovel.delayed), dead, stored, failed)
 
 
 def stop(old: Cluster, console: Console) -> None:

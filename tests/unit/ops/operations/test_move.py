@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections.abc import Iterator
 from datetime import UTC, datetime
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,8 +16,11 @@ from resultstore import Store, running
 from clusterkit.ops.config import cluster_files
 from clusterkit.ops.operations import move, schedule, store_migration
 from clusterkit.ops.operations.schedule import ScheduleEntry
+from clusterkit.ops.remote import session
+from clusterkit.ops.remote.management import Queue
 from clusterkit.ops.state import secrets
 from clusterkit.runtime._config import counters
+from clusterkit.runtime._config.failure_record import FAILED
 from clusterkit.runtime._config.schedule_keys import LOCK, STATICS
 from clusterkit.runtime._store import revokes
 from clusterkit.runtime._store.connection import NotConfirmedError
@@ -120,3 +125,20 @@ def test_new_cluster_needs_the_apps_tasks_but_not_builtin_ones(inventory: Invent
         cluster_files.write(file, cluster.state_dir / "client.json")
     (problem,) = move._missing_tasks(old, new)
     assert "lacks tasks: app.gone;" in problem
+
+
+@pytest.mark.parametrize(
+    ("source", "target", "problem"),
+    [(0, None, ""), (1, None, "lacks the queue"), (9_999, 1, ""), (9_999, 2, "have 10,001 failed tasks")],
+)
+def test_new_cluster_needs_room_for_the_failed_tasks(
+    inventory: Inventory, monkeypatch: pytest.MonkeyPatch, source: int, target: int | None, problem: str
+) -> None:
+    def broker(count: int | None) -> Any:
+        queues = {} if count is None else {FAILED: Queue(FAILED, "quorum", count, 0, 0)}
+        return SimpleNamespace(queues=lambda: queues)
+
+    monkeypatch.setattr(session, "monitor", lambda _: contextlib.nullcontext(broker(target)))
+    cluster = inventory.load()
+    found = "".join(move._no_room_for_failed_tasks(cluster, cluster, broker(source)))
+    assert problem in found if problem else not found
