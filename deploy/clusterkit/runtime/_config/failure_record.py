@@ -10,6 +10,8 @@ from typing import Any, Final, Self
 FAILED: Final = "celery.failed"
 #: The header of such a copy. Its value is a table with the fields of `Failure`.
 HEADER: Final = "clusterkit-failure"
+#: The header with the task's priority. As a property, it would reorder the queue on RabbitMQ 4.
+PRIORITY: Final = "clusterkit-failure-priority"
 #: The message of Celery's `MaxRetriesExceededError`, to the end of the text or the next chained exception.
 #: A `repr` may escape the apostrophe. `(?!{)` skips the format string, which a traceback can quote.
 _RETRY_ARGUMENTS: Final = re.compile(

@@ -150,4 +150,6 @@ def _for_replay(dead: DeadLetter) -> Message:
         headers["expires"] = None
     if SENT in message.headers:
         headers[SENT] = time.time()
-    return replace(message, headers=kept | headers)
+    priority = kept.pop(failure_record.PRIORITY, None)
+    properties = {"priority": priority} if isinstance(priority, int) else {}
+    return replace(message, properties=message.properties | properties, headers=kept | headers)

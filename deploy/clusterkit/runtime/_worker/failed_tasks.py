@@ -32,7 +32,7 @@ from clusterkit.runtime._builtin.probe import PROBE
 from clusterkit.runtime._compat.internals import exception_of
 from clusterkit.runtime._compat.request import BaseRequest, send_ack, send_reject
 from clusterkit.runtime._config import size_limits, x_death
-from clusterkit.runtime._config.failure_record import FAILED, HEADER, Failure, without_arguments
+from clusterkit.runtime._config.failure_record import FAILED, HEADER, PRIORITY, Failure, without_arguments
 from clusterkit.runtime._config.queues import named
 from clusterkit.runtime._publish import connecting
 from clusterkit.runtime._store import rejections
@@ -147,6 +147,8 @@ def copy_of(message: Message, failure: Failure) -> amqp.Message:
     """Return ``message`` as it was published, with ``failure`` in a header. The body does not grow."""
     headers = {name: value for name, value in message.headers.items() if name not in _BROKER_HEADERS}
     properties = {name: value for name, value in message.properties.items() if name not in _NOT_COPIED}
+    if (priority := properties.pop("priority", None)) is not None:
+        headers[PRIORITY] = priority
     body = message.body
     if headers.get("compression"):  # kombu has decompressed it
         body, _ = compress(body, headers["compression"])

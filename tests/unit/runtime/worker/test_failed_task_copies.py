@@ -10,8 +10,12 @@ import pytest
 from celery import Celery
 from celery.exceptions import MaxRetriesExceededError
 
+from clusterkit.runtime._config.failure_record import Failure
+from clusterkit.runtime._queues.dead_message import DeadLetter
+from clusterkit.runtime._queues.messages import Message
+from clusterkit.runtime._queues.replay import _for_replay
 from clusterkit.runtime._store.rejections import Recorder
-from clusterkit.runtime._worker.failed_tasks import KeptRequest
+from clusterkit.runtime._worker.failed_tasks import KeptRequest, copy_of
 from tests.unit.runtime.store.test_rejections import message, recorder
 
 
@@ -45,3 +49,13 @@ def test_a_rejection_omits_the_arguments_in_max_retries_exceeded(monkeypatch: py
     records.write(message(), exhausted_retries("s3cret"), ran=True)
     ((_, record),) = records._waiting
     assert '"Can\'t retry unit.retry[1]"' in record
+
+
+@pytest.mark.parametrize("priority", [0, 9])
+def test_the_copy_has_no_priority_and_a_retry_restores_it(priority: int) -> None:
+    original = message(b"[[], {}, {}]")
+    original.properties["priority"] = priority
+    copy = copy_of(original, Failure("KeyError", "", "", "cpu@h1", "cpu", ""))
+    assert "priority" not in copy.properties
+    retried = _for_replay(DeadLetter.of(Message(copy.body, {}, copy.headers)))
+    assert (retried.properties, retried.headers) == ({"priority": priority}, original.headers)
