@@ -20,6 +20,8 @@ HEADERS: Final = frozenset(
     {"x-death"}
     | {f"x-{end}-death-{what}" for end in ("first", "last") for what in ("exchange", "queue", "reason")}
 )
+#: `HEADERS`, and the headers in which RabbitMQ counts deliveries. A republished copy must not have them.
+BROKER_HEADERS: Final = HEADERS | {"x-delivery-count", "x-acquired-count"}
 
 
 def last_death(headers: dict[str, Any]) -> dict[str, Any]:

@@ -59,7 +59,6 @@ _LONGEST_ERROR: Final = 1_000
 _NOT_KEPT: Final = frozenset({CALL, PROBE})
 #: `expiration` would remove the copy early, and the broker checks `user_id` against the publishing user.
 _NOT_COPIED: Final = frozenset({"application_headers", "expiration", "user_id"})
-_BROKER_HEADERS: Final = x_death.HEADERS | {"x-delivery-count", "x-acquired-count"}
 
 
 class BlockedError(Exception):
@@ -145,7 +144,7 @@ class _Entry:
 
 def copy_of(message: Message, failure: Failure) -> amqp.Message:
     """Return ``message`` as it was published, with ``failure`` in a header. The body does not grow."""
-    headers = {name: value for name, value in message.headers.items() if name not in _BROKER_HEADERS}
+    headers = {name: value for name, value in message.headers.items() if name not in x_death.BROKER_HEADERS}
     properties = {name: value for name, value in message.properties.items() if name not in _NOT_COPIED}
     if (priority := properties.pop("priority", None)) is not None:
         headers[PRIORITY] = priority

@@ -30,8 +30,6 @@ logger = get_logger(__name__)
 
 #: The default `delivery_limit`. A worker does not know a queue's actual limit.
 _MAX_DELIVERIES: Final = 20
-#: Headers in which RabbitMQ counts the deliveries of one message.
-_COUNTS: Final = frozenset({"x-delivery-count", "x-acquired-count"})
 #: Message properties that are dropped, or passed separately, when republishing.
 _NOT_COPIED: Final = frozenset(
     {"application_headers", "content_type", "content_encoding", "delivery_mode", "expiration", "user_id"}
@@ -112,7 +110,7 @@ def properties_of(message: Any) -> dict[str, Any]:
 def publish(body: bytes | str, headers: dict[str, Any], properties: dict[str, Any]) -> str:
     """Publish a message, by default to the delay exchange. Return the error as text, or "" on success."""
     # RabbitMQ could mistake the x-death headers of earlier delays for a dead-letter cycle.
-    kept = {name: headers[name] for name in headers.keys() - x_death.HEADERS - _COUNTS}
+    kept = {name: headers[name] for name in headers.keys() - x_death.BROKER_HEADERS}
     try:
         with current_app.producer_or_acquire() as producer:
             producer.publish(
