@@ -1,4 +1,4 @@
-"""The ``clusterkit failed`` commands, which list, show, retry and drop the tasks that workers have kept."""
+"""The ``clusterkit failed`` commands, which list, show, retry and drop failed tasks."""
 
 from __future__ import annotations
 

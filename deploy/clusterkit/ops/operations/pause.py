@@ -15,7 +15,7 @@ from redis.exceptions import RedisError
 from clusterkit.ops.common.errors import ClusterUnhealthyError, PreflightError
 from clusterkit.ops.operations.store_migration import wait_for_replica
 from clusterkit.ops.remote import session
-from clusterkit.ops.remote.pauses import ask, obstacle
+from clusterkit.ops.remote.pauses import obstacle, sync_pauses
 from clusterkit.ops.state import audit
 from clusterkit.runtime._config import pauses
 from clusterkit.runtime._config.node_name import logical
@@ -38,14 +38,14 @@ _CONTROL_QUEUE: Final = ".celery.pidbox"
 
 @dataclass(frozen=True)
 class NodeState:
-    """A worker node's part in a pause or resumption. ``problem`` is empty if the node has confirmed."""
+    """A worker node's state after `pause` or `resume`. ``problem`` is empty if the node has confirmed."""
 
     node: str
     problem: str
     running: int = 0
-    """The paused queue's tasks that are still running."""
+    """The number of the paused queue's tasks that are still running."""
     kept: int = 0
-    """Prefetched messages that could not be republished, and wait in the node."""
+    """The number of prefetched messages that the node could not republish, and holds unacknowledged."""
 
 
 @dataclass(frozen=True)
@@ -88,7 +88,7 @@ def pause(
     """
     _check(cluster, queue)
     if not reason.strip():
-        raise BadInputError("the reason is empty", next_step="say why with REASON=; the status shows it")
+        raise BadInputError("the reason is empty", next_step="pass REASON=; cluster-status shows it")
     if cluster.stock:
         raise PreflightError(
             "a queue cannot be paused with `celery_settings: stock`",
@@ -155,7 +155,7 @@ def _wait(  # noqa: PLR0913 - the arguments of both commands
             listening = _listening(cluster)
             # A solo node replies only between tasks, so wait longer each time.
             waited, count = time.monotonic() - start, max(len(listening), len(cluster.expected_nodes()))
-            replies |= ask(app, count, min(waited, timeout - waited))
+            replies |= sync_pauses(app, count, min(waited, timeout - waited))
         except (OperationalError, OSError, ClusterUnreachableError) as error:
             raise ClusterUnreachableError(
                 f"queue {queue} is {'paused' if paused else 'resumed'}, and worker nodes notice that within"
@@ -172,12 +172,12 @@ def _wait(  # noqa: PLR0913 - the arguments of both commands
             return nodes
         report(f"waiting for {', '.join(one.node for one in pending)}")
         time.sleep(_POLL_INTERVAL)
-        # Ask them afresh: a node may have exited since it replied.
+        # Discard the replies of pending nodes: such a node may have exited since it replied.
         replies = {name: reply for name, reply in replies.items() if all(name != one.node for one in pending)}
 
 
 def _listening(cluster: Cluster) -> list[str]:
-    """Return the Celery names of the worker nodes that consume control commands; up to 5 s old."""
+    """Return the Celery names of the worker nodes that consume control commands (up to 5 s stale)."""
     with session.monitor(cluster) as broker:
         queues = broker.items("queues/%2F", "name", "consumers")
     return [
@@ -189,6 +189,6 @@ def _listening(cluster: Cluster) -> list[str]:
 
 def _state(node: str, reply: dict[str, Any] | None, queue: str, *, paused: bool) -> NodeState:
     if reply is None:
-        return NodeState(node, "does not answer: it is stopped or hung, or a solo node that runs a task")
+        return NodeState(node, "does not answer: it is stopped, hung, or busy with a task on the solo pool")
     running, kept = (reply.get(key, {}).get(queue, 0) for key in ("running", "kept"))
     return NodeState(node, obstacle(reply, queue, paused=paused), running, kept)

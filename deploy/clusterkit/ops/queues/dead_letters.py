@@ -1,4 +1,4 @@
-"""List, replay and drop dead letters or failed tasks, as `Selection.source` says, without losing any.
+"""List, replay and drop dead letters or failed tasks, depending on `Selection.source`, without losing any.
 
 A command leaves the messages unacknowledged until it has read them all, so that requeueing keeps their order.
 """

@@ -10,14 +10,15 @@ if TYPE_CHECKING:
     from celery import Celery
 
 UNSUPPORTED: Final = "cannot pause a queue: its release has an older clusterkit, or runs in degraded mode"
-#: The least seconds to wait for the replies. The wait ends as soon as all nodes have replied.
+#: The minimum timeout for replies, in seconds. The wait ends as soon as all nodes have replied.
 _REPLY_TIMEOUT: Final = 5.0
 
 
-def ask(app: Celery, nodes: int, seconds: float = 0) -> dict[str, dict[str, Any]]:
-    """Make all worker nodes read the pauses. Return Celery node name -> reply, for at most ``nodes`` nodes.
+def sync_pauses(app: Celery, nodes: int, seconds: float = 0) -> dict[str, dict[str, Any]]:
+    """Broadcast the command that reloads the pauses from the result store. Return Celery node name -> reply.
 
-    Waits ``seconds``, but at least 5. A node that does not know the command replies with the key ``error``.
+    Waits for ``nodes`` replies, with a timeout of ``seconds`` (at least 5). A node that does not support the
+    command replies with the key ``error``.
     """
     replies = app.control.broadcast(COMMAND, reply=True, timeout=max(seconds, _REPLY_TIMEOUT), limit=nodes)
     return {name: reply for one in replies or () for name, reply in one.items()}

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from amqp.exceptions import MessageNacked
 
-from clusterkit.ops.remote.pauses import ask, obstacle
+from clusterkit.ops.remote.pauses import obstacle, sync_pauses
 from clusterkit.runtime._builtin.probe import PROBE
 from clusterkit.runtime._config import counters, pauses
 from clusterkit.runtime._config.node_name import logical
@@ -123,7 +123,7 @@ class _Run:
                 self._full.add(queue)
 
     def _confirm(self, paused: list[str]) -> None:
-        replies = ask(self._app, self._nodes) if paused else {}
+        replies = sync_pauses(self._app, self._nodes) if paused else {}
         for queue in paused:
             confirmed = self._found.paused.setdefault(queue, [])
             for name, reply in replies.items():

@@ -1,4 +1,4 @@
-"""Parse dead letters and the kept messages of failed tasks, and select and count them."""
+"""Parse dead letters and the stored messages of failed tasks, and select and count them."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ HIDDEN: Final = "(hidden)"
 #: Headers that contain task arguments, and must be redacted.
 _ARGUMENT_HEADERS: Final = ("argsrepr", "kwargsrepr")
 _BODY_PARTS: Final = 3
-#: Characters shown of arguments that their sender did not describe: Celery's limit for a description.
+#: Characters shown of the arguments of a message without `argsrepr`; Celery's `argsrepr_maxsize`.
 _LONGEST_ARGUMENTS: Final = 1_024
 
 
 @dataclass(frozen=True)
 class Source:
-    """A queue of messages that wait for an operator, and the words that commands use for it."""
+    """The queue of dead letters or of failed tasks, and its names in commands and their output."""
 
     queue: str
     noun: str
     command: str
-    """The first part of the names of its make targets."""
+    """The prefix of its make targets, as in `dlq-list`."""
 
 
 DEAD: Final = Source(x_death.DEAD_LETTERS, "dead letter", "dlq")
@@ -156,7 +156,7 @@ class DeadLetter:
 
     @property
     def shown_arguments(self) -> str:
-        """The arguments as the sender described them for logs and Flower, so hidden ones stay hidden."""
+        """The message's `argsrepr` and `kwargsrepr`, as in Flower, or the real arguments without them."""
         shown = [self.message.headers.get(name) for name in _ARGUMENT_HEADERS]
         if shown == [None, None]:
             return self.arguments[:_LONGEST_ARGUMENTS]
@@ -237,7 +237,7 @@ def _payload(body: Any) -> Any:
 
 
 def _described_arguments(message: Message) -> str:
-    """Return the sender's description of the arguments if the body is not JSON: decoding may run code."""
+    """Return `argsrepr` and `kwargsrepr` if the body is not JSON, because decoding it may run code."""
     if message.properties.get("content_type") in {None, "application/json"}:
         return ""
     return readable(" ".join(_text(message.headers.get(name)) for name in _ARGUMENT_HEADERS).strip())
@@ -349,7 +349,7 @@ class Selection:
 
 @dataclass(frozen=True)
 class Group:
-    """The messages of one task with one kind of error. ``error`` and ``last`` (ISO 8601) are the newest's."""
+    """A count by task and error class, with the newest message's ``error`` and time (``last``, ISO 8601)."""
 
     count: int
     kind: str
@@ -373,5 +373,5 @@ class Groups:
         self.total += 1
 
     def largest_first(self) -> list[Group]:
-        """Return the groups."""
+        """Return the groups, sorted by descending count."""
         return sorted(self._groups.values(), key=lambda group: -group.count)

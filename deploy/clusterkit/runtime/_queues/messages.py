@@ -169,15 +169,15 @@ class SoleReader(Reader):
         while not self._take_turn():
             if time.monotonic() > deadline:
                 raise BadInputError(
-                    f"another command is reading {self._queue}, and the messages that it holds are not"
-                    " visible",
-                    next_step="wait for that command to finish",
+                    f"another command is reading {self._queue} (or Flower's Failures page is), and only one"
+                    " reader at a time can see all messages",
+                    next_step="wait for that reader to finish, then try again",
                 )
             time.sleep(random.uniform(0.05, POLL_INTERVAL))  # noqa: S311 - jitter separates two readers
         return self
 
     def _take_turn(self) -> bool:
-        """Start consuming, and give way if another reader has started too. Quorum queues have no lock."""
+        """Start consuming, or return False if the queue has another consumer. Quorum queues have no lock."""
         with _must_exist(self._queue):
             before = self._channel.queue_declare(self._queue, passive=True)
         if before.consumer_count:

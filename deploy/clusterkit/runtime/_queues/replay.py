@@ -1,4 +1,4 @@
-"""Republish a dead letter or a failed task, and read and reset what the result store has about it."""
+"""Republish a dead letter or a failed task, and clear its old failure from the result store."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 #: The number of rejection records to fetch per request.
 _BATCH: Final = 200
 _STORE_TIMEOUT: Final = 2.0  # seconds
-#: With its old place in line, a unique task would take the result of a run from before the replay.
+#: Headers that a replay removes. With its old `SINCE`, a unique task would reuse an earlier run's result.
 _NOT_REPLAYED: Final = frozenset({failure_record.HEADER, task_keys.SINCE, task_keys.DELIVERIES})
 
 Report = Callable[[str], None]

@@ -1,9 +1,9 @@
 """Copies the message of a finally failed task to the queue `celery.failed` before it is acknowledged.
 
 The main process does this, because only it has the original body: a task can change its decoded arguments. A
-thread (on gevent and eventlet, a greenlet) waits for the confirm, and then settles the original. If the
-broker does not take the copy, the original is dead-lettered, which works even during an alarm. It is never
-requeued, so a failed task does not run again by itself (docs/decisions/0028).
+thread (on gevent and eventlet, a greenlet) waits for the confirm, then acknowledges the original. If the
+broker does not accept the copy, the original is dead-lettered, which works even during a memory or disk
+alarm. It is never requeued, so a failed task does not run again by itself (docs/decisions/0028).
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ _NOT_COPIED: Final = frozenset({"application_headers", "expiration", "user_id"})
 
 
 class BlockedError(Exception):
-    """The broker cannot take a copy for now."""
+    """The broker is blocking publishers, or a recent publish timed out."""
 
 
 class KeptRequest(BaseRequest):
@@ -88,7 +88,7 @@ class KeptRequest(BaseRequest):
 
     @contextlib.contextmanager
     def _keeping(self, error: BaseException, traceback: str) -> Iterator[None]:
-        """Hold back an acknowledgement in the block, because Celery says only afterwards why it was sent."""
+        """Defer an acknowledgement made in the block: Celery reports the reason for it only afterwards."""
         if not (isinstance(self.message.channel, amqp.Channel) and self._is_wanted(error)):
             yield
             return
@@ -128,7 +128,7 @@ class KeptRequest(BaseRequest):
         )
 
     def release(self) -> None:
-        """Send the acknowledgement that was held back."""
+        """Send the deferred acknowledgement."""
         if not self.defer_ack(self.message):
             send_ack(self)
 
@@ -139,11 +139,11 @@ class _Entry:
     error: BaseException
     failure: Failure
     is_held: bool
-    """Whether the message is still unacknowledged. It is not for a task with ``acks_late=False``."""
+    """Whether the message is still unacknowledged. False for a task with ``acks_late=False``."""
 
 
 def copy_of(message: Message, failure: Failure) -> amqp.Message:
-    """Return ``message`` as it was published, with ``failure`` in a header. The body does not grow."""
+    """Return ``message`` as it was published, with ``failure`` in a header and the body unchanged."""
     headers = {name: value for name, value in message.headers.items() if name not in x_death.BROKER_HEADERS}
     properties = {name: value for name, value in message.properties.items() if name not in _NOT_COPIED}
     if (priority := properties.pop("priority", None)) is not None:
@@ -157,7 +157,7 @@ def copy_of(message: Message, failure: Failure) -> amqp.Message:
 
 
 class Keeper:
-    """Stores the failures of the worker node ``node`` in order. The first failure starts its thread."""
+    """Publishes a worker node's failed tasks in order, from a thread that starts at the first failure."""
 
     def __init__(self, app: Celery, node: str) -> None:
         self._app, self._node = app, node
@@ -191,7 +191,7 @@ class Keeper:
             self._wait()
 
     def finish(self) -> None:
-        """Wait for the pending failures, and from now on for each new one. For a stopping worker."""
+        """Wait until pending failures are stored, and make `keep` blocking. Call this at shutdown."""
         self._waits = True
         self._wait()
 
@@ -252,13 +252,13 @@ class Keeper:
         if self._is_still_blocked():
             raise BlockedError("the broker has a memory or disk alarm")
         if not self._backoff.is_over():
-            raise BlockedError("the broker has just timed out")
+            raise BlockedError("a recent publish timed out; backing off")
         give_up_at = time.monotonic() + TIMEOUT
         for is_last in (self._connection is None, True):  # an idle connection may be dead
             try:
                 self._publish(copy, give_up_at)
             except BlockedError:
-                raise  # the connection stays open to learn when the alarm ends
+                raise  # the connection stays open to learn when the alarm clears
             except Exception:
                 self._close()
                 if time.monotonic() >= give_up_at:

@@ -144,7 +144,7 @@ _PAGE: Final = """
 
 @dataclass
 class Found:
-    """The counts of all messages that match a search, and the texts of the newest ones."""
+    """A search result: counts of all matching messages, and table rows for the newest."""
 
     groups: Groups = field(default_factory=Groups)
     rows: deque[dict[str, str]] = field(default_factory=lambda: deque(maxlen=_SHOWN))
@@ -230,7 +230,7 @@ def _connected(app: Celery, url: str | None = None) -> Iterator[Connection]:
         yield connection
     except AccessRefused as error:
         raise ClusterUnreachableError(
-            f"the broker refused: {error}", next_step="run make cluster-up to update its users"
+            f"the broker denied access: {error}", next_step="run make cluster-up to update its users"
         ) from error
     except (OSError, AMQPError, OperationalError) as error:
         raise ClusterUnreachableError(
@@ -273,7 +273,7 @@ class FailuresView(BaseHandler):
     """Serves the page, and handles its Retry buttons."""
 
     def initialize(self, retry_file: ClusterFile | None) -> None:
-        """Take the credentials for retries. A read-only Flower has none."""
+        """Store the credentials for retries. A read-only Flower has none."""
         self._retry_file = None if self.application.options.read_only else retry_file
 
     def check_xsrf_cookie(self) -> None:
