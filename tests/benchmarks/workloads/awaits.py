@@ -16,12 +16,14 @@ _ASYNCIO = replace(
     way="async",
     queue="awaits",
 )
+#: Its queue is filled with many publishes in flight, which only shortens the set-up.
+_TASKIQ = replace(systems.TASKIQ_TOGETHER, name="taskiq")
 
 WORKLOAD = Workload(
     name="async",
     title="Async tasks that wait 10 ms",
     unit="tasks/s",
-    contenders=tuple(drain.contender(system, "nap", 10_000) for system in (_ASYNCIO, systems.TASKIQ)),
+    contenders=tuple(drain.contender(system, "nap", 10_000) for system in (_ASYNCIO, _TASKIQ)),
     notes=(
         (
             f"One worker process per core with {WAITING['nap']} coroutines each. `kit, asyncio` sets only the"
