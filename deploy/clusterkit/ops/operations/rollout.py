@@ -221,7 +221,11 @@ def _roll(cluster: Cluster, console: Console, options: RolloutOptions, action: _
 
 @dataclass(frozen=True)
 class _TaskChanges:
-    """Three maps of task name to queue: what clients may send (``known``), and each release's tasks."""
+    """The tasks before and after a rollout, as maps of task name to queue.
+
+    ``known`` has the tasks that clients may send before the rollout, ``old`` those of the release being
+    replaced, and ``new`` those of the release being deployed.
+    """
 
     known: dict[str, str | None]
     old: dict[str, str | None]

@@ -157,7 +157,11 @@ def check(cluster: Cluster) -> None:
 
 
 def outage(cluster: Cluster) -> contextlib.AbstractContextManager[None]:
-    """Return a context manager in which this command can stop hosts without losing the cluster lock."""
+    """Return a context manager in which this command can stop hosts without losing the cluster lock.
+
+    The lock is held through SSH sessions to the broker hosts. Outside this context, the lock counts as lost
+    when no majority of those hosts has replied for `host_link.TIMEOUT` seconds.
+    """
     held = _held.get(cluster.state_dir)
     return held.heartbeat.outage() if held else contextlib.nullcontext()
 
@@ -277,7 +281,8 @@ class _Holder:
         self._owns_hosts: Callable[[], bool] = lambda: all(owns(reply.ca) for reply in view.replies.values())
         self._is_stored = bool(view.newest)
         found = view.newest or Snapshot()
-        # The clock also puts a recovery from one outdated host ahead of the hosts that come back later.
+        # The epoch is at least the current time, so that a state recovered from one outdated host gets a
+        # higher epoch than the copies on hosts that come back later.
         epoch = max(found.version[0] + 1, time.time_ns() // 1_000_000)
         self._state = found.model_copy(update={"version": (epoch, 0), "running": running})
         self._tried: set[str] = set()

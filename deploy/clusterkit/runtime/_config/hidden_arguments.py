@@ -1,7 +1,7 @@
 """Detects whether a caller masked a task's arguments by passing ``argsrepr`` or ``kwargsrepr``.
 
-A message does not say whether the caller set these texts or Celery generated them. Arguments therefore count
-as masked if the text differs from what Celery would generate. This also works for plain Celery producers.
+Celery generates these headers if the caller omits them, and no flag records their origin. Arguments therefore
+count as masked if a header differs from what Celery would generate. This also covers plain Celery producers.
 """
 
 from __future__ import annotations

@@ -80,7 +80,7 @@ def max_wait() -> float:
 
 
 def apply(profile: Profile, app: Celery) -> None:
-    """Turn off task log lines if ``profile`` disables them, and task events if the environment does.
+    """Turn off task logs if ``profile`` disables them, and events if ``$CLUSTERKIT_NO_TASK_EVENTS`` is set.
 
     Call this before the pool forks. Events are turned off on each task rather than on the worker, because
     Flower can turn a worker's events back on.

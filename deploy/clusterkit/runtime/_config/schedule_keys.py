@@ -20,8 +20,8 @@ CLOCK_TOLERANCE: Final = timedelta(seconds=60)
 class ClockCheck:
     """Decides when the scheduler should check for periodic tasks whose last-run time is in the future.
 
-    A clock that ran ahead leaves such times behind. A check is due at the first tick, and after the clock was
-    set back. A check is also due every minute, because another scheduler's clock may be wrong.
+    A scheduler records such times while its clock is fast. A check is due at the first tick, and after the
+    clock was set back. A check is also due every minute, because another scheduler's clock may be wrong.
     """
 
     def __init__(self) -> None:

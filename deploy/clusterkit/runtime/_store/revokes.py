@@ -72,7 +72,7 @@ def has(store: Any, wanted: list[str]) -> bool:
 
 
 def members_of(task_id: str) -> list[str]:
-    """Return the four sorted-set members that say whether the task ``task_id`` is revoked or aborted."""
+    """Return the four sorted-set members that can mark ``task_id`` as revoked, running or aborted."""
     return [prefix + task_id for prefix in ("", _LONG, RUNS, ABORT)]
 
 
