@@ -12,7 +12,12 @@ _KIB = 1024
 def resident(pid: int) -> int:
     """Return a process's RSS in KiB, including shared pages, or 0 if the process has exited."""
     try:
-        pages = int(Path(f"/proc/{pid}/statm").read_text(encoding="ascii").split()[1])
+        # A third of the system calls of `Path.read_text`. In a pool of threads, each one gives up the GIL.
+        file = os.open(f"/proc/{pid}/statm", os.O_RDONLY)
+        try:
+            pages = int(os.read(file, _KIB).split()[1])
+        finally:
+            os.close(file)
     except OSError:
         return 0
     return pages * os.sysconf("SC_PAGE_SIZE") // _KIB
