@@ -9,6 +9,7 @@ per message, which limits the worker to ten tasks per second.
 from __future__ import annotations
 
 import contextlib
+import math
 import threading
 import time
 from collections import deque
@@ -49,16 +50,30 @@ def without_confirms(connection: kombu.Connection) -> kombu.Connection:
 
 
 class BufferedDispatcher(celery.events.dispatcher.EventDispatcher):
-    """An event dispatcher that saves CPU time by sending up to 100 task events per message (Celery: 24)."""
+    """An event dispatcher that saves CPU time by sending up to 100 task events per message (Celery: 24).
+
+    In Celery 5.7, the pool thread that fills the buffer also sends it, while the worker's loop reads the same
+    connection. py-amqp is not thread-safe, so the worker can hang. Here, pool threads only add to the buffer.
+    """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, buffer_limit=_MAX_PER_MESSAGE, **kwargs)
+        self._loop_thread = threading.get_ident()
         #: The unsent task events. An entry is one of Celery's dicts, or the events of a batch as JSON
         #: objects with commas between them. One list keeps them in order: Flower shows RETRY for a task whose
         #: retry event arrives after its success.
         self.task_events: list[dict[str, Any] | str] = self._group_buffer["task"]
         #: The fields that all events have, as JSON without braces.
         self.common_fields = self._common_fields()
+
+    @property
+    def buffer_limit(self) -> float:
+        """The number of buffered events at which ``send`` flushes them in the calling thread."""
+        return self._limit if threading.get_ident() == self._loop_thread else math.inf
+
+    @buffer_limit.setter
+    def buffer_limit(self, limit: float) -> None:
+        self._limit = limit
 
     def _common_fields(self) -> str:
         return str(json.dumps({"hostname": self.hostname, "utcoffset": utcoffset(), "pid": self.pid})[1:-1])
@@ -69,8 +84,12 @@ class BufferedDispatcher(celery.events.dispatcher.EventDispatcher):
         self.task_events += other._group_buffer["task"]
 
     def _publish(self, event: Any, producer: Any, routing_key: str, *args: Any, **options: Any) -> None:
-        if not isinstance(event, list) or str not in map(type, event):
+        if not isinstance(event, list):
             super()._publish(event, producer, routing_key, *args, **options)
+            return
+        if str not in map(type, event):
+            for start in range(0, len(event), _MAX_PER_MESSAGE):
+                super()._publish(event[start : start + _MAX_PER_MESSAGE], producer, routing_key)
             return
         self.common_fields = self._common_fields()  # daylight saving time changes the offset
         entries, size = [], 0

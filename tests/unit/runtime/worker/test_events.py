@@ -6,6 +6,7 @@ import json
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -105,6 +106,21 @@ def test_the_buffered_dispatcher_sends_a_hundred_events_per_message(producers: l
     assert (producers[0].messages, len(producers[0].sent)) == (2, 200)
     sender.flush()
     assert len(producers[0].sent) == 250
+
+
+def test_a_pool_thread_leaves_the_event_connection_to_the_loop(producers: list[Producer]) -> None:
+    app, wakeups = Celery("unit", broker="memory://", set_as_current=False), list[None]()
+    sender = BufferedDispatcher(
+        app.connection_for_write(),
+        app=app,
+        buffer_group=["task"],
+        on_send_buffered=lambda: wakeups.append(None),
+    )
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(sender.send, ["task-started"] * 250))
+    assert (producers[0].messages, len(wakeups)) == (0, 250)
+    sender.flush()
+    assert (producers[0].messages, len(producers[0].sent)) == (3, 250)
 
 
 def test_does_not_send_events_of_disabled_groups(producers: list[Producer]) -> None:
