@@ -116,6 +116,15 @@ def _debounce_problems(debounce: Any, max_wait: Any) -> Iterable[str]:
         yield f"debounce_max_wait ({max_wait}) must not be less than debounce ({debounce})"
 
 
+def _fields(template: str) -> Iterable[str]:
+    """Yield the fields of a format string, including nested ones. Raise ``ValueError`` if it is invalid."""
+    for _, field, format_spec, conversion in Formatter().parse(template):
+        if field is not None:
+            Formatter().convert_field("", conversion)
+            yield field
+            yield from _fields(format_spec or "")
+
+
 def _template_problems(option: str, template: Any, signature: inspect.Signature) -> Iterable[str]:
     if template is None:
         return
@@ -123,11 +132,13 @@ def _template_problems(option: str, template: Any, signature: inspect.Signature)
         yield f'{option} must be a string such as "{{tenant_id}}", not {template!r}'
         return
     try:
-        fields = [field for _, field, _, _ in Formatter().parse(template) if field is not None]
+        fields = list(_fields(template))
     except ValueError as error:
         yield f"{option} {template!r} is not a format string: {error}"
         return
     known = signature.parameters
+    if not fields and any(re.split(r"[.\[]", part)[0].strip() in known for part in template.split(",")):
+        yield f"{option} {template!r} gives all calls the same key; put each argument's name in braces"
     takes_any = any(one.kind is one.VAR_KEYWORD for one in known.values())
     for name in (re.split(r"[.\[]", field)[0] for field in fields):
         if not name.isidentifier():

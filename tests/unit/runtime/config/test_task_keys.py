@@ -39,6 +39,10 @@ def test_a_task_without_options_has_no_rules() -> None:
         ({"concurrency_limit": 1, "concurrency_key": "{tenant"}, "not a format string"),
         ({"concurrency_limit": 1, "concurrency_key": ["tenant"]}, "must be a string"),
         ({"unique_key": "{user}"}, "unique_key '{user}' names the unknown argument"),
+        ({"unique_key": "tenant"}, "put each argument's name in braces"),
+        ({"unique_key": "tenant[id], kind"}, "put each argument's name in braces"),
+        ({"unique_key": "{tenant!z}"}, "not a format string"),
+        ({"unique_key": "{tenant:{width}}"}, "unknown argument 'width'"),
         ({"debounce": 0}, "above 0"),
         ({"debounce": "5"}, "not '5'"),
         ({"debounce_max_wait": 5}, "needs debounce"),
@@ -48,6 +52,10 @@ def test_a_task_without_options_has_no_rules() -> None:
 def test_refuses_an_invalid_option_with_the_tasks_name(options: dict[str, Any], problem: str) -> None:
     with pytest.raises(BadInputError, match=f"export: .*{re.escape(problem)}"):
         rules(**options)
+
+
+def test_accepts_a_constant_key() -> None:
+    assert rules(unique_key="all tenants")["export"].key("all tenants", [7], {}) == "all tenants"
 
 
 def test_key_is_the_same_for_positional_keyword_and_default_arguments() -> None:
