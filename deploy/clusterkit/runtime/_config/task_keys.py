@@ -59,8 +59,10 @@ class Rules:
         Raises:
             TaskKeyError: the task does not take these arguments, or they lack a part of the key.
         """
+        if template is not None and "{" not in template:
+            return template
         try:
-            call = self.signature.bind(*args, **kwargs)
+            call = self.signature.bind_partial(*args, **kwargs)  # a decorator may supply the others
             call.apply_defaults()
             if template is None:
                 return repr(call.arguments)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 from typing import Any
 
@@ -81,3 +82,12 @@ def test_arguments_that_do_not_fit_the_key_are_an_error(args: list[Any]) -> None
 def test_debounce_without_a_key_compares_all_arguments() -> None:
     key = rules(debounce=1)["export"].key
     assert key(None, [7], {}) == key(None, [], {"tenant": 7, "kind": "csv"}) != key(None, [7, "pdf"], {})
+
+
+def test_a_decorator_may_supply_an_argument() -> None:
+    @functools.wraps(export)
+    def with_tenant(self: Any, kind: str) -> None:
+        export(self, 7, kind)
+
+    key = rules(with_tenant, concurrency_limit=1)["export"].key
+    assert (key("", [], {"kind": "pdf"}), key("{kind}", [], {"kind": "pdf"})) == ("", "pdf")
