@@ -6,10 +6,13 @@ These options apply to the calls that have the same key, a string that is built 
 from __future__ import annotations
 
 import inspect
+import pickle
 import re
 from dataclasses import dataclass
 from string import Formatter
 from typing import TYPE_CHECKING, Any, Final
+
+from kombu.utils import json
 
 from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.errors import BadInputError
@@ -54,7 +57,7 @@ class Rules:
     def key(self, template: str | None, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
         """Return ``template`` filled with a call's arguments, including their defaults.
 
-        If ``template`` is None, return the ``repr`` of all arguments.
+        If ``template`` is None, return all arguments in serialized form.
 
         Raises:
             TaskKeyError: the task does not take these arguments, or they lack a part of the key.
@@ -65,11 +68,19 @@ class Rules:
             call = self.signature.bind_partial(*args, **kwargs)  # a decorator may supply the others
             call.apply_defaults()
             if template is None:
-                return repr(call.arguments)
+                return _serialized(call.arguments)
             return template.format_map({**call.arguments, **call.kwargs})
         except (TypeError, ValueError, LookupError, AttributeError) as error:
             problem = f"{type(error).__name__}: {error}"
             raise TaskKeyError(f"cannot build the key {template!r} from the arguments: {problem}") from None
+
+
+def _serialized(arguments: Mapping[str, Any]) -> str:
+    # Not `repr`, which can be equal for different objects, and differs for equal dicts in another order.
+    try:
+        return str(json.dumps(arguments, sort_keys=True))
+    except (TypeError, ValueError):  # the message was not JSON
+        return pickle.dumps(arguments).hex()
 
 
 def rules_of(tasks: Mapping[str, Any]) -> dict[str, Rules]:

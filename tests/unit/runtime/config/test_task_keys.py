@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import re
+from dataclasses import dataclass, field
 from typing import Any
 
 import pytest
@@ -91,3 +92,16 @@ def test_a_decorator_may_supply_an_argument() -> None:
 
     key = rules(with_tenant, concurrency_limit=1)["export"].key
     assert (key("", [], {"kind": "pdf"}), key("{kind}", [], {"kind": "pdf"})) == ("", "pdf")
+
+
+@dataclass
+class Tenant:
+    """An argument whose `repr` hides its value."""
+
+    id: int = field(repr=False)
+
+
+def test_debounce_compares_the_values_of_arguments() -> None:
+    key = rules(debounce=1)["export"].key
+    assert key(None, [{"a": 1, "b": 2}], {}) == key(None, [{"b": 2, "a": 1}], {})
+    assert key(None, [Tenant(1)], {}) == key(None, [Tenant(1)], {}) != key(None, [Tenant(2)], {})
