@@ -111,7 +111,7 @@ local ahead = redis.call('ZCOUNT', LINE, 0, ticket - 1)
 if ahead == 0 and early <= 0 and not yields then
   -- Any task may take a free lease, until the oldest has been passed over for 5 s. Then its claim reserves a
   -- lease. That lease is idle while the task is in its queue, so a slow queue extends the 5 s.
-  local starts = claim and claim.task == task and claim.starts or now + 5000 + 10 * late
+  local starts = math.min(claim and claim.task == task and claim.starts or math.huge, now + 5000 + 10 * late)
   state.claim = {task = task, ticket = ticket, starts = starts, expires = now + 10000 + 2 * late}
 end
 

@@ -84,6 +84,15 @@ def test_a_lease_is_kept_for_the_oldest_task_once_it_was_passed_over(store: Stor
     assert key.starts("c old") == [False, True]
 
 
+def test_an_earlier_debounce_does_not_postpone_the_oldest_tasks_reservation(store: Store) -> None:
+    key = Key(store, 1)
+    key.since["debounced"] = key.acquire("running").since - 300
+    key.acquire("debounced")
+    key.client.zadd(f"{key.name}:due", {"debounced": 2**42})  # so that it does not return late
+    key.acquire("debounced")
+    assert key.state["claim"]["starts"] == key.state["clock"] + 5_000
+
+
 def test_no_lease_is_kept_for_a_task_that_does_not_return(store: Store) -> None:
     key = Key(store, 1)
     key.starts("a revoked")
