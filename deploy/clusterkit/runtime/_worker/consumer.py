@@ -205,7 +205,10 @@ class Consumer(Lifecycle):
         def on_retry() -> None:
             watchdog.beat()
             self.reporter.report()
-            self.keys.check()  # threads keep running without a connection
+            # Threads keep running without a connection. Pool processes are terminated, but the stopped loop
+            # does not see them exit, so their leases must expire.
+            if not self.pool.uses_semaphore:
+                self.keys.check()
 
         on_connection_retry(conn, on_retry)
         self._connecting = True  # on gevent and eventlet, one attempt can last until the kernel's timeout

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Iterator
 from typing import Any
 
@@ -9,6 +10,8 @@ import pytest
 import steppedworker
 from celery import Celery
 from celery.worker import state
+from kombu import Connection
+from kombu.exceptions import OperationalError
 from resultstore import ADDRESSES, Store, running, unwritable
 from steppedworker import Start, Worker
 
@@ -113,6 +116,21 @@ def test_a_lost_lease_is_restored(start_worker: Start, admin: Any, monkeypatch: 
     block(worker)
     admin.flushall()
     worker.until(lambda: held(admin) == 1)
+
+
+@pytest.mark.parametrize(("pool", "renewed"), [("prefork", 0), ("threads", 1)])
+def test_only_the_leases_of_threads_are_renewed_while_the_broker_is_unreachable(
+    start_worker: Start, admin: Any, monkeypatch: pytest.MonkeyPatch, pool: str, renewed: int
+) -> None:
+    monkeypatch.setattr(keys, "_RENEW_INTERVAL", 0)
+    worker = start_worker(pool)
+    block(worker)
+    admin.flushall()
+    worker.app.conf.broker_connection_max_retries = 1
+    with socket.socket() as closed, pytest.raises(OperationalError):  # noqa: PT012
+        closed.bind(("127.0.0.1", 0))
+        worker.consumer.ensure_connected(Connection(f"amqp://127.0.0.1:{closed.getsockname()[1]}"))
+    assert held(admin) == renewed
 
 
 def test_a_task_over_its_limit_is_republished_and_holds_no_slot(start_worker: Start, copies: Any) -> None:
