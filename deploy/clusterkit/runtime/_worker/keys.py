@@ -3,6 +3,8 @@
 When a slot of the pool is free for such a task, the worker requests a lease (an expiring permission to run)
 from the result store. With the lease, the slot runs the task. Without it, the slot republishes the message
 with a delay. The main process renews the leases, so a task that blocks its own process keeps them.
+
+A pool of threads has its own queue, so there the lease is requested as soon as the message arrives.
 """
 
 from __future__ import annotations

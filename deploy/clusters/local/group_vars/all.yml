@@ -17,7 +17,7 @@ queues:
   cpu: {}
   io: {}
 
-# Each entry runs as the Celery node <name>@localhost. Pools: prefork, threads, gevent, eventlet, solo.
+# Each entry runs as the Celery node <name>@localhost. Pools: prefork, threads, asyncio, gevent, eventlet, solo.
 worker_nodes:
   - {name: cpu, pool: prefork, queues: [cpu], concurrency: auto}
   - {name: io, pool: prefork, queues: [io], concurrency: 4}
