@@ -125,7 +125,7 @@ class ClusterFile:
         return own.get(self.role) or self.role.partition(PRODUCER)[2]
 
     @property
-    def who(self) -> str:
+    def user_label(self) -> str:
         """A description of this file's user for error messages, such as ``producer 'web'``."""
         return f"producer {self.producer!r}" if self.producer else f"user {self.role!r}"
 

@@ -129,7 +129,7 @@ def _check_bodies_run(app: Celery) -> None:
     names = [name for name, task in sorted(app.tasks.items()) if async_tasks.is_async(task)]
     if names and versions.DEGRADED:
         raise BadInputError(
-            f"async tasks need a tested version of Celery (docs/versions.md): {', '.join(names)}",
+            f"these async tasks need a tested version of Celery (docs/versions.md): {', '.join(names)}",
             next_step="change the app's Celery version, or call asyncio.run(...) in plain functions",
         )
     if early := [name for name in names if not async_tasks.is_replaceable(app.tasks[name])]:

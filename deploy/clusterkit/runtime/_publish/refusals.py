@@ -28,19 +28,21 @@ def explained(error: AccessRefused, app: Celery) -> NotAllowedError:
         return NotAllowedError(f"the broker denied access: {error}")
     if _LOGIN in str(error):
         return NotAllowedError(
-            f"the broker rejected the password of {cluster.who}", next_step=cluster.renewal
+            f"the broker rejected the password of {cluster.user_label}", next_step=cluster.renewal
         )
     topic = _TOPIC.search(str(error))
     if topic is None:
-        return NotAllowedError(f"the broker denied access to {cluster.who}: {error}")
+        return NotAllowedError(f"the broker denied access to {cluster.user_label}: {error}")
     queue = named({"routing_key": topic[1]}) or topic[1]
-    refused = f"{cluster.who} may not send to queue {queue!r}"
+    refused = f"{cluster.user_label} may not send to queue {queue!r}"
     if queue in cluster.queues:
-        missing = f"add {queue!r} to `queues` of {cluster.who} in the inventory"
+        missing = f"add {queue!r} to `queues` of {cluster.user_label} in the inventory"
     else:
         refused += f". {did_you_mean(queue, cluster.queues, otherwise='Queues')}"
         own = (
-            "" if cluster.producer in OWN_PRODUCERS else f" (and to those of {cluster.who}, if it lists any)"
+            ""
+            if cluster.producer in OWN_PRODUCERS
+            else f" (and to those of {cluster.user_label}, if it lists any)"
         )
         missing = f"to create the queue, add it to `queues`{own} in the inventory"
     return NotAllowedError(refused, next_step=f"{missing}, then run make cluster-up")

@@ -257,7 +257,7 @@ class Backend(EncodingBackend):
                 self.ensure(self.replicated, (partial(revokes.add, entries),))
         except redis.exceptions.NoPermissionError as error:
             raise NotAllowedError(
-                f"{self.cluster.who} may not revoke or abort tasks",
+                f"{self.cluster.user_label} may not revoke or abort tasks",
                 next_step="give the producer `revoke: true` in the inventory, or use revoker.json, which is"
                 " next to client.json (docs/howto/revoke.md)",
             ) from error

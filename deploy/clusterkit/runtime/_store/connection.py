@@ -157,10 +157,10 @@ class RetryPolicy(Retry):
 def _refusal(error: redis.exceptions.RedisError, cluster: ClusterFile) -> NotAllowedError:
     if isinstance(error, redis.exceptions.AuthenticationError):
         return StoreLoginError(
-            f"the result store rejected the password of {cluster.who}", next_step=cluster.renewal
+            f"the result store rejected the password of {cluster.user_label}", next_step=cluster.renewal
         )
     return StoreRefusedError(
-        f"{cluster.who} may not run this command on the result store: {error}",
+        f"{cluster.user_label} may not run this command on the result store: {error}",
         next_step="in the inventory, a producer needs `results: true` to read results, `forget: true` to"
         " delete them, and `results: true` or `chords: true` to send chords; then run make cluster-up",
     )

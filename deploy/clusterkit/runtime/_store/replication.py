@@ -87,4 +87,4 @@ class ReplicatedBackend(BaseBackend):
     def check_confirmation(self, replies: list[Any]) -> None:
         """Raise `NotConfirmedError` if WAIT's reply, ``replies[1]``, shows that no replica has the write."""
         if self.cluster.result_master and not replies[1]:
-            raise NotConfirmedError("no replica of the result store has confirmed a write")
+            raise NotConfirmedError("no replica of the result store confirmed the latest write in time")
