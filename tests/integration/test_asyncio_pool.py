@@ -38,15 +38,18 @@ def test_one_process_runs_a_thousand_tasks_of_a_second(cluster: LocalCluster, ap
     control = operator_app(cluster.model).control
     node = f"{cluster.running_slot('worker-io').removeprefix('worker-')}@localhost"
     options = {"destination": [node], "reply": True, "limit": 1, "timeout": WAIT_TIMEOUT}
-    assert control.cancel_consumer("io", **options)
-    ids = send(app, 1)
-    started = time.time()
-    assert control.add_consumer("io", **options)
-    found = results(app, ids)
-    assert {(one["status"], one["worker"]) for one in found} == {("SUCCESS", node)}
-    seconds = max(dt.datetime.fromisoformat(one["date_done"]).timestamp() for one in found) - started
+    rounds = []
+    for _ in range(5):
+        assert control.cancel_consumer("io", **options)
+        ids = send(app, 1)
+        started = time.time()
+        assert control.add_consumer("io", **options)
+        found = results(app, ids)
+        assert {(one["status"], one["worker"]) for one in found} == {("SUCCESS", node)}
+        seconds = max(dt.datetime.fromisoformat(one["date_done"]).timestamp() for one in found) - started
+        rounds.append(f"{seconds:.2f}")
     memory = psutil.Process(cluster.pid_of("worker-io")).memory_info().rss / 2**20
-    MEASUREMENTS.append(f"{COUNT} async tasks of 1 s on one process: {seconds:.2f} s, {memory:.0f} MiB")
+    MEASUREMENTS.append(f"{COUNT} async tasks of 1 s on one process: {', '.join(rounds)} s, {memory:.0f} MiB")
 
 
 def test_killing_the_node_loses_none_of_its_running_tasks(cluster: LocalCluster, app: Celery) -> None:
