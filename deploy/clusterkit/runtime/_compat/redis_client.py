@@ -53,7 +53,7 @@ class Client(redis.Redis):
             connection = pool._available_connections.pop()
         replies = None
         try:
-            if not connection.can_read():  # closed by the server, or has an interrupted command's reply
+            if not _has_unread_data(connection._sock):  # the reply to an interrupted command
                 replies = _exchange(connection._sock, commands)
         except CONNECTION_ERRORS:
             pass
@@ -62,6 +62,14 @@ class Client(redis.Redis):
                 connection.disconnect()
             pool._available_connections.append(connection)
         return replies
+
+
+def _has_unread_data(sock: socket.socket) -> bool:
+    import fcntl  # noqa: PLC0415 - producers import this module too, and Windows has neither
+    import termios  # noqa: PLC0415
+
+    # redis-py's `can_read` makes three system calls. In a pool of threads, each one gives up the GIL.
+    return any(fcntl.ioctl(sock, termios.FIONREAD, bytes(4)))
 
 
 def _exchange(sock: socket.socket, commands: list[list[bytes]]) -> list[bytes] | None:

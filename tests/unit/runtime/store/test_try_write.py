@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import select
 import signal
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
@@ -51,6 +52,16 @@ def test_stores_a_success_after_the_server_closed_the_connection(store: Store, b
     assert store.admin(ADDRESSES[0]).client_kill_filter(user="worker")
     backend.mark_as_done("one", 1)
     assert backend.get_result("one") == 1
+
+
+def test_an_unread_reply_is_no_confirmation(backend: Any) -> None:
+    pool = backend.client.connection_pool
+    connection = pool.get_connection()
+    connection.send_command("SET", KEY, "earlier")
+    assert select.select([connection._sock], [], [], 60)[0]
+    pool.release(connection)
+    assert not backend.try_write(KEY, "1")
+    assert backend.get(KEY) == b"earlier"
 
 
 def test_an_error_reply_is_no_confirmation(store: Store, backend: Any) -> None:
