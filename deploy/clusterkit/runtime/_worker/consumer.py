@@ -252,6 +252,8 @@ class Consumer(Lifecycle):
             wire.Splitter(
                 self.task_consumer, self.acks, self.batches.short_task, self.batches.submit, state.revoked
             )
+        elif self.acks and self.hub and not self.pool.uses_semaphore:  # threads or asyncio
+            wire.Splitter(self.task_consumer, self.acks, self.app.tasks.get, wire.dispatch, ())
         super().on_ready()  # runs the app's `worker_ready` receivers, which may be slow
         self._notifier.start()
         self.reporter.report()

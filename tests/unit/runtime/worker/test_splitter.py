@@ -69,6 +69,18 @@ def test_a_pool_process_runs_no_message_that_the_main_process_would_refuse_or_ho
         assert not any(message.headers.get("timelimit") or ())
 
 
+def test_dispatches_split_and_parsed_messages_in_order() -> None:
+    data = b"".join(frames(call(id=str(tag)), tag, again=tag == 2) for tag in range(1, 5))
+    found: list[Any] = []
+    with connected() as (broker, channel):
+        channel.callbacks = {"tasks": found.append}
+        consumer = SimpleNamespace(channel=channel, _receive_callback=found.append)
+        wire.Splitter(consumer, wire.Acks(print), {"short": "task"}.get, wire.dispatch, ())
+        broker.sendall(data)
+        wire.read_messages(channel.connection, None)
+    assert list(map(content, found)) == list(map(content, read(data, split=False)))
+
+
 def test_takes_a_message_that_arrives_in_two_parts() -> None:
     data = frames(call())
     assert {type(read(data, chunk)[0]) for chunk in range(1, len(data))} == {wire.Delivery}
