@@ -35,7 +35,7 @@ def call(function: str, arguments: list[Any]) -> Any:
 
 @app.task(name=AWAIT, shared=False)
 async def call_async(function: str, arguments: list[Any]) -> Any:
-    """Do the same as `call`, on the event loop."""
+    """Await `function` (`module:function`). Raise `PermissionError` if it is not on the allowlist."""
     _allow(function)
     return await comparison.invoke_async(function, arguments)
 

@@ -46,7 +46,10 @@ def read_page(url: str) -> dict[str, Any]:
 
 
 async def read_page_async(url: str) -> dict[str, Any]:
-    """Do the same as `read_page` with asyncio's streams. Only for the comparison's own site."""
+    """Fetch a page with asyncio, and return its URL, title and links.
+
+    This minimal HTTP client works only with the benchmark's own test website.
+    """
     import asyncio  # noqa: PLC0415 - it would add to the memory of the other systems
 
     parts = urllib.parse.urlsplit(url)

@@ -1,1 +1,1 @@
-"""The operator's command: everything that runs on the control machine, and nothing a worker needs."""
+"""The code of the `clusterkit` command. It runs on the control machine; workers do not need it."""

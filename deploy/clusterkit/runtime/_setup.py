@@ -146,7 +146,10 @@ def join(app: Celery, cluster: ClusterFile) -> Celery:
 
 
 def _is_tool(app: Celery, cluster: ClusterFile) -> bool:
-    """Return whether ``app`` is one of clusterkit's own. These read only JSON, from the cluster's store."""
+    """Return whether ``app`` belongs to an operations tool, such as Flower or the `clusterkit` command.
+
+    Tools always use JSON and the cluster's result store, whatever the user's app is configured to use.
+    """
     return cluster.role in {"operator", "flower"} or getattr(app, "clusterkit_tool", False)
 
 

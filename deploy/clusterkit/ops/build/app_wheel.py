@@ -172,7 +172,9 @@ def _check_private(folder: Path, wheel: Path) -> None:
 
 
 def _has_build_requirements(folder: Path) -> bool:
-    """Return whether the project has no setup.py and needs only the setuptools that is already installed.
+    """Return whether the project can be built without an isolated build environment.
+
+    That is the case if it has no setup.py and needs only the setuptools that is already installed.
 
     An isolated build would install and compile setuptools again, which dominates the time of a small build.
     """

@@ -66,7 +66,10 @@ tar --create --numeric-owner --owner=0 --group=0 --mode=u=rwX,go=rX bundle.json 
 
 @dataclass(frozen=True)
 class Bundle:
-    """An archive of Debian packages for offline hosts. ``packages`` names only those that were requested."""
+    """An archive of Debian packages for offline hosts.
+
+    ``packages`` lists the requested packages. The archive also contains their dependencies.
+    """
 
     path: Path
     release: str

@@ -58,7 +58,10 @@ def pinned(lock: Path) -> dict[str, str]:
     machine, (library, version) = platform.machine(), platform.libc_ver()
     packages: dict[str, str] | None = json.loads(lock.read_bytes()).get(PLATFORMS.get(machine))
     if not packages:
-        raise UnavailableError(f"no packages are pinned for {machine}")
+        raise UnavailableError(
+            f"no packages are pinned for {machine}, this machine's CPU architecture,"
+            f" in the conda-forge lock file {lock.name}"
+        )
     if library != "glibc" or _numbers(version) < _numbers(_GLIBC):
         raise UnavailableError(f"the conda-forge packages need glibc {_GLIBC} or later")
     return packages

@@ -83,7 +83,7 @@ def explain(
 
 
 def _diagnose(text: str, target: Target, app: App) -> tuple[set[str], str, str]:
-    """Return the packages at the root of uv's explanation ``text``, a title for it, and a fix."""
+    """Diagnose uv's error ``text``. Return the packages that cause the conflict, a title and a fix."""
     names = set(_PACKAGE.findall(text)) - set(_DEPENDENT.findall(text)) - {"Python"}
     # For a requirement with extras, uv omits the step that names the package.
     if (newer := _NEWER_PYTHON.search(text)) and (needing := _NEEDS_PYTHON.findall(text) or sorted(names)):

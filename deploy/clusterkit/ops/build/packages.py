@@ -31,7 +31,7 @@ _MAX_AGE: Final = 30 * 24 * 3600
 
 
 class CompileError(ReleaseError):
-    """Packages have no wheel and cannot be built. ``names`` are their names."""
+    """Some dependencies have no wheel and cannot be built from source. ``names`` lists them."""
 
     def __init__(self, reasons: Mapping[str, str], target: Target) -> None:
         self.names = {line.partition("==")[0] for line in reasons}
@@ -169,5 +169,5 @@ class Fetcher:
 
 
 def _label(package: _Package) -> str:
-    """Return the package's line without its URL, which may contain a password."""
+    """Return the package's requirement line without its URL, which may contain a password."""
     return package.line.partition(" @ ")[0]

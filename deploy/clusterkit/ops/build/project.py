@@ -43,7 +43,10 @@ def excluded(folder: Path, names: Iterable[str], *, top: bool) -> set[str]:
 
 
 def _holds_inventories(path: Path) -> bool:
-    """Return whether ``path`` is `deploy/clusters/`, or a `deploy/` with nothing else."""
+    """Return whether ``path`` is a `deploy/clusters/` folder that contains inventories.
+
+    Also return true for its parent `deploy/`, if `clusters/` is the parent's only entry.
+    """
     if path.parts[-2:] == CLUSTERS.parts:
         return any(path.glob(f"*/{HOSTS_FILE}"))
     inner = path / CLUSTERS.name

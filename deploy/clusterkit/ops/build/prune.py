@@ -16,9 +16,10 @@ _KEEP_BUILT: Final = 2
 
 
 def prune(builds: Path, deployed: Sequence[str], built: str) -> None:
-    """Delete old archives and their cache keys in ``builds``.
+    """Delete old release archives, and the cache entries that refer to them, from the folder ``builds``.
 
-    ``deployed`` has the release history's ids, oldest first. ``built`` is the release that comes next.
+    The most recently deployed and built releases are kept. ``deployed`` lists the ids of the deployed
+    releases, oldest first. ``built`` is the id of the release that is about to be deployed.
     """
     by_age = sorted(builds.glob("*-cp*.tar"), key=lambda archive: archive.stat().st_mtime_ns)
     archives = {archive: archive.name.partition("-cp")[0] for archive in by_age}

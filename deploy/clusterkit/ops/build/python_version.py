@@ -118,9 +118,10 @@ def of_version_file(folder: Path) -> str:
 
 
 def of_packages(requirements: tuple[str, ...], cache: Path) -> tuple[str, ...]:
-    """Return the ``requires-python`` of the first of ``requirements``, and of those pinned with ``==``.
+    """Return the ``requires-python`` specifiers of the packages that limit the app's Python version.
 
-    For the others, the resolver can choose a compatible version. Results are cached in the folder ``cache``.
+    Those are the first entry of ``requirements`` and each entry pinned with ``==``. For other packages, the
+    resolver can choose a compatible version. Results are cached in the folder ``cache``.
     """
     requirements = tuple(
         one for one in requirements if canonicalize_name(Requirement(one).name) not in wheels.RUNTIME_NAMES

@@ -41,7 +41,7 @@ _PIN: Final = re.compile(r"([\w.-]+)==(\S+)")
 
 @dataclass(frozen=True)
 class Additions:
-    """What the cluster adds to the app's own requirements."""
+    """The extra packages and version overrides that clusterkit adds to the app's own requirements."""
 
     runtime_extras: str = ""
     """Extras of clusterkit's runtime, in pip's syntax: ``[scheduler]``."""
@@ -104,10 +104,10 @@ class Resolver:
             ) from None
 
     def _app_first(self, request: _Request) -> list[str]:
-        """Resolve the app alone, then add the cluster's packages, if possible without changing a version.
+        """Resolve the app's dependencies first, then add clusterkit's.
 
-        In a single run, uv would choose the runtime's redis-py before it sees the app's indirect
-        dependencies, and then downgrade those until one accepts it.
+        The app's versions are kept if possible. In a single run, uv would choose clusterkit's redis-py
+        version first, and then downgrade the app's indirect dependencies until they accept that version.
         """
         own = pins(self._compile(replace(request, app_only=True)))
         request = replace(request, preferred={**request.preferred, **own})

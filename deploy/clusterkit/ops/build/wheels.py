@@ -67,7 +67,7 @@ class Target:
 
     @property
     def full_version(self) -> str:
-        """The Python version with its patch level, which counts as 0 for a host's own Python."""
+        """The Python version as X.Y.Z. Z is assumed to be 0 unless the release bundles an interpreter."""
         return self.shipped.version if self.shipped else f"{self.python}.0"
 
     def builder(self) -> str:
@@ -278,7 +278,10 @@ def pip_download(
 
 @contextlib.contextmanager
 def requirements_file(lines: list[str]) -> Iterator[str]:
-    """Yield the path of a temporary file with ``lines``. A command line would expose index passwords."""
+    """Write ``lines`` to a temporary requirements file, and yield its path.
+
+    The lines may contain package index passwords, which other users could read on a command line.
+    """
     with tempfile.NamedTemporaryFile("w", suffix=".txt") as file:
         file.write("\n".join(lines))
         file.flush()

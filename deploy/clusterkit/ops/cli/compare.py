@@ -76,7 +76,7 @@ def compare(
 
 
 def _provide_inventory() -> None:
-    """Copy the kit's inventory `compare` into a project that has none."""
+    """Copy the inventory of the benchmark cluster to deploy/clusters/compare, unless that path exists."""
     place = "deploy/clusters/compare"
     if (ROOT / place).exists():
         return

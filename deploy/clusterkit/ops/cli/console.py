@@ -26,7 +26,10 @@ _MESSAGE_KEYS = frozenset({"problems", "warnings", "remarks", "findings", "next_
 
 
 class _HintConsole(Console):
-    """A console that rewrites `make` commands in strings (`hints`). To print data unchanged, use `Text`."""
+    """A console that can rewrite suggested `make` commands as `clusterkit` commands (see `hints`).
+
+    Only strings are rewritten. To print data unchanged, wrap it in a Rich `Text`.
+    """
 
     def render_str(self, text: str, **options: Any) -> Text:
         """Convert a string into a `Text`. Rich calls this for every string, including table cells."""

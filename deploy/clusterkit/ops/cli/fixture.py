@@ -28,7 +28,8 @@ def fixture(kind: Literal["cluster", "images"], cluster: OwnClusterName) -> None
     if request["version"] != __version__:
         raise BadInputError(
             f"the pytest plugin has version {request['version']}, but {sys.argv[0]} has {__version__}",
-            next_step="install the same version of the runtime and of the command",
+            next_step="install the same version of clusterkit's runtime package, which provides the plugin,"
+            " and of the command",
         )
     source = loader.load(cluster, ROOT)
     if kind == "images":

@@ -654,7 +654,7 @@ def parser() -> Any:
 
 
 def main() -> NoReturn:
-    """Run the command, with hints in the syntax of `clusterkit` instead of make's."""
+    """Run the `clusterkit` CLI. Its messages suggest `clusterkit` commands instead of `make` commands."""
     from clusterkit.ops.cli import make
 
     hints.syntax = make.syntax(sys.argv[1:])

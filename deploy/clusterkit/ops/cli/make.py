@@ -92,9 +92,9 @@ def variables(command: Any) -> dict[str, Variable]:
 
 
 def syntax(typed: Sequence[str]) -> hints.Syntax:
-    """Return the converter from `make` commands in messages to `clusterkit` commands.
+    """Return a converter that rewrites the `make` commands in messages as `clusterkit` commands.
 
-    ``typed`` has the command-line arguments, which identify the running command.
+    ``typed`` is ``sys.argv[1:]``, from which the converter learns which command is running.
     """
     known = {target: variables(command) for target, command in targets().items()}
     candidates = ("-".join(typed[:2]), *typed[:1])
@@ -179,7 +179,10 @@ def run() -> None:
 
 
 def _variables_for(target: str, goals: Sequence[str]) -> dict[str, str]:
-    """Return the make variables for ``target``, except those passed on as environment variables."""
+    """Return the variables on make's command line that are meant for ``target``, one of the ``goals``.
+
+    If a variable's CLI option can be read from the environment, export the value instead of returning it.
+    """
     typed, known = command_line_variables(os.environ.get("MAKEFLAGS", "")), variables(targets()[target])
     others = {name for goal in goals if goal in targets() for name in variables(targets()[goal])}
     nested = int(os.environ.get("MAKELEVEL", "1")) > 1

@@ -35,7 +35,7 @@ def _complete(incomplete: str) -> list[str]:
 
 
 def _cluster(variable: str | None) -> Any:
-    """Return the --cluster option, with its default read from the environment ``variable`` if given."""
+    """Return the --cluster option. ``variable``, if given, names the environment variable of its default."""
     return typer.Option(
         "--cluster",
         "-c",
@@ -60,8 +60,10 @@ Yes = Annotated[bool, typer.Option("--yes", "-y", envvar="YES", help="Skip the c
 def load(name: str, *, containers: bool = False, secrets: bool = True) -> Cluster:
     """Load a cluster's inventory, omitting the worker nodes of hosts that `cluster drain` has stopped.
 
-    Raise `BadInputError` for a cluster that runs in Docker Compose, unless ``containers`` is true. Unless
-    ``secrets`` is false, check a shared cluster's vault file and rebuild its connection files.
+    Raise `BadInputError` for a cluster that runs in Docker Compose, unless ``containers`` is true.
+
+    After `cluster share`, the passwords are in the inventory's vault.yml. If ``secrets`` is true, check that
+    file and rebuild this machine's connection files from it.
     """
     project_root.check_owns(ROOT, name)
     cluster = loader.load(name, ROOT)
@@ -100,9 +102,10 @@ def raise_for_problems(status: Status) -> None:
 
 
 def load_deployed(name: str, *, containers: bool = False, connects: bool = True) -> Cluster:
-    """Load a cluster's inventory. Raise `NoClusterError` if this checkout does not have its secrets.
+    """Load a cluster's inventory. Raise `NoClusterError` if this checkout lacks the cluster's passwords.
 
-    If the command ``connects`` to the servers' ports, raise `PreflightError` if the firewall blocks them.
+    ``connects`` means that the caller will connect to the broker or result store. In that case, raise
+    `PreflightError` if the firewall blocks this machine. ``containers`` allows a Docker Compose cluster.
     """
     cluster = load(name, containers=containers)
     if not keystore.has_secrets(cluster):

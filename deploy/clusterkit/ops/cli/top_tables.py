@@ -75,7 +75,7 @@ class Table(Generic[Row]):
 
 
 def _shortened(name: str, cells: int) -> str:
-    """Fit ``name`` into ``cells`` by eliding its middle, because similar names differ at the end."""
+    """Shorten ``name`` to ``cells`` characters. Cut the middle, because similar names differ at the end."""
     if cell_len(name) > cells:
         name = f"{name[: cells // 3]}…{name[cells // 3 + 1 - cells :]}"
     return set_cell_size(name, cells)

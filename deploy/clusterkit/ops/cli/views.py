@@ -88,7 +88,7 @@ def _print(console: Console, label: str, text: str, style: str = "bold") -> None
 
 
 def leak_lines(found: Iterable[NodeStatus]) -> list[str]:
-    """Return a message for each worker node that recovered messages or pool capacity it had leaked."""
+    """Return a line for each worker node that lost track of messages or pool slots, then recovered them."""
     lines = []
     for node in found:
         messages, slots = node.stuck.get("messages", 0), node.stuck.get("slots", 0)

@@ -18,9 +18,10 @@ _Wait = Annotated[bool, typer.Option("--wait", help="Wait if another command is 
 
 
 def locking(command: Callable[..., None]) -> Callable[..., None]:
-    """Add `--wait` to ``command``, and restart it if the cluster changed before it got the lock.
+    """Decorate a CLI command that takes the cluster's lock, adding the option `--wait`.
 
-    The restart reloads the deployment state, such as the drained hosts, on which the command's plan depends.
+    If another operator changes the cluster before ``command`` gets the lock, ``command`` starts over.
+    Otherwise it would act on outdated state, such as an old list of drained hosts.
     """
 
     @functools.wraps(command)

@@ -16,7 +16,10 @@ KIT: Final = PACKAGE / "_kit" if INSTALLED else PACKAGE.parents[1]
 
 
 def ansible_environment(root: Path) -> dict[str, str]:
-    """Return the variables that give Ansible the kit's settings, and a home in the project ``root``."""
+    """Return the environment variables for running Ansible with clusterkit's `ansible.cfg`.
+
+    Unless it is already set, `ANSIBLE_HOME` points to `.cluster/.ansible` in the project ``root``.
+    """
     return {
         "ANSIBLE_CONFIG": str(KIT / "ansible" / "ansible.cfg"),
         "ANSIBLE_HOME": os.environ.get("ANSIBLE_HOME") or str(root / ".cluster" / ".ansible"),

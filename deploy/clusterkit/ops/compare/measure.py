@@ -32,7 +32,10 @@ _FIRST_TIMEOUT: Final = 600.0
 
 @dataclass(frozen=True)
 class Setting:
-    """The options shared by all benchmarked systems. `paths` is the import path for the user's function."""
+    """The options shared by all benchmarked systems.
+
+    `paths` lists the directories to add to `sys.path`, so that the user's function can be imported.
+    """
 
     rounds: int
     cores: int
@@ -43,7 +46,7 @@ class Setting:
 
 @dataclass
 class _Trial:
-    """The processes of one variant, and its measurements per round or its error."""
+    """One system under benchmark: its processes, each round's measurements, and its error if it failed."""
 
     variant: Variant
     child: Child

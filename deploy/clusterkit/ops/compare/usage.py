@@ -31,7 +31,10 @@ def tree(pid: int) -> list[psutil.Process]:
 
 
 def of_cluster(cluster: Cluster) -> list[tuple[psutil.Process, str]]:
-    """Return a (process, service name or "") pair for each process of a cluster on this machine."""
+    """Return a (process, service name) pair for each process of a cluster on this machine.
+
+    The name is empty for a process that belongs to no service.
+    """
     found = []
     for process in psutil.process_iter():
         with contextlib.suppress(psutil.Error):

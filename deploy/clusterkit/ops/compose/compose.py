@@ -228,7 +228,10 @@ class _Compose:
         self._progress = progress
 
     def check_no_broker_is_dropped(self) -> None:
-        """Raise PreflightError if a broker with stored data would not be started, as queues need it."""
+        """Raise PreflightError if a broker has a data volume but is no longer among the Compose services.
+
+        The quorum queues need the replicas in that volume.
+        """
         left_out = sorted(
             name
             for name in self._with_data()

@@ -317,7 +317,10 @@ def _by_name(cluster: Cluster) -> Cluster:
 
 
 def _with_one_broker(cluster: Cluster) -> Cluster:
-    """Return ``cluster`` with one DNS name for all brokers. With a URL list, a dead broker stalls workers."""
+    """Return a copy of ``cluster`` with a single broker address: a DNS name that resolves to all brokers.
+
+    A Celery worker that is given a list of broker URLs instead stalls when one of the brokers is down.
+    """
     brokers = Host(name="brokers", groups=("brokers",), address=cluster.internal_name("brokers"))
     return cluster.model_copy(
         update={

@@ -1,4 +1,4 @@
-"""Check the inventory keys `serializers`, `result_backend` and `beat_scheduler`, and state their effects."""
+"""Validate the inventory's `serializers`, `result_backend` and `beat_scheduler`; warn about unsafe values."""
 
 from __future__ import annotations
 

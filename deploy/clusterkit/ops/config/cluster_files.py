@@ -27,7 +27,10 @@ CA_FILE: Final = "ca.pem"
 def cluster_file(
     cluster: Cluster, secrets: Secrets, role: str, tasks: dict[str, str | None] | None = None
 ) -> ClusterFile:
-    """Return the connection settings for ``role``. A role is a service (`worker`) or a producer's user."""
+    """Return the broker and result store connection settings of the account ``role``.
+
+    The account belongs to a service, such as `worker`, or to a program that sends tasks.
+    """
     return ClusterFile(
         cluster=cluster.name,
         role=role,

@@ -1,7 +1,7 @@
-"""Decide which control machines the firewall admits.
+"""Decide which control machines the firewall allows to connect.
 
-With `operator_networks`, the rules depend on the inventory alone. Without that key, each deployment adds its
-own address to those that the hosts already admit. Either way, no operator displaces another.
+If the inventory sets `operator_networks`, only those networks are allowed. Otherwise each deployment adds its
+control machine's address to those already allowed, so that it never locks out another operator.
 """
 
 from __future__ import annotations
@@ -20,7 +20,11 @@ if TYPE_CHECKING:
 
 
 def wanted(cluster: Cluster, hosts: Mapping[str, HostFacts]) -> list[str]:
-    """Return the operators' addresses and networks for the firewall. ``hosts`` has preflight facts."""
+    """Return the addresses and networks from which the firewall should allow operators to connect.
+
+    These are the inventory's `operator_networks`, if set. Otherwise they are this machine's address plus the
+    addresses already allowed, both taken from the facts in ``hosts``.
+    """
     if cluster.operator_networks:
         return list(cluster.operator_networks)
     found = _guarded(cluster, hosts).values()
@@ -40,7 +44,10 @@ def check(cluster: Cluster, hosts: Mapping[str, HostFacts]) -> None:
 
 
 def admits(networks: Iterable[str], address: str) -> bool:
-    """Return whether ``address`` is in ``networks``, or is the host itself (empty or loopback)."""
+    """Return whether a firewall that allows ``networks`` accepts a connection from ``address``.
+
+    An empty or loopback address means a local connection, which is always accepted.
+    """
     if not address:
         return True
     own = ipaddress.ip_address(address)
@@ -48,7 +55,7 @@ def admits(networks: Iterable[str], address: str) -> bool:
 
 
 def remedy(cluster: Cluster, address: str) -> str:
-    """Return the next step for an operator whose ``address`` the firewall does not admit."""
+    """Return advice on how to get access, for an operator whose IP ``address`` the firewall blocks."""
     up = cluster.make("cluster-up")
     if admits(cluster.operator_networks, address):
         return f"operator_networks includes this address; to update the firewall, run {up}"

@@ -48,9 +48,10 @@ _CA, _VERIFY = _Code("_CA"), _Code("ssl.CERT_REQUIRED")
 
 
 def texts(producer: Producer, file: ClusterFile, folder: str) -> dict[str, str]:
-    """Return relative path -> content of `celery.env` and of the package with the settings and the loader.
+    """Return the files that connect a stock Celery producer to the cluster, as {relative path: content}.
 
-    ``file`` has the producer's connection settings. ``folder`` is where the producer will find the export.
+    The files are `celery.env` and a Python package with Celery settings and a Celery loader. ``file`` has the
+    connection settings. ``folder`` is the directory that will hold the files on the producer's machine.
     """
     settings = {**_broker(file), **_results(producer, file)}
     variables = {

@@ -1,4 +1,7 @@
-"""Check a release's queues and Celery settings against the cluster, or derive the cluster's queues."""
+"""Check the app's queues and Celery settings against the cluster.
+
+If the inventory lists no queues, the cluster gets the queues that the app uses.
+"""
 
 from __future__ import annotations
 
@@ -22,8 +25,9 @@ CORRECT_APP: Final = (
 
 
 def refusal(cluster: Cluster, manifest: dict[str, Any]) -> ReleaseError | None:
-    """Return an error if the app routes tasks to queues that ``cluster`` lacks or cannot run, otherwise None.
+    """Return an error if ``cluster`` cannot run the app's tasks as they are routed, otherwise None.
 
+    Every queue must exist, and no gevent or eventlet worker may consume the queue of an async task.
     ``manifest`` lists the app's tasks, schedule and queues, as printed by `clusterkit.runtime.manifest`.
     """
     unroutable = {what: one for what, one in _uses(cluster, manifest).items() if one not in cluster.queues}
@@ -68,7 +72,7 @@ def _async_refusal(cluster: Cluster, manifest: dict[str, Any]) -> ReleaseError |
 
 
 def _uses(cluster: Cluster, manifest: dict[str, Any]) -> dict[str, str]:
-    """Return the queues that ``cluster`` must have, by the task or setting that names each."""
+    """Map each of the app's tasks, schedule entries and routing settings to the queue that it needs."""
     tasks = manifest["tasks"]
     schedule = {f"schedule entry {name!r}": queue for name, queue in manifest.get("schedule", {}).items()}
     named = dict(manifest.get("named", {}))
@@ -87,10 +91,10 @@ def _default_queue(cluster: Cluster, manifest: dict[str, Any]) -> str:
 
 
 def derived(cluster: Cluster, manifest: dict[str, Any], notify: Callable[[str], None]) -> Cluster:
-    """Return ``cluster`` with the queues of the app in ``manifest``, unless the inventory has `queues`.
+    """Return a copy of ``cluster`` with the queues that the app uses. ``manifest`` describes the app.
 
-    A deployed queue that the app no longer names is kept, because it may hold tasks. ``notify`` receives a
-    description of the result.
+    If the inventory sets `queues`, return ``cluster`` unchanged. A deployed queue that the app no longer uses
+    is kept, because it may hold tasks. ``notify`` is called with messages for the user.
 
     Raises:
         ReleaseError: a queue of the app has an invalid name, or no worker node would consume it.
@@ -134,7 +138,7 @@ def _check_names(uses: dict[str, str], names: tuple[str, ...]) -> None:
 
 
 def remarks(cluster: Cluster, manifest: dict[str, Any]) -> list[str]:
-    """Return warnings about the app's JSON decoder, and about its settings that clusterkit overrides."""
+    """Return warnings if the app replaces Celery's JSON decoder or has settings that clusterkit overrides."""
     found = []
     if manifest.get("choices", {}).get("own_json_decoder"):
         found.append(

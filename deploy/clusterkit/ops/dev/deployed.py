@@ -47,7 +47,7 @@ class Service:
 
     @property
     def name(self) -> str:
-        """The name without the `.b` suffix that lets two releases run side by side, such as worker-cpu."""
+        """The service's name without any `.b` suffix: worker-cpu for the program worker-cpu.b."""
         return self.program.partition(".")[0]
 
     @property

@@ -158,7 +158,10 @@ class _Session:
             )
 
     def _restart(self) -> None:
-        """Stop the services, then test-import the app, so that not every service logs an import error."""
+        """Stop the services, and start a subprocess that checks whether the app can be imported.
+
+        `_advance` starts the services if the check passes. An import error is thus logged only once.
+        """
         for process in self._running:
             process.stop()
         if self._check:

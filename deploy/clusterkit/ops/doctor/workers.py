@@ -48,7 +48,7 @@ def time_limit_too_long(facts: Facts) -> Iterator[Symptom]:
 
 
 def _attributes(facts: Facts, name: str) -> dict[str, str]:
-    """Return the attribute ``name`` of each registered task that sets it."""
+    """Map task names to their value of the task option ``name``, omitting tasks that do not set it."""
     found = {}
     for tasks in facts.workers["registered"].values():
         for line in tasks:

@@ -120,8 +120,8 @@ def make(  # noqa: PLR0913 - one argument per data source
     """Return an `Account` that counts the completed, lost and repeated tasks of the drill ``drill``.
 
     ``dead_letters`` are task ids, and ``results`` maps task ids to stored results. ``work`` maps a task's
-    number to its run time in seconds. ``waiting`` is the number of messages left in the queues. ``unkept``
-    are the numbers of tasks that should be kept as failed tasks, but are not.
+    sequence number to its run time in seconds. ``waiting`` counts the messages left in the queues. ``unkept``
+    has the sequence numbers of deliberately failing tasks that are missing from the queue of failed tasks.
     """
     runs: dict[int, list[Execution]] = defaultdict(list)
     for execution in executions:

@@ -53,7 +53,10 @@ class FaultContext:
         self.report(what)
 
     def mark_start(self, run: ScriptRun | None = None) -> None:
-        """Record the fault's start time, once: the start of the script ``run`` if given, otherwise now."""
+        """Record when the fault began: at the start of the script ``run`` if given, otherwise now.
+
+        Only the first call has an effect.
+        """
         if self.start is None:
             self.start = run.start if run else time.time()
 
@@ -116,7 +119,10 @@ def prefork_queue(cluster: Cluster) -> str | None:
 
 
 def pool_queues(cluster: Cluster) -> dict[str, str]:
-    """Map each worker pool type to one queue that it consumes. Prefork is listed once per tuning profile."""
+    """Map each pool type in the cluster, such as `gevent`, to one queue that such a worker consumes.
+
+    Prefork gets a separate key, `prefork, PROFILE`, for each inventory `profile` that its nodes use.
+    """
     found: dict[str, str] = {}
     for node in cluster.worker_nodes:
         for queue in node.queues:

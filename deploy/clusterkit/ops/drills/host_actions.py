@@ -109,7 +109,10 @@ class Hosts:
         return quote(str(self._cluster.home / f"{timer.name}.pid"))
 
     def _serving(self, service: str) -> str:
-        """Return a shell expression for the name of the running instance of a service: worker-cpu.b."""
+        """Return a shell expression for the systemd unit or supervisord program that now runs ``service``.
+
+        The name varies between releases: worker-cpu may be running as worker-cpu.b.
+        """
         if self._cluster.tls:
             units = f"clusterkit-{service}.service 'clusterkit-{service}.?.service'"
             found = (

@@ -38,7 +38,7 @@ def _wait_for(store: Store, ids: list[str]) -> None:
 
 @contextlib.contextmanager
 def limit(context: FaultContext) -> Iterator[None]:
-    """Send tasks with one concurrency key to all queues, and kill pool processes while the tasks run.
+    """Test `concurrency_limit`: send tasks that share one limit to all queues, and kill pool processes.
 
     Raises:
         DeployError: more tasks ran at once than the limit allows.
@@ -58,7 +58,7 @@ def limit(context: FaultContext) -> Iterator[None]:
     context.log(f"at most {most} of them ran at once")
     if most > drill.LIMIT:
         raise DeployError(
-            f"{most} tasks of one key ran at once, but their concurrency_limit is {drill.LIMIT}",
+            f"{most} tasks of one concurrency key ran at once, but their concurrency_limit is {drill.LIMIT}",
             next_step="check that the worker hosts' clocks agree, and that no node is in degraded mode",
         )
     yield

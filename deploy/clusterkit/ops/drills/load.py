@@ -65,7 +65,7 @@ class Options:
 
 
 def milliseconds(options: Options, number: int) -> int:
-    """Return how long task ``number`` sleeps, in ms. Most tasks sleep 10; a few each second sleep 1000."""
+    """Return the sleep time of task ``number``: 10 ms for most tasks, 1000 ms for a few tasks per second."""
     if number >= SPECIAL:
         return SHORT
     every = max(round(options.rate / _LONG_A_SECOND), 1)
@@ -75,7 +75,7 @@ def milliseconds(options: Options, number: int) -> int:
 
 
 def seconds(options: Options, number: int) -> float:
-    """Return how long task ``number`` sleeps, in seconds. Tasks outside the regular load count as 0."""
+    """Return the sleep time of task ``number`` in seconds, or 0 for an extra task sent to cause a fault."""
     return milliseconds(options, number) / 1_000 if number < SPECIAL else 0.0
 
 

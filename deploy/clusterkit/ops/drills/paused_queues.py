@@ -47,7 +47,10 @@ def paused(context: FaultContext) -> Iterator[None]:
 
 
 def _pause(context: FaultContext, queue: str) -> None:
-    """Pause ``queue`` and wait for its running tasks, which may not have recorded their start yet."""
+    """Pause ``queue`` and wait for its running tasks to finish.
+
+    Otherwise a running task could record its start late, and appear to have started during the pause.
+    """
     give_up_at = time.monotonic() + _FINISH
     while True:
         outcome = pause.pause(context.cluster, queue, f"drill {context.drill}", lambda _: None)

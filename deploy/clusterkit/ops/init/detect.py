@@ -118,7 +118,7 @@ def _only_app(modules: Modules, root: Path) -> tuple[str, Path]:
 
 
 def _name(node: ast.AST | None) -> str:
-    """Return the last part of a dotted name, or the value of a string or a string subscript, else ""."""
+    """Return the name in an expression: "x" for `x`, `a.x`, `"x"` and `a["x"]`, or "" if there is none."""
     match node:
         case ast.Name(id=name) | ast.Attribute(attr=name) | ast.Constant(value=str(name)):
             return name
@@ -128,7 +128,7 @@ def _name(node: ast.AST | None) -> str:
 
 
 def _makers(nodes: list[ast.AST]) -> set[str]:
-    """Return the names of `Celery`, its subclasses, and the functions that return an instance."""
+    """Return the names of callables that create a Celery app: `Celery`, aliases, subclasses and factories."""
     makers = {"Celery"}
     makers |= {
         one.asname for one in nodes if isinstance(one, ast.alias) and one.name == "Celery" and one.asname
@@ -168,7 +168,10 @@ def _project_of(file: Path, root: Path) -> Path:
 
 
 def _module_name(file: Path, folder: Path, imported: set[str]) -> str:
-    """Return the import path of ``file``. Its first folder may be an import root, such as `src`."""
+    """Return the dotted module name of ``file`` in the project ``folder``.
+
+    The top-level directory is omitted if it is not a package (such as `src`) or contains Django's manage.py.
+    """
     first, *rest = file.relative_to(folder).with_suffix("").parts
     is_package = first in imported or (folder / first / "__init__.py").exists()
     is_root = (folder / first / "manage.py").exists() or not is_package
@@ -194,7 +197,7 @@ def _strings(nodes: Iterable[ast.AST]) -> list[str]:
 
 
 def _option(node: ast.AST, functions: set[str]) -> list[str]:
-    """Return the literal ``queue=`` argument, if ``node`` calls one of ``functions``."""
+    """Return ``[queue]`` if ``node`` calls one of ``functions`` with a literal ``queue=``, else ``[]``."""
     if isinstance(node, ast.Call) and _name(node.func) in functions:
         return _strings(value for key, value in _pairs(node) if key == "queue")
     return []

@@ -121,7 +121,10 @@ def _inventories(root: Path, found: Detected) -> dict[Path, str]:
 
 
 def _port_base(root: Path) -> int:
-    """Derive a `port_base` from the project's path, skipping those of running clusters."""
+    """Choose `port_base`, the start of a local cluster's port range, from a hash of the path ``root``.
+
+    Ranges in which a port is already in use are skipped.
+    """
     start = zlib.crc32(bytes(root)) % len(PORT_BASES)
     for base in chain(PORT_BASES[start:], PORT_BASES[:start]):
         with suppress(OSError):
@@ -149,7 +152,10 @@ def _workflow(root: Path) -> dict[Path, str]:
 
 
 def _packaging(root: Path, found: Detected, warnings: list[str]) -> dict[Path, str]:
-    """Return the lines that `pyproject.toml` needs, if any. Add what the user must do to ``warnings``."""
+    """Return {path: text to append} if `pyproject.toml` must stop setuptools from packaging deploy/.
+
+    Otherwise return an empty dict. Packaging problems that the user must fix are appended to ``warnings``.
+    """
     if not plain_folder.is_package(found.folder):
         try:
             plain_folder.requirements(found.folder)
@@ -175,7 +181,10 @@ def _packaging(root: Path, found: Detected, warnings: list[str]) -> dict[Path, s
 
 
 def _discovers_packages(root: Path) -> bool:
-    """Return whether setuptools treats each top-level folder as a package, and fails if it finds several."""
+    """Return whether the project ``root`` relies on setuptools' automatic flat-layout package discovery.
+
+    Such a project fails to build once it has a second top-level folder, such as deploy/.
+    """
     settings = plain_folder.pyproject(root)
     return (
         "project" in settings

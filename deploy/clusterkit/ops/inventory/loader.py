@@ -252,7 +252,10 @@ class _Loader:
             self.positions = places | self.positions
 
     def _check_version(self) -> None:
-        """Raise at once if clusterkit is too old for the inventory, whose new keys would look invalid."""
+        """Raise `InventoryError` if the inventory requires a newer version of clusterkit.
+
+        Validation stops here, because keys from the newer version would be reported as mistakes.
+        """
         key = "min_clusterkit_version"
         wanted = self.raw.get(key)
         if not isinstance(wanted, str) or not KIT_VERSION.fullmatch(wanted):

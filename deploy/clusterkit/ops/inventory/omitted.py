@@ -49,7 +49,10 @@ def fill(written: RawSettings, state_dir: Path) -> Derivation | None:
 
 
 def _default_nodes(written: RawSettings) -> list[dict[str, Any]]:
-    """Return one node for each profile in use, because the queues of a node must share their profile."""
+    """Return the default `worker_nodes`: one node for each `profile` (tuning preset) that the queues use.
+
+    A node cannot consume queues with different profiles.
+    """
     queues: dict[str, list[str]] = {}
     for name in written.queues or ():
         [profile] = profiles_of(written.raw, {"queues": [name]}) or [DEFAULT_PROFILE]

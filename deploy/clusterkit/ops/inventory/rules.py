@@ -46,7 +46,7 @@ _PREFORK_ONLY: Final = ("max_tasks_per_child", "max_memory_per_child", "max_wait
 
 @dataclass(frozen=True)
 class RawSettings:
-    """The unvalidated inventory settings from YAML. Also holds the hosts and the bases of paths."""
+    """The unvalidated inventory settings, the hosts, and the folders that relative paths start from."""
 
     raw: dict[str, Any]
     members: dict[str, tuple[str, ...]]

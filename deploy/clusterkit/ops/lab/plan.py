@@ -184,7 +184,8 @@ def hosts_file(lab: str, addresses: Mapping[str, str]) -> str:
 def settings_file(lab: str, shared: str = "") -> str:
     """Return the initial text of group_vars/all.yml for the lab's Ansible inventory.
 
-    The lab runs the app of the settings file ``shared``, if one is named, else the example app.
+    ``shared`` names a settings file that defines the app, and that the inventory extends. If ``shared`` is
+    empty, the lab runs the example app.
     """
     if shared:
         return _SETTINGS_FILE.format(lab=lab, app=f"extends: ../{shared}")

@@ -200,7 +200,8 @@ class Autoscaler:
     def _lost(self) -> list[str]:
         """Return the autoscaled hosts that send no status reports and are unreachable over SSH.
 
-        Return [] if a permanent host is unreachable too. Drained hosts may be rebooting and are left out.
+        Drained hosts are left out, because they may be rebooting. If a host that is not autoscaled is
+        unreachable too, the network may be at fault, so return an empty list.
         """
         drained = {mark.host for mark in drain_marks.marks(self._cluster)} - {
             *scaled_hosts.unfinished(self._cluster)

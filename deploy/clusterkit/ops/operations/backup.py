@@ -211,7 +211,9 @@ def _are_secrets(content: bytes) -> bool:
 
 
 def load_cluster(backup: Backup, root: Path, directory: Path | None = None) -> Cluster:
-    """Load and validate the inventory in ``backup``, with paths relative to its future ``directory``.
+    """Load and validate the inventory in ``backup``.
+
+    ``directory`` is where the inventory will be restored. Relative paths are resolved as if it were there.
 
     Raises:
         InventoryError: the inventory is invalid, or this version of clusterkit does not support it.
@@ -268,8 +270,8 @@ class Restored:
 def restore_files(backup: Backup, cluster: Cluster, directory: Path, *, keep_inventory: bool) -> Path | None:
     """Restore the inventory to ``directory``, and secrets and certificates to the state directory.
 
-    Existing files that differ from the backup are moved aside. Return their new directory, or None if no
-    file was moved.
+    Existing files that differ from the backup are first moved to a separate directory. Return that directory,
+    or None if no file was moved.
     """
     aside = None
     # The deployment that follows checks the cluster's home against the restored secrets.

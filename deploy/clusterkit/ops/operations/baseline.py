@@ -89,7 +89,10 @@ def difference(before: State, now: State) -> str:
 
 
 def forget(cluster: Cluster) -> None:
-    """Delete the saved baseline before hosts are changed, so that a failed deployment is never skipped."""
+    """Delete the snapshot of the last successful deployment. Call this before changing any host.
+
+    Otherwise, if this deployment fails, the next one could be skipped as having nothing to change.
+    """
     _path(cluster).unlink(missing_ok=True)
     shared.push(cluster)
 

@@ -48,7 +48,10 @@ class BrokerRestart:
 
 @dataclass(frozen=True)
 class RestartResult:
-    """The result of a rolling restart: one turn per broker, and any repairs to queues and feature flags."""
+    """The result of a rolling restart, including any repairs to queues and feature flags.
+
+    ``turns`` has one entry per restarted broker.
+    """
 
     turns: tuple[BrokerRestart, ...]
     repairs: tuple[str, ...]

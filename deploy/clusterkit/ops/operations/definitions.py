@@ -28,9 +28,10 @@ _AUTOMATIC: Final = re.compile(r"|amq\..*|celeryev.*|.*celery\.pidbox")
 
 
 def additions(found: Definitions, own: Definitions) -> tuple[Definitions, list[str]]:
-    """Find the broker objects in ``found`` that are not among clusterkit's ``own`` definitions.
+    """Find the RabbitMQ objects that users added to the broker.
 
-    Return the definitions that can be restored, and the display names of the objects that cannot.
+    ``found`` holds all of the broker's definitions, and ``own`` those that clusterkit creates. Return the
+    added definitions that can be restored from a backup, and the display names of those that cannot.
     """
     restorable: Definitions = {}
     skipped = []

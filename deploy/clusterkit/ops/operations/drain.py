@@ -105,7 +105,10 @@ class _Nodes:
         )
 
     def include(self, services: list[ServiceStatus]) -> None:
-        """Take the node names from the host's ``services``, to include nodes that do not reply to a ping."""
+        """Set the nodes to drain to the running workers among the host's ``services``.
+
+        Unlike a Celery ping, the list of services also reveals unresponsive workers.
+        """
         names = {
             f"{service.name.removeprefix(_WORKER)}@{service.host}"
             for service in services

@@ -323,5 +323,6 @@ def _broadcast_revokes(cluster: Cluster, store: redis.Redis) -> None:
         cluster
     ):  # nodes handle commands in order, so a reply confirms the revokes
         raise ClusterUnhealthyError(
-            f"revoked tasks could run on cluster {cluster.name!r}: no reply from {', '.join(unresponsive)}"
+            f"revoked tasks could run on cluster {cluster.name!r}, because some worker nodes did not"
+            f" confirm the revocations: no reply from {', '.join(unresponsive)}"
         )

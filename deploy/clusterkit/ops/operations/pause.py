@@ -38,7 +38,10 @@ _CONTROL_QUEUE: Final = ".celery.pidbox"
 
 @dataclass(frozen=True)
 class NodeState:
-    """A worker node's state after `pause` or `resume`. ``problem`` is empty if the node has confirmed."""
+    """A worker node's state after a queue was paused or resumed.
+
+    ``problem`` says why the node has not confirmed the change, or is empty if it has.
+    """
 
     node: str
     problem: str
@@ -50,7 +53,10 @@ class NodeState:
 
 @dataclass(frozen=True)
 class Outcome:
-    """The result of `pause` or `resume`. ``pause`` is the pause that is in force, or that was lifted."""
+    """The result of pausing or resuming a queue.
+
+    The field ``pause`` describes the queue's current pause or, after a resume, the pause that just ended.
+    """
 
     queue: str
     paused: bool
@@ -63,7 +69,7 @@ class Outcome:
         return asdict(self)
 
     def raise_if_unconfirmed(self, cluster: Cluster) -> None:
-        """Raise `ClusterUnhealthyError`, naming each worker node that has not confirmed."""
+        """Raise `ClusterUnhealthyError` if any worker node has not confirmed the queue's pause or resume."""
         lines = [f"{one.node} {one.problem}" for one in self.nodes if one.problem]
         if lines:
             state, effect = ("paused", "may still") if self.paused else ("resumed", "may not")
@@ -83,12 +89,15 @@ def pause(
 
     Raises:
         BadInputError: the queue is not in the inventory, or ``reason`` is empty.
-        PreflightError: the cluster runs with Celery's own settings.
+        PreflightError: the cluster uses `celery_settings: stock`, which does not support pausing.
         ClusterUnreachableError: the result store or the broker does not answer.
     """
     _check(cluster, queue)
     if not reason.strip():
-        raise BadInputError("the reason is empty", next_step="pass REASON=; cluster-status shows it")
+        raise BadInputError(
+            "the reason is empty",
+            next_step="pass REASON= to say why the queue is paused; cluster-status shows that text",
+        )
     if cluster.stock:
         raise PreflightError(
             "a queue cannot be paused with `celery_settings: stock`",
@@ -131,7 +140,10 @@ def _check(cluster: Cluster, queue: str) -> None:
 
 @contextlib.contextmanager
 def _store(cluster: Cluster, app: Celery) -> Iterator[Any]:
-    """Yield the result store. Afterwards wait for a replica, so that a failover cannot undo the change."""
+    """Yield a client of the result store.
+
+    After the block, wait until a replica has the block's writes, so that a failover cannot lose them.
+    """
     try:
         yield app.backend.client
         if cluster.sentinel:
@@ -158,8 +170,8 @@ def _wait(  # noqa: PLR0913 - the arguments of both commands
             replies |= sync_pauses(app, count, min(waited, timeout - waited))
         except (OperationalError, OSError, ClusterUnreachableError) as error:
             raise ClusterUnreachableError(
-                f"queue {queue} is {'paused' if paused else 'resumed'}, and worker nodes notice that within"
-                f" 10 s, but none has confirmed: {error}",
+                f"queue {queue} is {'paused' if paused else 'resumed'}, but no worker node has confirmed"
+                f" the change (nodes normally apply it within 10 s): {error}",
                 next_step=f"check {cluster.make('cluster-status')}, then run this command again",
             ) from error
         # Both workers of a node listen during a release. Any other node may have added the queue.

@@ -107,7 +107,11 @@ def _cached_manifest(outcome: playbook.Outcome) -> dict[str, Any] | None:
 def _manifest(
     cluster: Cluster, variables: dict[str, Any], progress: Progress, *, pinned: bool
 ) -> dict[str, Any] | None:
-    """Return the app's manifest from a host that has it, else from an import on this machine, else None."""
+    """Return the app's manifest (its tasks, queues and settings), or None if it is unavailable.
+
+    Use a host's cached copy if there is one. Otherwise import the app on this machine, unless the deployment
+    is ``pinned`` to an existing release.
+    """
     variables = {**variables, "cluster_release_sent": True, "cluster_known_queues": []}
     progress.doing("finding the app's queues")
     found = _cached_manifest(playbook.check(cluster, "install", variables))

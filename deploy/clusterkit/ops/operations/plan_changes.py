@@ -32,7 +32,10 @@ _MANAGER_FILE: Final = re.compile(r"/etc/(systemd|clusterkit)|supervisor/")
 
 @dataclass(frozen=True)
 class Change:
-    """One change, such as `replace`, `worker node`, `cpu`. ``hosts`` is empty for a cluster-wide change."""
+    """One change that a deployment would make. ``hosts`` is empty for a cluster-wide change.
+
+    Example: ``Change(action="replace", kind="worker node", name="cpu")``.
+    """
 
     action: str
     kind: str
@@ -51,16 +54,19 @@ def merged(changes: Iterable[Change]) -> list[Change]:
 
 
 def compared_definitions(outcome: Outcome) -> bool:
-    """Return whether a broker was running, so that its queues and users could be compared."""
+    """Return whether the check-mode run compared the broker's queues and users with the inventory.
+
+    The comparison requires a running broker.
+    """
     return any(step.module == "rabbitmq_definitions" for step in outcome.steps)
 
 
 def of_hosts(
     cluster: Cluster, hosts: Mapping[str, HostFacts], outcome: Outcome, operators: Sequence[str]
 ) -> Iterator[Change]:
-    """Yield the changes that the check-mode run ``outcome`` found on the hosts, except a new release.
+    """Yield the changes that Ansible's check mode found on the hosts. A new app release is not listed.
 
-    ``operators`` are the addresses and networks that the firewall would admit.
+    ``operators`` are the operators' IP addresses and networks, which the firewall would allow.
     """
     for host, facts in hosts.items():
         yield from (Change("add", "package", name, (host,)) for name, at in facts.programs.items() if not at)

@@ -77,7 +77,9 @@ def prepare(
 
 
 def derive_queues(cluster: Cluster, ready: Prepared, progress: Progress) -> Cluster:
-    """Import the app on the hosts, and return ``cluster`` with its queues. Update ``ready`` to match.
+    """Import the app on the hosts to find the queues that it uses. Return ``cluster`` with those queues.
+
+    The playbook variables in ``ready`` are updated in place with the same queues.
 
     Raises:
         ReleaseError: the app cannot be imported, or its queues cannot be deployed; no service was changed.

@@ -77,7 +77,10 @@ class RolloutResult:
 
 @dataclass(frozen=True)
 class KnownRelease:
-    """A deployed release. ``hosts`` run the release; the hosts in ``installed`` have it on disk."""
+    """A release in the cluster's deployment history.
+
+    ``hosts`` lists the hosts that run the release, and ``installed`` the hosts that have it on disk.
+    """
 
     entry: ReleaseEntry
     hosts: tuple[str, ...]
@@ -237,7 +240,10 @@ class _TaskChanges:
 
     @property
     def only_gone(self) -> bool:
-        """Whether the release removes tasks and adds none: old workers can run all that it schedules."""
+        """Whether the new release removes tasks and adds none.
+
+        If so, the old workers can run every task that the new release's scheduler sends.
+        """
         return self.gone and self.new.keys() <= self.old.keys()
 
     def staying(self) -> dict[str, str | None]:
@@ -273,7 +279,7 @@ def _for_sending(ready: Prepared) -> dict[str, Any]:
 
 
 def _outdated_monitors(cluster: Cluster, sent: playbook.Outcome) -> list[str]:
-    """Return the hosts whose Flower does not yet run from the environment that the new release has for it."""
+    """Return the hosts on which Flower has yet to switch to the virtualenv that the new release specifies."""
     installed = sent.of(playbook.Task.INSTALL_RELEASE)
     return [host for host in cluster.group("monitors") if not installed[host]["helpers_running"]]
 
@@ -288,7 +294,10 @@ def _for_rollout(ready: Prepared, order: tuple[tuple[str, ...], ...]) -> dict[st
 
 @contextlib.contextmanager
 def _early_health_check(cluster: Cluster, progress: Progress) -> Iterator[threading.Event]:
-    """Run the health check in a thread during the rollout's last play. Yield an event, set if it passes."""
+    """Run the health check in a thread during the rollout's last Ansible play.
+
+    Yield an event that is set when the health check passes.
+    """
     healthy = threading.Event()
 
     def check() -> None:

@@ -83,7 +83,10 @@ def scale(cluster: Cluster, node: str, size: int, console: Console, *, timeout: 
 def resize(
     cluster: Cluster, node: str, size: int, *, timeout: int, progress: Progress | None = None
 ) -> tuple[Sized, ...]:
-    """Deploy the configured concurrency of ``node``; wait up to ``timeout`` s for it to reach ``size``."""
+    """Apply the concurrency that ``cluster`` specifies for worker ``node``; return the result per host.
+
+    ``size`` must be that same concurrency. Wait up to ``timeout`` seconds for each pool to reach it.
+    """
     before = {one.name: one.concurrency for one in _statuses(cluster, node)}
     write_sizes(cluster, node, progress)
     if progress:

@@ -77,10 +77,11 @@ def _check(cluster: Cluster) -> None:
 
 @contextlib.contextmanager
 def moved(name: str, source: Path, root: Path) -> Iterator[None]:
-    """Copy cluster ``name`` from the checkout ``source`` to the project ``root``; call `share` inside.
+    """Move cluster ``name`` from the git checkout ``source`` to the project directory ``root``.
 
-    An inventory that already exists in ``root`` is kept. If the block succeeds, the secrets in ``source`` are
-    deleted, because an older clusterkit there would change the hosts without taking their lock.
+    The cluster's files are copied on entry, but an existing inventory in ``root`` is kept. The caller must
+    call `share` in the ``with`` block. If the block succeeds, the secrets in ``source`` are deleted, because
+    an older clusterkit there could use them to change the hosts without taking the cluster lock.
 
     Raises:
         BadInputError: ``source`` is ``root``, or the cluster runs on a single machine.
@@ -92,14 +93,15 @@ def moved(name: str, source: Path, root: Path) -> Iterator[None]:
     old = source / STATE_DIRECTORY / name
     if "/" in name or source.resolve() == root.resolve():
         raise BadInputError(
-            f"cannot move cluster {name!r} from {source} to {root}",
+            f"cannot move cluster {name!r} from {source} to {root}: the two directories must differ,"
+            " and the cluster name must not contain a slash",
             next_step=f"in the app's repository, run `mkdir -p {CLUSTERS}`, then repeat the command there"
             " with the cluster's name, not a path",
         )
     if not (old / "client.json").exists():
         raise NoClusterError(
             f"cluster {name!r} was never deployed from {source}",
-            next_step=f"name the checkout that has {STATE_DIRECTORY}/{name}/",
+            next_step=f"give the path of the git checkout that contains {STATE_DIRECTORY}/{name}/",
         )
     with (old / "lock").open("a") as lock:
         try:

@@ -94,10 +94,11 @@ class Proposal:
 
 @dataclass(frozen=True)
 class Tuning:
-    """The settings recommended after ``seconds`` of measuring, and the side ``effects`` of using them.
+    """The settings recommended after measuring for ``seconds``. ``effects`` lists their side effects.
 
-    ``unknown`` maps each worker node that ran too few tasks for a recommendation to its task count.
-    ``slow_path`` maps a worker node to the reasons that keep tasks off the fast path, each with its tasks.
+    ``unknown`` has the task count of each worker node that ran too few tasks for a recommendation.
+    ``slow_path`` lists the tasks that cannot use the worker's optimized message handling (the fast path), as
+    ``{node: {reason: [task names]}}``.
     """
 
     proposals: tuple[Proposal, ...]
@@ -193,7 +194,10 @@ def tune(cluster: Cluster, app: Celery, *, seconds: float, sample: Sample | None
 
 
 def _slow_path(replies: dict[str, Any]) -> dict[str, dict[str, list[str]]]:
-    """Return `Tuning.slow_path` for the tasks that have run, from the replies to ``inspect stats``."""
+    """Return the tasks that ran without the worker's optimized message handling (the fast path).
+
+    ``replies`` are the replies to ``inspect stats``. The result is ``{node: {reason: [task names]}}``.
+    """
     found: dict[str, dict[str, list[str]]] = {}
     for name, stats in sorted(replies.items()):
         for task, why in stats.get(fast_path.STATS, {}).get("obstacles", {}).items():

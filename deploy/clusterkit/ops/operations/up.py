@@ -154,7 +154,10 @@ def _health_check(cluster: Cluster, progress: Progress) -> Probes:
 
 @contextlib.contextmanager
 def _early_broker(cluster: Cluster, ready: Prepared, progress: Progress) -> Iterator[None]:
-    """Start a new single-machine cluster's broker early; remove the broker if installing the app fails."""
+    """Tell the playbook to start a new single-machine cluster's broker before the app is installed.
+
+    If the installation fails, remove the broker, which has no messages yet.
+    """
     early = cluster.service_backend == "supervisor" and not servers.has_data(cluster)
     ready.variables["cluster_early_broker"] = early
     try:

@@ -79,7 +79,9 @@ def _file(cluster: Cluster) -> ClusterFile:
 def survey(
     cluster: Cluster, selection: Selection, report: Report, destination: Destination | None = None
 ) -> Survey:
-    """Count the dead letters that match ``selection``, and those that cannot go to ``destination``.
+    """Count the dead letters that match ``selection``.
+
+    If ``destination`` is given, also count the matches that a replay to that destination would skip.
 
     Raises:
         BadInputError: a selected task id is unknown or ambiguous, or another command is reading the queue.
@@ -177,7 +179,10 @@ def replay(
 
 @contextlib.contextmanager
 def _advising_until(selection: Selection, replayed: Replayed) -> Iterator[None]:
-    """Add UNTIL= to the advice of an interrupted retry: a retried task that fails again matches again."""
+    """If retrying failed tasks stops partway, add an UNTIL= cutoff time to the error's next step.
+
+    Without the cutoff, a rerun would also select the tasks that were just retried and failed again.
+    """
     now = datetime.now(UTC)
     until = min(selection.until or now, now).astimezone(UTC)
     try:
@@ -237,7 +242,8 @@ def drop(cluster: Cluster, selection: Selection, found: Survey, path: Path, repo
         if not dropped:
             raise
         raise type(error)(
-            f"{error}; {path} has up to {dropped} messages, and the last of them may still be queued too",
+            f"{error}; {path} has up to {dropped} messages. The messages saved last may be both"
+            " in that file and in the queue",
             next_step=error.next_step,
         ) from error
     if interrupted() and dropped < found.matched:

@@ -115,7 +115,8 @@ def load(cluster: Cluster, path: Path, queue: str, report: Report, *, force: boo
 
     Raises:
         BadInputError: the queue does not exist, or the file is corrupt, already loaded or being loaded.
-            An internal queue is refused unless the file came from it, and a truncated file unless ``force``.
+            Also raised if the file is truncated and ``force`` is not set, or if ``queue`` is an internal
+            queue other than the one that the file was dumped from.
         PublishTimeoutError: the queue is full, or the broker is blocking publishers.
         InterruptedByUserError: Ctrl-C was pressed; some messages have not been loaded yet.
     """

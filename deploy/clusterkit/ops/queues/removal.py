@@ -74,7 +74,8 @@ def remove(cluster: Cluster, queue: str, to: str, report: Callable[[str], None])
 def _check_names(cluster: Cluster, queue: str, to: str) -> None:
     if queue in cluster.queues and cluster.derivation:
         raise BadInputError(
-            f"cannot remove queue {queue!r} while the queues are derived from the app",
+            f"cannot remove queue {queue!r} while the queues are derived from the app"
+            " (the inventory has no `queues` setting)",
             next_step=f"list the other queues in the inventory's `queues`, run {cluster.make('cluster-up')},"
             " then repeat this command",
         )

@@ -116,7 +116,10 @@ class Shovel:
                 elif not left:
                     return
                 elif time.monotonic() - moved_at > STATS_TIMEOUT:
-                    raise WaitTimeoutError(f"cannot read the remaining messages in {', '.join(left)}")
+                    raise WaitTimeoutError(
+                        f"cannot read the remaining messages in {', '.join(left)} on the old cluster;"
+                        " another consumer may be holding them unacknowledged"
+                    )
 
     def _empty(self, queues: list[str]) -> int:
         with connected(self._old) as connection, connection.channel() as channel:

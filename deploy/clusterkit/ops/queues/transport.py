@@ -84,7 +84,7 @@ def connected(cluster: Cluster) -> Iterator[Connection]:
 
 
 def check_destination(cluster: Cluster, queue: str) -> None:
-    """Raise `BadInputError` if ``queue`` is one of Celery's or clusterkit's own, where no task would run."""
+    """Raise `BadInputError` if ``queue`` is internal to Celery or clusterkit: tasks would not run there."""
     if queue not in cluster.queues and (queue == DEAD_LETTERS or INTERNAL_QUEUES.match(queue)):
         raise BadInputError(
             f"cannot send tasks to queue {queue!r}: it is internal to Celery or clusterkit",

@@ -74,10 +74,11 @@ def pairs_of(host: str, joining: str, queues: str) -> list[Pair]:
 
 
 def wait(app: Celery, pairs: Iterable[Pair], deadline: float = DEADLINE) -> dict[str, str]:
-    """Wait up to ``deadline`` seconds for new workers to be ready. Map each unready worker to the reason.
+    """Wait up to ``deadline`` seconds for new workers. Return ``{worker: reason}`` for those not ready.
 
-    A worker is ready when it consumes its queues and has started a task. Idle workers are sent test tasks.
-    A worker whose queues are all paused need not start a task. One that ignores a pause fails at once.
+    A worker is ready when it consumes its queues and has started a task. Idle workers are sent test tasks. A
+    worker whose queues are all paused need not start a task. If a worker consumes from a paused queue, stop
+    waiting and report that worker.
     """
     pending = {pair.new: pair for pair in pairs}
     reasons = dict.fromkeys(pending, "does not answer")

@@ -54,7 +54,11 @@ class ReleaseHooks:
 
     @property
     def due(self) -> bool:
-        """Whether to run the hooks. False only in `make cluster-up`, if they already ran for this release."""
+        """Whether to run the release hooks.
+
+        `make cluster-up` skips the hooks if they already ran for this release. For other commands, this is
+        always true.
+        """
         return self.how != "up" or self.record.needs_hooks(self.release, self.cluster.hooks.steps())
 
     @contextlib.contextmanager

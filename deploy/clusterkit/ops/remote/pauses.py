@@ -15,17 +15,20 @@ _REPLY_TIMEOUT: Final = 5.0
 
 
 def sync_pauses(app: Celery, nodes: int, seconds: float = 0) -> dict[str, dict[str, Any]]:
-    """Broadcast the command that reloads the pauses from the result store. Return Celery node name -> reply.
+    """Tell all workers to reload the list of paused queues. Return their replies by Celery node name.
 
-    Waits for ``nodes`` replies, with a timeout of ``seconds`` (at least 5). A node that does not support the
-    command replies with the key ``error``.
+    ``nodes`` is the number of replies to wait for, and ``seconds`` the timeout (at least 5). A worker that
+    does not support this control command replies with the key ``error``.
     """
     replies = app.control.broadcast(COMMAND, reply=True, timeout=max(seconds, _REPLY_TIMEOUT), limit=nodes)
     return {name: reply for one in replies or () for name, reply in one.items()}
 
 
 def obstacle(state: dict[str, Any], queue: str, *, paused: bool) -> str:
-    """Return why a node with this ``state`` has not paused (or resumed) ``queue``, or "" if it has."""
+    """Return why a worker has not yet paused or resumed ``queue``, or "" if it has.
+
+    ``state`` is the worker's reply to `sync_pauses`. ``paused`` is true for a pause, false for a resume.
+    """
     if "known" not in state:
         return UNSUPPORTED if paused else ""
     if not state["known"] or (queue in state["paused"]) != paused:

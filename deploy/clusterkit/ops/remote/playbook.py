@@ -142,7 +142,10 @@ class Outcome:
         return self.results.get(task, {})
 
     def retried(self, hosts: list[str], again: Outcome) -> Outcome:
-        """Return a copy of this outcome that takes the results of ``hosts`` from ``again``, a later run."""
+        """Return a copy of this outcome, with the results of ``hosts`` replaced by those of a retry.
+
+        ``again`` is the outcome of the retry.
+        """
         results = {
             task: {host: result for host, result in self.results.get(task, {}).items() if host not in hosts}
             | again.results.get(task, {})

@@ -156,7 +156,10 @@ def of_node(cluster: Cluster, node: NodeStatus) -> Problem:
 
 
 def of_pauses(cluster: Cluster, nodes: tuple[NodeStatus, ...], paused: Collection[str]) -> list[Problem]:
-    """Return a problem for each node that ignores one of the ``paused`` queues, or cannot read the pauses."""
+    """Return a problem for each worker that still consumes from one of the ``paused`` queues.
+
+    Also report each worker that cannot read the list of paused queues from the result store.
+    """
     problems = []
     for node in (one for one in nodes if one.answers and not one.retiring):
         own = [queue for queue in node.queues if queue in paused]
@@ -229,9 +232,10 @@ def of_logs(cluster: Cluster, unsent: dict[str, str]) -> list[Problem]:
 
 
 def of_degraded(degraded: dict[str, Any]) -> list[Problem]:
-    """Return a problem that lists the guarantees lost on an untested Celery version, if there are any.
+    """Return a problem if the app uses a Celery version that clusterkit was not tested with.
 
-    ``degraded`` is the result of `versions.degradation`.
+    The problem lists the clusterkit guarantees that do not hold on that version. ``degraded`` is the result
+    of `versions.degradation`; if it is empty, no problem is returned.
     """
     if not degraded:
         return []
@@ -241,13 +245,19 @@ def of_degraded(degraded: dict[str, Any]) -> list[Problem]:
 
 
 def of_dev(source: str) -> list[Problem]:
-    """Return a notice if `make dev` is running the app. ``source`` is the app's folder, or else empty."""
+    """Return a notice if `make dev` is running the app.
+
+    ``source`` is the folder that the app runs from, or "" if `make dev` is not running.
+    """
     what = f"make dev runs the worker nodes and the scheduler from {source}"
     return [Problem(what, "see its terminal for errors, and press Ctrl-C there to stop it")] if source else []
 
 
 def under_dev(cluster: Cluster, problem: Problem) -> Problem:
-    """Return ``problem`` with advice that works while `make dev` runs the app and holds the cluster lock."""
+    """Return ``problem`` with its next step adapted for a cluster on which `make dev` is running.
+
+    `make dev` holds the cluster lock, so the user must stop it before deploying.
+    """
     if problem.in_app:
         return Problem(problem.what, "fix the error that `make dev` shows in its terminal, and save the file")
     if up(cluster) in problem.next_step:

@@ -203,7 +203,7 @@ def members_down(broker: Broker) -> dict[str, list[str]]:
 
 
 def of_members(cluster: Cluster, node: str, queues: list[str]) -> Problem:
-    """Return the problem that the broker ``node`` is running but its replicas of ``queues`` are not."""
+    """Return a problem for quorum ``queues`` whose replicas are down on the running broker ``node``."""
     if node == UNKNOWN:
         return Problem(
             f"all broker nodes run, but a replica of queue {_subject(queues)} down",

@@ -241,7 +241,10 @@ def source_down_message(cluster: Cluster, source: str) -> str:
 
 @dataclass(frozen=True)
 class _Increase:
-    """The growth of each metric over an interval of ``seconds``, or over 0 s if there are too few scrapes."""
+    """How much each metric increased during an interval of ``seconds``.
+
+    ``seconds`` is 0 until there are enough scrapes to compare.
+    """
 
     seconds: float
     samples: Samples

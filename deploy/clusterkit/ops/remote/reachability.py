@@ -18,9 +18,10 @@ _CONNECT_TIMEOUT: Final = 1.0
 
 
 def check(cluster: Cluster) -> None:
-    """Raise PreflightError if no broker answers this machine, and a broker's firewall rules explain why.
+    """Raise PreflightError if all brokers are unreachable because their firewall blocks this machine.
 
-    If a broker is reachable, this costs one TCP handshake. The caller must report other outages.
+    An outage with any other cause raises nothing. If a broker is reachable, the check costs one TCP
+    handshake.
     """
     if not (cluster.tls and cluster.firewall) or not _all_brokers_time_out(cluster):
         return

@@ -132,7 +132,10 @@ def _with_missing(
 
 
 def _clock_offset(now: int, ran: TaskRun) -> int:
-    """Return how many seconds a host's clock is ahead. ``now`` is the host's time during the task ``ran``."""
+    """Return how many seconds a host's clock is ahead of this machine's clock (negative if behind).
+
+    ``now`` is the Unix time that the host reported during the Ansible task ``ran``.
+    """
     return round(now - min(max(now, ran.start - 1), ran.end))  # `now` is rounded down to whole seconds
 
 

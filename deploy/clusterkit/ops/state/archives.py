@@ -41,7 +41,10 @@ class Store:
         self._places: dict[str, tuple[Path, int, int]] = {}
 
     def add(self, archive: Path) -> str:
-        """Hash the local tar ``archive`` in chunks. Return the digest to pass to `replicate` to upload it."""
+        """Split the local tar ``archive`` into chunks, and return a digest that identifies the archive.
+
+        Nothing is uploaded until the caller passes that digest to `replicate`.
+        """
         members: dict[str, list[str]] = {}
         with tarfile.open(archive) as tar, archive.open("rb") as file:
             for member in tar.getmembers():

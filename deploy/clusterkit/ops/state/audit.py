@@ -201,7 +201,10 @@ def merge(cluster: Cluster, others: Iterable[str]) -> None:
 
 
 def record_killed(cluster: Cluster, earlier: AuditEntry | None) -> None:
-    """Log ``earlier``, the cluster lock's previous holder, as killed, unless its outcome is logged."""
+    """Add a "killed" entry to the audit log for a command that ended without logging its outcome.
+
+    ``earlier`` is the entry of the last command that held the cluster lock. Do nothing if it is logged.
+    """
     if earlier:
         logged = (AuditEntry.from_json(line) for line in lines(cluster) if earlier.since in line)
         if not any(one and (one.id, one.pid) == (earlier.id, earlier.pid) for one in logged):

@@ -73,7 +73,10 @@ class BrokerUpgrade:
             ) from error
 
     def at(self, cluster: Cluster, stage: Stage, held: Holdings | None = None) -> Self:
-        """Save ``stage`` as the stage to resume at; return the updated record. Needs the cluster lock."""
+        """Save the ``stage`` at which an interrupted upgrade resumes, and return the updated record.
+
+        ``held`` lists the brokers' queues and message counts. The caller must hold the cluster lock.
+        """
         found = replace(self, stage=stage, held=held or self.held, since=self.since or time.time())
         write_private(_path(cluster), json.dumps(asdict(found)).encode())
         shared.push(cluster)

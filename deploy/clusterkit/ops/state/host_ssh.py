@@ -65,7 +65,10 @@ def commands(cluster: Cluster, hosts: Sequence[str]) -> dict[str, list[str]]:
 
 
 def _cache_key(cluster: Cluster, hosts: Sequence[str]) -> str:
-    """Return a digest of the inputs of the SSH settings, or "" if they use an Ansible lookup or Vault."""
+    """Return the cache key of the hosts' SSH settings: a digest of everything that they depend on.
+
+    Return "" if they cannot be cached, because they use an Ansible lookup or Vault.
+    """
     files = [cluster.directory / HOSTS_FILE, *sorted(cluster.directory.glob("*_vars/**/*"))]
     texts = {str(path): path.read_text(errors="replace") for path in files if path.is_file()}
     relevant = {path: text for path, text in texts.items() if "ansible_" in text.lower()}

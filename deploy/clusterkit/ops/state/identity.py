@@ -69,7 +69,7 @@ def claim(cluster: Cluster, *, state_only: bool = False) -> None:
 
 @contextlib.contextmanager
 def any_ca() -> Iterator[None]:
-    """Skip the check that the hosts have this checkout's CA during the block, for `cluster takeover`."""
+    """Accept hosts with any CA certificate during the block. `cluster takeover` needs this to replace it."""
     token = _any_ca.set(True)
     try:
         yield
@@ -129,8 +129,9 @@ def _check_home(cluster: Cluster) -> None:
         raise PreflightError(
             f"the cluster in {cluster.home} was deployed from another checkout or inventory:"
             f" its Erlang cookie is not the one in {cluster.state_dir}; nothing was changed",
-            next_step="run the command in the other checkout, restore a backup here, or set another `home`;"
-            f" if that checkout and its backups are lost: rm {quote(str(path))}",
+            next_step="run the command in the other checkout, or restore its backup here."
+            " To create a separate cluster, set another `home` in the inventory."
+            f" If the other checkout and its backups are lost: rm {quote(str(path))}",
         )
 
 

@@ -43,7 +43,8 @@ def set_of_node(cluster: Cluster, node: str, key: str, value: int) -> Cluster:
             ) from error
     if (shared := cluster.shared_file) and _entry(shared.read_text(encoding="utf-8"), node):
         raise InventoryError(
-            f"{shared}: worker node {node!r} is shared, so changing it would also change other clusters",
+            f"{shared}: worker node {node!r} is shared through `extends`,"
+            " so changing it would also change other clusters",
             next_step=f"copy `worker_nodes` to {_files(cluster)[-1]} and run the command again",
         )
     raise InventoryError(

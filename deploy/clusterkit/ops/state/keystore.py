@@ -75,7 +75,10 @@ class _Sealed:
 
 @dataclass(frozen=True)
 class Section:
-    """The passwords or the certificates of a shared cluster, with the interface of a `SecretFile`."""
+    """The passwords or the certificates of a cluster that keeps its secrets in `vault.yml`.
+
+    It has the same interface as `SecretFile`.
+    """
 
     cluster: Cluster
     name: Literal["passwords", "ca"]
@@ -108,7 +111,7 @@ class Section:
 
 @dataclass
 class OpenedSection:
-    """The decrypted passwords or certificates of a shared cluster, valid within `Section.opened`."""
+    """The decrypted passwords or certificates that `Section.opened` yields. Use only inside that block."""
 
     section: Section
     content: Mapping[str, Any] = field(repr=False)
@@ -144,7 +147,10 @@ def path_of(cluster: Cluster) -> Path:
 
 
 def is_shared(cluster: Cluster) -> bool:
-    """Return whether the secrets are in the vault file or, for a new cluster, will be created there."""
+    """Return whether the cluster keeps its secrets in `vault.yml`, so that any clone can operate it.
+
+    Also return true for a new cluster whose first deployment will create that file.
+    """
     state = cluster.state_dir
     if not cluster.tls:
         return False
@@ -166,7 +172,7 @@ def has_secrets(cluster: Cluster) -> bool:
 
 
 def last_change(cluster: Cluster) -> float:
-    """Return the Unix time of the last change to the secrets that a backup contains."""
+    """Return the Unix time at which the cluster's passwords or certificates last changed."""
     if is_shared(cluster):
         return datetime.fromisoformat(_read_vault(cluster)["changed"]).timestamp()
     paths = (cluster.state_dir / PASSWORDS_FILE, *(cluster.state_dir / "pki").rglob("*"))
@@ -296,7 +302,10 @@ def _refuse_in_ci(cluster: Cluster) -> None:
 
 
 def refuse_new_password_in_ci(cluster: Cluster) -> None:
-    """Raise `PreflightError` in a CI job of a shared cluster: all clones would be left with an old vault."""
+    """Raise `PreflightError` in a CI job if the cluster's passwords are in a vault file kept in Git.
+
+    The job does not commit that file, so a new password would leave every clone with an outdated copy.
+    """
     if in_ci() and is_shared(cluster):
         raise PreflightError(
             f"a CI job cannot write a new password to {path_of(cluster)}: the change would be lost with the"
@@ -342,7 +351,8 @@ def _migrate(cluster: Cluster) -> None:
         if earlier["passwords"].get("erlang_cookie") != passwords.get("erlang_cookie"):
             raise PreflightError(
                 f"{path} and {cluster.state_dir / PASSWORDS_FILE} hold the secrets of different clusters",
-                next_step="move away the file that the hosts were not deployed with",
+                next_step=f"keep the file whose erlang_cookie matches {cluster.home}/rabbitmq/.erlang.cookie"
+                " on a broker, and move the other file away. `ansible-vault view` shows an encrypted file",
             )
         # A host may have received the interrupted run's `sealed`, which only this key can read.
         content |= {"key": earlier["key"], "revision": earlier["revision"] + 1}
@@ -489,7 +499,10 @@ def _cached_files(cluster: Cluster) -> dict[str, str]:
 
 
 def _with_ca_file(name: str, text: str, ca_file: str) -> str:
-    """Set the path of the CA certificate, which differs between clones, if ``name`` is a connection file."""
+    """Return ``text``, the content of the file ``name``, with its CA certificate path set to ``ca_file``.
+
+    That path differs between clones. Only JSON connection files have it; other text is returned unchanged.
+    """
     if not name.endswith(".json"):
         return text
     return json.dumps({**json.loads(text), "ca_file": ca_file}, indent=1) + "\n"

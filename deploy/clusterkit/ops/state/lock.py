@@ -126,7 +126,10 @@ def _locked(cluster: Cluster, *, state_only: bool, local_only: bool) -> Iterator
 
 
 def _acquire(cluster: Cluster, file: IO[str]) -> None:
-    """Lock ``file``; raise if a running command holds it. Wait for the playbook of a killed command."""
+    """Lock ``file``, or raise `LockedError` if a running command holds the lock.
+
+    If the holder was killed but its playbook is still running, first wait for the playbook to stop.
+    """
     deadline = time.monotonic() + _KILLED_TIMEOUT
     for attempt in itertools.count():
         try:

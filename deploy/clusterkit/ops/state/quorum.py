@@ -155,9 +155,10 @@ class Quorum:
         return view
 
     def suffices(self, hosts: Collection[str], state: Snapshot | None) -> bool:
-        """Return whether ``hosts`` form a quorum, both of the current voters and of ``state.brokers``.
+        """Return whether ``hosts`` are enough to hold the cluster lock.
 
-        The second majority keeps two inventories with different brokers from both getting the lock.
+        They must include a majority of this inventory's voting hosts, and a majority of the brokers recorded
+        in ``state``. Otherwise two inventories with different brokers could both get the lock.
         """
         before = state.brokers if state and not os.environ.get(OVERRIDE) else self.voters
         return is_majority(hosts, self.voters) and is_majority(hosts, before)
@@ -181,7 +182,8 @@ class Quorum:
     def _check_version(self, kit: str) -> None:
         if Version(kit) > Version(__version__):
             raise PreflightError(
-                f"cluster {self.cluster.name!r} was changed by clusterkit {kit}, and this is {__version__}",
+                f"cluster {self.cluster.name!r} was changed by clusterkit {kit},"
+                f" but you are running the older version {__version__}",
                 next_step=f"upgrade to clusterkit {kit} or later",
             )
 
@@ -260,7 +262,10 @@ class Heartbeat:
 
     @contextlib.contextmanager
     def outage(self) -> Iterator[None]:
-        """Tolerate unreachable hosts during the block: the cluster lock is lost only to another command."""
+        """Keep the cluster lock during the block even if hosts become unreachable.
+
+        The lock then counts as lost only if another command takes it.
+        """
         self._outage = True
         try:
             yield

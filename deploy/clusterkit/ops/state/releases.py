@@ -141,7 +141,10 @@ class Record:
         self._write(self._before)
 
     def deployed(self, release_id: str, how: How, source: str, tasks: dict[str, str | None]) -> None:
-        """Record that all hosts run this release, and clear any pin that a rollback left on the release."""
+        """Record that all hosts run this release.
+
+        If a rollback had pinned the release, unpin it, so that later deployments build the app again.
+        """
         known = self.current if not self.unfinished else None
         if known and (known.id, known.pinned) == (release_id, False):
             return

@@ -18,7 +18,9 @@ if TYPE_CHECKING:
 
 
 def set_concurrency(cluster: Cluster, node: str, size: int) -> Cluster:
-    """Set the concurrency of ``node`` in the inventory and for all operators; return the reloaded cluster.
+    """Set the concurrency of worker node ``node`` in the inventory, and return the reloaded cluster.
+
+    The value is also stored on the hosts, so that an operator with an older inventory does not undo it.
 
     Raises:
         InventoryError: the inventory could not be edited; nothing was changed.

@@ -54,7 +54,10 @@ def unfinished(cluster: Cluster) -> list[str]:
 
 
 def start(cluster: Cluster, hosts: Iterable[str]) -> None:
-    """Record ``hosts`` as being added or removed. Without `finish`, the autoscaler later destroys them."""
+    """Record that the autoscaler has started to add or remove ``hosts``.
+
+    If `finish` is never called for them, a later autoscaler run destroys their machines.
+    """
     write_private(_unfinished(cluster), "\n".join(dict.fromkeys([*unfinished(cluster), *hosts])).encode())
     shared.push(cluster)
 

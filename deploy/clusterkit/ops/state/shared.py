@@ -98,7 +98,10 @@ def push(cluster: Cluster) -> None:
 
 
 def publish_routing(cluster: Cluster, tasks: dict[str, str | None]) -> None:
-    """Upload the deployed queues, and the ``tasks`` (name -> queue) that clients may send, with `push`."""
+    """Store the deployed queues and task routes on the hosts, for other operators.
+
+    ``tasks`` maps the name of each task that clients may send to its queue.
+    """
     if cluster.tls:
         routing = omitted.Routing(
             queues=tuple(cluster.queues), default_queue=cluster.default_queue, tasks=tasks
@@ -108,7 +111,7 @@ def publish_routing(cluster: Cluster, tasks: dict[str, str | None]) -> None:
 
 
 def clear(cluster: Cluster) -> None:
-    """Delete a destroyed cluster's state, except for its audit log and its autoscaled machines."""
+    """Delete a destroyed cluster's deployment state. Keep the audit log and the list of autoscaled hosts."""
     for path in snapshot.paths(cluster).values():
         if path.parent == cluster.state_dir:
             path.unlink(missing_ok=True)

@@ -46,7 +46,10 @@ class VariableChanges:
         return dict(sorted(changes.items()))
 
     def remarks(self) -> list[str]:
-        """Return one message, in a list, that names the changed variables and their services; [] if none."""
+        """Return a message that names the changed variables and the services that use them.
+
+        The result is a list of one message, or an empty list if nothing changed.
+        """
         words, services = {"add": "is new", "change": "changed", "remove": "was removed"}, self._services()
         listed = ", ".join(f"{name} {words[action]}" for name, action in self.actions().items())
         return [f"the app's variables: {listed}; restarting: {', '.join(services)}"] if services else []

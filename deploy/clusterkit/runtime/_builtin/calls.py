@@ -89,7 +89,10 @@ def allowed(app: Celery) -> tuple[str, ...]:
 
 
 def knows(app: Celery) -> bool:
-    """Return whether `app` has the settings needed to decide which functions may be called remotely."""
+    """Return whether `app` sets `clusterkit_callables`, `include` or `imports`.
+
+    An app with none of these settings cannot tell which functions the workers allow to be called remotely.
+    """
     return app.conf.get(SETTING) is not None or bool(app.conf.include or app.conf.imports)
 
 
@@ -135,7 +138,8 @@ def resolve(app: Celery, function: str) -> Callable[..., Any]:
         name,
     ):
         raise NotCallableError(
-            f"workers do not call {function}: it is only imported, or not defined in {module} as a function"
+            f"workers do not call {function}: it is not defined in {module} as a function."
+            " Names that a module imports from elsewhere cannot be called"
         )
     call: Callable[..., Any] = maybe_evaluate(found)
     return call

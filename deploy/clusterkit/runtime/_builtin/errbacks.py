@@ -38,8 +38,9 @@ def register(app: Celery) -> None:
     ) -> None:
         """Call the errbacks of `request`, whose task failed with `error`.
 
-        `message` has the task's final `state`, and the dead letter's `body` (Base64), `content_type`,
-        `content_encoding` and `headers`. If it is given, also record the failure in the app's backend.
+        The optional `message` has the task's final `state`, and the dead letter's `body` (Base64),
+        `content_type`, `content_encoding` and `headers`. With `message`, also record the failure in the app's
+        result backend, and fail the task's chain and chord.
         """
         store, backend = task.backend, app.backend
         failure = store.exception_to_python(error)
@@ -61,7 +62,10 @@ def register(app: Celery) -> None:
 
 
 def _decoded(app: Celery, message: dict[str, Any]) -> dict[str, Any]:
-    """Return the request fields in the body of `message`; {} if it is invalid or not in `accept_content`."""
+    """Decode the body of `message`, and return the task's args, kwargs, errbacks, chain and chord.
+
+    Return {} if the body is invalid, or if the app's `accept_content` does not allow its content type.
+    """
     with contextlib.suppress(Exception):  # a decoder may raise anything
         args, kwargs, embed = Message(
             base64.b64decode(message["body"]),

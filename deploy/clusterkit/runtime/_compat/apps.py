@@ -69,7 +69,7 @@ def with_own(own: str | type, required: type) -> type:
 
 
 def replace(app: Celery, part: str, required: type) -> None:
-    """Make the attribute ``part`` of ``app``, such as ``amqp``, an instance of the class ``required``.
+    """Make ``app.<part>``, for example ``app.amqp``, an instance of the class ``required``.
 
     This works even if Celery has already created the attribute.
     """

@@ -25,7 +25,7 @@ _RUNS_COROUTINES: Final = re.compile(r"async|await|corou|anyio|trio|event_loop|r
 
 
 class _InheritingStack(LocalStack):
-    """A per-thread stack that continues the stack which the current context has inherited."""
+    """A thread-local stack that also shows the entries that `inherit` saved in a context variable."""
 
     @property
     def stack(self) -> list[Any]:
@@ -43,17 +43,23 @@ class _InheritingStack(LocalStack):
 
 
 def patch_task_stack() -> None:
-    """Make ``current_task`` follow a coroutine into other threads and asyncio tasks, after `inherit`."""
+    """Make ``current_task`` work in the threads and asyncio tasks that run an async task's code.
+
+    They see the task that `inherit` saved in a context variable.
+    """
     _state._task_stack.__class__ = _InheritingStack
 
 
 def share_requests(task: Any) -> None:
-    """Do for ``task.request`` what `patch_task_stack` does for ``current_task``."""
+    """Make ``task.request`` work in the threads and asyncio tasks that run the code of ``task``."""
     task.request_stack.__class__ = _InheritingStack
 
 
 def inherit(task: Any) -> None:
-    """Make this thread's current task and request part of the current context, and so of its copies."""
+    """Save this thread's current task and request in a context variable.
+
+    Code that runs in a copy of this context, such as an asyncio task, then sees the same task and request.
+    """
     stacks = (_state._task_stack, task.request_stack)
     _inherited.set({**_inherited.get(_NOTHING), **{stack: stack.stack for stack in stacks}})
 
@@ -63,7 +69,10 @@ def _function_attribute(task: Any) -> str:
 
 
 def patch_pydantic_wrapper() -> None:
-    """Give each Pydantic wrapper the attribute ``around``, which builds the same for another function."""
+    """Patch Celery so that the function inside a task's Pydantic wrapper can be replaced.
+
+    Each wrapper gets a method ``around(function)``, which wraps ``function`` with the same options.
+    """
     build = base.pydantic_wrapper
 
     @functools.wraps(build)
@@ -80,19 +89,22 @@ def _is_pydantic_wrapper(function: Any) -> bool:
 
 
 def function_of(task: Any) -> Any:
-    """Return the app's function of ``task``, without Celery's ``autoretry_for`` and Pydantic wrappers."""
+    """Return the function that defines ``task``, without Celery's ``autoretry_for`` and Pydantic wrappers."""
     function = getattr(task, _function_attribute(task))
     return function.__wrapped__ if _is_pydantic_wrapper(function) else function
 
 
 def is_replaceable(task: Any) -> bool:
-    """Return False if Celery built the Pydantic wrapper of ``task`` before `patch_pydantic_wrapper`."""
+    """Return whether `replace_function` works on ``task``.
+
+    It does not if Celery built the task's Pydantic wrapper before `patch_pydantic_wrapper` was applied.
+    """
     function = getattr(task, _function_attribute(task))
     return not _is_pydantic_wrapper(function) or hasattr(function, "around")
 
 
 def replace_function(task: Any, function: Callable[..., Any]) -> None:
-    """Make Celery's wrappers of ``task`` call ``function`` instead of the result of `function_of`."""
+    """Replace the body of ``task`` with ``function``, keeping the ``autoretry_for`` and Pydantic wrappers."""
     name = _function_attribute(task)
     if _is_pydantic_wrapper(wrapper := getattr(task, name)):
         function = wrapper.around(function)
@@ -102,9 +114,10 @@ def replace_function(task: Any, function: Callable[..., Any]) -> None:
 
 
 def is_async(task: Any, *, decorated: bool = False) -> bool:
-    """Return whether ``task`` is an `async def` function that its class does not run by itself.
+    """Return whether ``task`` is an `async def` task whose coroutine clusterkit must run.
 
-    With ``decorated``, also accept such a function inside a decorator, which may or may not run it.
+    Return False if a custom ``__call__`` already runs the coroutine. With ``decorated``, also look for an
+    `async def` function beneath the task's decorators.
     """
     function = function_of(task)
     if decorated:
@@ -113,10 +126,10 @@ def is_async(task: Any, *, decorated: bool = False) -> bool:
 
 
 def _runs_coroutines(task: Any) -> bool:
-    """Return whether a ``__call__`` of ``task`` looks like the usual workaround for async tasks.
+    """Return whether ``task`` has a ``__call__`` that seems to run coroutines, e.g. with ``asyncio.run``.
 
-    Such a method needs the coroutine from ``run``. Any other, such as one that enters Flask's app context,
-    needs the result. Only its code can tell them apart before the task has run.
+    Such a method expects ``task.run`` to return a coroutine. Any other ``__call__``, such as one that enters
+    Flask's app context, expects the result. The task has not run yet, so guess from the names in the code.
     """
     if not task_has_custom(task, "__call__"):
         return False

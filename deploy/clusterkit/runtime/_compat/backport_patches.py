@@ -31,7 +31,7 @@ def patch_retry_options() -> None:
 
 
 def patch_error_storage() -> None:
-    """Make the call's ``ignore_result`` decide whether a failure or a retry is stored."""
+    """Make Celery respect a per-call ``ignore_result`` when it stores a FAILURE or RETRY state."""
     original = TraceInfo.handle_error_state
 
     def handle_error_state(

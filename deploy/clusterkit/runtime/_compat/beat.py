@@ -20,6 +20,6 @@ def invalidate_heap(scheduler: Any) -> None:
 
 
 def reload_if_no_heap(scheduler: Any) -> None:
-    """Make django-celery-beat's ``scheduler`` reread its database, unless it has computed the due times."""
+    """Make django-celery-beat's ``scheduler`` reread its database if its heap of due times is unset."""
     if scheduler._heap is None:
         scheduler._initial_read = True

@@ -41,10 +41,11 @@ _owner: Final[ContextVar[str]] = ContextVar("clusterkit_owner")
 
 
 class _Relay:
-    """Wakes the threads that wait for finished coroutines, a few at a time. Each woken thread wakes another.
+    """Wakes the threads whose coroutines have finished, a few at a time.
 
-    A thread does so as soon as it has the GIL, so one that then blocks delays no other. Waking 1,000 threads
-    at once cost 100 context switches per task, and opened up to 300 connections to the result store.
+    Each woken thread wakes the next as soon as it has the GIL, so a thread that blocks later delays no
+    others. Waking 1,000 threads at once cost 100 context switches per task, and opened up to 300 connections
+    to the result store.
     """
 
     def __init__(self) -> None:
@@ -54,7 +55,10 @@ class _Relay:
         self._due: deque[queue.SimpleQueue[Any]] = deque()
 
     def sleep(self, wakeups: queue.SimpleQueue[Any], seconds: float | None) -> None:
-        """Take an item from ``wakeups``. Raise ``queue.Empty`` after ``seconds`` (None: never)."""
+        """Block until an item arrives in ``wakeups``.
+
+        Raise ``queue.Empty`` after ``seconds``. If ``seconds`` is None, wait without a timeout.
+        """
         if threading.current_thread() is threading.main_thread():  # a signal could interrupt the relay
             wakeups.get(timeout=seconds)
             return
@@ -71,7 +75,10 @@ class _Relay:
                         self._due[_AWAKE - 1].put(None)
 
     def wake(self, wakeups: queue.SimpleQueue[Any]) -> None:
-        """End the current or next `sleep` on ``wakeups``, after those that were woken earlier."""
+        """Wake the thread that sleeps on ``wakeups``. Threads wake in the order of these calls.
+
+        If the thread is not sleeping, its next `sleep` returns at once.
+        """
         with self._lock:
             if wakeups in self._sleeping and wakeups not in self._due:
                 self._due.append(wakeups)
@@ -101,7 +108,7 @@ class EventLoop:
 
     @property
     def blocked_for(self) -> float:
-        """The seconds for which the loop has not answered; 0 if it answers."""
+        """How long the event loop has been unresponsive, in seconds; 0 if it is responsive."""
         since = self._blocked_since
         return 0.0 if since is None else time.monotonic() - since
 
@@ -146,7 +153,7 @@ class EventLoop:
             time.sleep(_CHECK_INTERVAL)
 
     def _sample(self) -> tuple[FrameType | None, FrameType | None]:
-        """Return the frame in which the loop called its current callback, and the innermost frame."""
+        """Return two stack frames of the loop's thread: the running callback's caller, and the innermost."""
         collects = gc.isenabled()
         gc.disable()  # a collection inside the next call can deadlock (cpython #106883)
         try:
@@ -224,7 +231,10 @@ class Waiter:
         self._loop.relay.wake(self._wakeups)
 
     def cancel(self, reason: str) -> None:
-        """Raise ``CancelledError(reason)`` in the coroutine, at the earliest at its first ``await``."""
+        """Cancel the coroutine with ``CancelledError(reason)``.
+
+        A coroutine that has not started yet still runs up to its first ``await``.
+        """
         self._loop.call_soon(lambda: self._task and self._loop.loop.call_soon(self._task.cancel, reason))
 
     def wait(self, seconds: float | None = None) -> bool:

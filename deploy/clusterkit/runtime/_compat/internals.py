@@ -139,7 +139,7 @@ def is_process_terminating() -> bool:
 
 
 def ignores_result(task: Any, request: Context) -> bool:
-    """Return the ``ignore_result`` option of the call ``request``, or else that of its ``task``."""
+    """Return whether the result is ignored. A per-call ``ignore_result`` overrides the task's option."""
     of_call = vars(request).get("ignore_result")
     return bool(task.ignore_result if of_call is None else of_call)
 

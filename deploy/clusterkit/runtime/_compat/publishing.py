@@ -39,7 +39,10 @@ class BaseProducer(kombu.Producer):
             self._own_exchange = self.exchange if self.exchange.is_bound else None
 
     def maybe_declare(self, entity: Any, *args: Any, **options: Any) -> Any:
-        """Declare a queue or exchange once per connection. kombu copies the entity before it checks that."""
+        """Declare a queue or exchange, unless it is already declared on this connection.
+
+        kombu makes the same check, but only after a needless copy of ``entity``.
+        """
         connection = entity and entity.can_cache_declaration and getattr(self.channel, "connection", None)
         if connection and hash(entity) in connection.client.declared_entities:
             return False

@@ -22,7 +22,10 @@ _JOINED: Final = ("amqp", "amqp_cls", "control", "control_cls", "redbeat_redis",
 
 @contextlib.contextmanager
 def every_app(change: Callable[[Celery], contextlib.AbstractContextManager[object]]) -> Iterator[None]:
-    """Enter ``change(app)`` for each app of this process, including the apps that the block creates."""
+    """Apply the context manager ``change(app)`` to every Celery app for the duration of the block.
+
+    This includes the apps that are created inside the block.
+    """
     registry.apply(registry.Role.APP_LAUNCHER)
     with contextlib.ExitStack() as stack:
 
@@ -67,7 +70,10 @@ def _not_eager(app: Celery) -> Iterator[None]:
 
 @contextlib.contextmanager
 def connections(app: Celery, broker: kombu.Connection, backend: Callable[[], Any]) -> Iterator[None]:
-    """Make ``app`` use clones of ``broker`` and the result of ``backend()``, regardless of its settings."""
+    """Point ``app`` at another broker and result backend during the block, regardless of its settings.
+
+    Each connection is a clone of ``broker``. Calling ``backend`` creates the result backend.
+    """
     replacements = {
         "_connection": lambda *_, **__: broker.clone(),
         "_get_backend": backend,

@@ -1,4 +1,7 @@
-"""Classes for redis-py 5 to 8 that retry alike, follow a failover and trust only the cluster's CA."""
+"""Redis client and connection classes that follow a failover and trust only the cluster's CA.
+
+They retry in the same way on redis-py 5 to 8.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ def short_message(error: Exception) -> str:
 
 
 class Client(redis.Redis):
-    """A client that leaves retrying to its retry policy. redis-py 5 raises before it asks the policy."""
+    """A Redis client that always applies its retry policy. redis-py 5 raises without consulting it."""
 
     def _disconnect_raise(self, connection: Any, _error: Exception) -> None:
         connection.disconnect()

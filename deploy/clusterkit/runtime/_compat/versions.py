@@ -38,14 +38,14 @@ SUSPENDED: Final = (
 
 
 def base_class(original: type, backport: type) -> type:
-    """Return the class to inherit from: Celery's ``original``, or if necessary its subclass ``backport``."""
+    """Return ``backport`` if the installed Celery needs fixes from 5.7, or else ``original``."""
     return backport if NEEDS_BACKPORTS else original
 
 
 def degradation() -> dict[str, Any]:
-    """Return {} if the installed Celery is a tested version.
+    """Report which clusterkit guarantees do not hold because the installed Celery version is untested.
 
-    Otherwise return its version (``celery``) and clusterkit's guarantees that do not hold (``suspended``).
+    Return ``{"celery": version, "suspended": guarantees}``, or {} for a tested version.
     """
     return {"celery": celery.__version__, "suspended": list(SUSPENDED)} if DEGRADED else {}
 

@@ -359,9 +359,10 @@ class Splitter:
 
 
 def _delivery_at(buffer: bytes, at: int, channel: int) -> tuple[bytes, bytes, bytes, int] | tuple[()] | None:
-    """Return the method arguments, properties, body and end of a three-frame delivery on ``channel``.
+    """Read one delivery on ``channel`` (method, header and body frames) from ``buffer`` at offset ``at``.
 
-    Return () if something else starts at the offset ``at``, and None if ``buffer`` is too short to tell.
+    Return ``(method arguments, properties, body, end offset)``. Return () if something else starts there, and
+    None if ``buffer`` is too short to tell.
     """
     try:
         kind, on, size = _FRAME.unpack_from(buffer, at)
@@ -462,7 +463,11 @@ class Acks:
         self._last = tag
 
     def add(self, *messages: Message | Delivery) -> bool:
-        """Schedule acks for all ``messages``. Return False if one is settled or came on an old channel."""
+        """Schedule acknowledgements for all ``messages``, and return True.
+
+        Schedule none and return False if any message is already acknowledged or rejected, or arrived on an
+        earlier channel.
+        """
         for message in messages:
             if message.channel is not self._channel or message.acknowledged:
                 return False

@@ -1,6 +1,6 @@
-"""Selects and validates the app's own serializer and result backend settings, if the inventory allows them.
+"""Selects and validates an app's own serializer and result backend settings.
 
-The inventory keys are `serializers` and `result_backend`.
+An app keeps these settings only if the inventory's `serializers` and `result_backend` keys allow that.
 """
 
 from __future__ import annotations
@@ -39,12 +39,13 @@ def kept(own: Any, cluster: ClusterFile) -> dict[str, Any]:
 
 
 def check(choices: Mapping[str, Any], serializers: Collection[str], *, app_backend: bool) -> None:
-    """Validate an app's serializers and result backend (``choices``, from its manifest) for a cluster.
+    """Check that an app's serializers and result backend (``choices``) agree with the inventory.
 
     ``serializers`` are those that the inventory enables. ``app_backend`` is true for `result_backend: app`.
 
     Raises:
-        BadInputError: the app needs a serializer that is not enabled, or lacks what the inventory names.
+        BadInputError: the app needs a serializer that is not enabled, an enabled serializer is not
+            installed, or ``app_backend`` is true and the app has no usable result backend.
     """
     used: dict[str, str] = choices["serializers"]
     if "auth" in used.values():
@@ -61,7 +62,7 @@ def check(choices: Mapping[str, Any], serializers: Collection[str], *, app_backe
     if missing := sorted(set(serializers) - set(choices["installed"])):
         raise BadInputError(
             f"the inventory's `serializers` lists {', '.join(missing)}, which the app has not installed;"
-            f" it has {', '.join(choices['installed'])}",
+            f" the installed serializers are {', '.join(choices['installed'])}",
             next_step="correct the name, or add the serializer's package to the app's dependencies",
         )
     if app_backend and choices["result_backend"] in {"", "disabled", "rpc"}:

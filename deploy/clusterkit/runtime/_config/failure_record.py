@@ -45,7 +45,10 @@ class Failure:
 
     @classmethod
     def of(cls, headers: dict[str, Any]) -> Self | None:
-        """Return the failure in a message's ``headers``; None if there is none or it is a dead letter."""
+        """Return the task failure that a worker recorded in a message's ``headers``.
+
+        Return None if no failure is recorded, or if the broker has dead-lettered the message.
+        """
         found = headers.get(HEADER)
         if not isinstance(found, dict) or "x-death" in headers:
             return None

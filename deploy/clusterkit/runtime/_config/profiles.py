@@ -47,7 +47,10 @@ class Profile:
 
 
 def may_requeue_prefetched(prefetch_multiplier: int) -> bool:
-    """Return whether prefetched messages may be requeued: the multiplier is 1 and prefetch is not fixed."""
+    """Return whether this worker may return prefetched messages to the broker for other workers to run.
+
+    That requires a ``prefetch_multiplier`` of 1, and a worker that is not set to a fixed prefetch count.
+    """
     return prefetch_multiplier == 1 and FIXED_VARIABLE not in os.environ
 
 

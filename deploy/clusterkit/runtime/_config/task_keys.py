@@ -39,7 +39,10 @@ class TaskKeyError(ValueError):
 
 @dataclass(frozen=True)
 class Rules:
-    """One task's concurrency, uniqueness and debounce options. The two keys are `str.format` templates."""
+    """One task's concurrency, uniqueness and debounce options.
+
+    `concurrency_key` and `unique_key` are `str.format` templates, filled in from each call's arguments.
+    """
 
     signature: inspect.Signature
     concurrency_limit: int | None
@@ -50,7 +53,10 @@ class Rules:
 
     @property
     def waits(self) -> tuple[float, float]:
-        """`debounce` and `debounce_max_wait` (default: 10 times `debounce`) in seconds; zeros if unset."""
+        """The task options `debounce` and `debounce_max_wait`, as a pair of durations in seconds.
+
+        `debounce` defaults to 0, and `debounce_max_wait` to 10 times `debounce`.
+        """
         debounce = self.debounce or 0
         return debounce, self.debounce_max_wait or _MAX_WAIT_FACTOR * debounce
 
@@ -72,7 +78,10 @@ class Rules:
             return template.format_map({**call.arguments, **call.kwargs})
         except (TypeError, ValueError, LookupError, AttributeError) as error:
             problem = f"{type(error).__name__}: {error}"
-            raise TaskKeyError(f"cannot build the key {template!r} from the arguments: {problem}") from None
+            raise TaskKeyError(
+                f"cannot fill in the task's concurrency_key or unique_key {template!r}"
+                f" from the arguments of this call: {problem}"
+            ) from None
 
 
 def _serialized(arguments: Mapping[str, Any]) -> str:

@@ -105,7 +105,10 @@ def _check(app: Celery) -> None:
 
 
 def _check_bodies_run(app: Celery) -> None:
-    """Refuse tasks whose call only creates a generator, or a coroutine that a worker would not await."""
+    """Raise `BadInputError` if a worker could not run the body of one of the app's tasks.
+
+    For example, calling a generator function does not run its body, and an async `__call__` is never awaited.
+    """
     kinds = {
         "async generator": inspect.isasyncgenfunction,
         "generator": inspect.isgeneratorfunction,
@@ -124,7 +127,8 @@ def _check_bodies_run(app: Celery) -> None:
     if found:
         raise BadInputError(
             "\n  ".join(["Celery would never run the body of these tasks:", *found]),
-            next_step="return a list instead of yielding, and make `run` async instead of `__call__`",
+            next_step="in a generator, return a list instead of yielding;"
+            " in a task class, replace `async def __call__` with `async def run`",
         )
     names = [name for name, task in sorted(app.tasks.items()) if async_tasks.is_async(task)]
     if names and versions.DEGRADED:
@@ -153,10 +157,10 @@ def _check_keys(app: Celery) -> None:
 
 
 def _entry_point(task: Any) -> Any:
-    """Return the outermost function of the app that a worker calls to run `task`.
+    """Return the first function in the user's code that runs when a worker calls `task`.
 
-    Only Celery's own wrappers (`autoretry_for`, `pydantic`) are skipped. A wrapper or `__call__` in the app
-    may run the coroutine; if it does not, the task fails in the worker.
+    Only Celery's own wrappers (`autoretry_for`, `pydantic`) are skipped. The user's decorators and `__call__`
+    are not skipped, because they may run a generator or coroutine themselves.
     """
     function = task.__call__ if task_has_custom(task, "__call__") else task.run
     return inspect.unwrap(

@@ -166,7 +166,9 @@ class Control(celery.app.control.Control):
         return True
 
     def _longest_delay(self) -> int:
-        """Return an upper bound, in seconds, on the remaining delay of all delayed tasks; 0 if under 6 days.
+        """Return an upper bound on the seconds until the last delayed task in the broker is due.
+
+        Only the queues for delays of about 6 days or more are checked. Return 0 if those queues are empty.
 
         Celery's delay queue of level n holds a task for 2^n s and then passes the task to the lower levels.
         """

@@ -212,7 +212,10 @@ class Maker:
 
 
 def _can_use_template(app: Celery, task: celery.Task | str) -> bool:
-    """Return whether messages can be copied from a template, because no hook needs to see each call."""
+    """Return whether the messages of ``task`` can be built by copying one template message.
+
+    Copying is not possible if code must run for each call, such as a signal receiver or a router function.
+    """
     watched = any(
         signal.receivers
         for signal in (signals.before_task_publish, signals.after_task_publish, signals.task_sent)

@@ -82,7 +82,10 @@ class Router(celery.app.routes.Router):
             ) from error
 
     def _plain(self, options: Any, route: Any) -> dict[str, Any] | None:
-        """Return the publish options if the destination is just the name of a known queue, or else None."""
+        """Return the publish options for a call that is routed only by the name of a known queue.
+
+        Return None for any other call, which needs full routing.
+        """
         if type(route) is not dict or route.keys() - {"queue"}:
             return None
         merged = {key: value for key, value in options.items() if value is not None}

@@ -30,7 +30,10 @@ _LONGEST_ARGUMENTS: Final = 1_024
 
 @dataclass(frozen=True)
 class Source:
-    """The queue of dead letters or of failed tasks, and its names in commands and their output."""
+    """A queue to read failures from: the dead-letter queue or the queue of failed tasks.
+
+    ``noun`` is what command output calls one of its messages, such as "dead letter".
+    """
 
     queue: str
     noun: str
@@ -134,13 +137,13 @@ class DeadLetter:
 
     @property
     def kind(self) -> str:
-        """The class name of the error, or else why the message was dead-lettered."""
+        """The exception's class name. If no exception was recorded, the broker's dead-letter reason."""
         record = self.failure or self.worker
         return record.kind if record else self.reason.description
 
     @property
     def error(self) -> str:
-        """The error with its message, which may contain message data."""
+        """The task's error text, or why its message was dead-lettered. May contain task arguments."""
         return self.failure.error if self.failure else self.why()
 
     @property
@@ -156,7 +159,10 @@ class DeadLetter:
 
     @property
     def shown_arguments(self) -> str:
-        """The message's `argsrepr` and `kwargsrepr`, as in Flower, or the real arguments without them."""
+        """The task's arguments for display, from the `argsrepr` and `kwargsrepr` headers as in Flower.
+
+        If the message has neither header, the actual arguments are used.
+        """
         shown = [self.message.headers.get(name) for name in _ARGUMENT_HEADERS]
         if shown == [None, None]:
             return self.arguments[:_LONGEST_ARGUMENTS]
@@ -237,7 +243,10 @@ def _payload(body: Any) -> Any:
 
 
 def _described_arguments(message: Message) -> str:
-    """Return `argsrepr` and `kwargsrepr` if the body is not JSON, because decoding it may run code."""
+    """Return the `argsrepr` and `kwargsrepr` headers of a non-JSON message, or "" for a JSON message.
+
+    The headers stand in for the arguments, because decoding a body such as a pickle may run code.
+    """
     if message.properties.get("content_type") in {None, "application/json"}:
         return ""
     return readable(" ".join(_text(message.headers.get(name)) for name in _ARGUMENT_HEADERS).strip())
@@ -337,7 +346,10 @@ class Selection:
                 )
 
     def exact(self, found: Iterable[str]) -> frozenset[str]:
-        """Return the ids in ``found`` that equal a requested id or, failing that, start with that id."""
+        """Expand this filter's ids and id prefixes to the full ids in ``found``.
+
+        An id that has an exact match is not also treated as a prefix.
+        """
         found = set(found)
         return frozenset(
             candidate
@@ -349,7 +361,10 @@ class Selection:
 
 @dataclass(frozen=True)
 class Group:
-    """A count by task and error class, with the newest message's ``error`` and time (``last``, ISO 8601)."""
+    """The number of failures that have the same task name and kind of error.
+
+    ``error`` is the text of the newest failure, and ``last`` is its time in ISO 8601.
+    """
 
     count: int
     kind: str

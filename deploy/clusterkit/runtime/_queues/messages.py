@@ -160,7 +160,10 @@ class Reader:
 
 
 class SoleReader(Reader):
-    """A `Reader` that waits up to 10 s for other readers, because it would not see the messages they hold."""
+    """A `Reader` that must be the queue's only consumer, and waits up to 10 s for others to finish.
+
+    Otherwise it would miss the unacknowledged messages that another consumer holds.
+    """
 
     def __enter__(self) -> Self:
         """Start consuming. Raise `BadInputError` if the queue does not exist or still has another reader."""
@@ -212,7 +215,7 @@ def _must_exist(queue: str) -> Iterator[None]:
 
 
 class HasQueues(Protocol):
-    """A cluster's inventory or cluster file."""
+    """Any object that lists a cluster's task queues, such as the inventory or a `ClusterFile`."""
 
     @property
     def queues(self) -> Collection[str]:

@@ -34,7 +34,10 @@ Report = Callable[[str], None]
 
 
 def with_reasons(file: ClusterFile, found: Iterator[DeadLetter], warn: Report) -> Iterator[DeadLetter]:
-    """Yield each dead letter with its rejection record. Call ``warn`` if the result store is unreachable."""
+    """Yield each dead letter in ``found``, adding the worker's reason for rejecting it if one is stored.
+
+    If the result store is unreachable, call ``warn`` once and continue without the reasons.
+    """
     store = store_client(file, retry_for=0, timeout=_STORE_TIMEOUT)
     available = True
     try:
@@ -104,9 +107,10 @@ class Results:
         self._store.close()
 
     def resend(self, dead: DeadLetter, queue: str, publisher: Publisher, reader: Reader) -> bool:
-        """Publish ``dead`` to ``queue``, remove it from its ``reader``'s queue, and clear its failure.
+        """Republish ``dead`` to ``queue``, acknowledge the original, and delete the task's stored failure.
 
-        A task that failed again because its acknowledgement was lost has two copies. Only the first is sent.
+        A task that was redelivered and failed again is in the queue of failed tasks twice. Its second copy is
+        removed without being republished.
 
         Returns:
             False if ``dead`` is a failed task that succeeded after a redelivery. It is removed, but not sent.

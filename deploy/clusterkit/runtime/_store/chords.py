@@ -71,7 +71,9 @@ class ChordBackend(ReplicatedBackend):
         self.ensure(self.replicated, (lambda pipe: pipe.set(key, value, ex=self.chord_expires or None),))
 
     def count_chord_part(self, keys: list[Any], args: list[Any], **_: Any) -> list[Any]:
-        """Count a chord's finished header task. The last item returned is 1 if the caller must send the body.
+        """Count a chord's finished header task, and return the reply of Celery's Lua script.
+
+        The last item of the reply is 1 if the caller must send the chord's body.
 
         Celery's Lua script lets only one process claim the job of sending the chord's body. If the Redis
         master dies before replying, this method retries and recognizes its own claim. If another process has

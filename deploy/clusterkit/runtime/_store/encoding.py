@@ -44,7 +44,11 @@ class EncodingBackend(ChordBackend):
         return super().encode({**fields, _EXACT: [content_type, encoding, text]})
 
     def decode(self, payload: Any) -> Any:
-        """Return a stored value, or its preview if the value is not in this app's `result_serializer`."""
+        """Deserialize a value from the result store.
+
+        If the value was written with a serializer other than JSON or this app's `result_serializer`, return
+        the JSON approximation (preview) that is stored with it.
+        """
         data = super().decode(payload)
         if not isinstance(data, dict) or _EXACT not in data:
             return data
@@ -79,6 +83,9 @@ class EncodingBackend(ChordBackend):
         return prepared
 
     def exception_to_python(self, exc: Any) -> Any:
-        """Rebuild a stored exception. As in Celery, only pickle unwraps an exception that was unpicklable."""
+        """Rebuild a stored exception.
+
+        If the app's result serializer is pickle, also unwrap Celery's `UnpickleableExceptionWrapper`.
+        """
         is_pickled = self._app_serializer == "pickle"
         return super().exception_to_python(get_pickled_exception(exc) if is_pickled else exc)

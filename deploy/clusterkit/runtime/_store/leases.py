@@ -181,7 +181,7 @@ class Lease:
 
 
 class Answer(NamedTuple):
-    """The result of `acquire`."""
+    """The reply to a task's request for a lease: run now, ask again later, or reuse another run's result."""
 
     since: float
     """The Unix time, on the store's clock, at which the task first requested a lease."""
@@ -204,9 +204,10 @@ def acquire(store: Any, lease: Lease, task_id: str, since: float | None) -> Answ
 
 
 def share(store: Any, lease: Lease, result: bytes) -> None:
-    """Store the ``result`` of the unique task that holds ``lease``, for an hour plus the task's ``debounce``.
+    """Store a unique task's ``result`` for its duplicate calls. The task must hold ``lease``.
 
-    Duplicate calls that requested a lease before this run started get the result instead of running.
+    Duplicate calls that requested a lease before this run started get the result instead of running. The
+    result expires after an hour plus the task's ``debounce`` time.
     """
     _call(store, _SHARE, lease, result)
 

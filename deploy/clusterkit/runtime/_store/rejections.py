@@ -95,7 +95,10 @@ class Recorder:
         self._written = 0
 
     def write(self, message: Message, error: BaseException, *, ran: bool = False) -> None:
-        """Record that ``message`` was rejected because of ``error``. ``ran``: the task raised the error."""
+        """Record that ``message`` was rejected because of ``error``.
+
+        ``ran`` is true if the task started and raised the error itself.
+        """
         if self._cluster is None or not self._may_write(time.monotonic()):
             return
         detail = without_arguments(str(error))[:LONGEST_REASON]

@@ -50,7 +50,10 @@ def entries(names: Iterable[str], seconds: int = 0) -> dict[str, float]:
 
 
 def add(scores: dict[str, float], store: Any) -> None:
-    """Add revokes (``scores``, from `entries`) to the store. An existing revoke never expires sooner."""
+    """Add revoked task ids or stamps to the result store. ``scores`` comes from `entries`.
+
+    Revoking a task again can postpone the expiry of its record, but never brings the expiry forward.
+    """
     store.zadd(KEY, scores, gt=True)
 
 

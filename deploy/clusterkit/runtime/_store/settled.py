@@ -65,7 +65,10 @@ def settle(store: redis.Redis, death: Death) -> None:
 
 
 def store_outcome(store: redis.Redis, death: Death, value: Any, expires: int | None) -> bool:
-    """Store ``value`` as a dead-lettered task's result. Return False if the task has a different outcome."""
+    """Store ``value`` as the result of a dead-lettered task.
+
+    Store nothing and return False if the task has another final result, or ``death`` was already handled.
+    """
     key, number = _key(death.task_id), death.number
     while True:
         found: Any = store.get(key) or b""

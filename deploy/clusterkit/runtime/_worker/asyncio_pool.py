@@ -32,7 +32,10 @@ class TaskPool(thread.TaskPool):
             self.app.conf.result_backend_thread_safe = True
 
     def on_start(self) -> None:
-        """Start all threads and the event loop. ``asyncio.to_thread`` may use one more thread per slot."""
+        """Start the pool's threads and the event loop.
+
+        ``asyncio.to_thread`` gets a separate thread pool of the same size.
+        """
         super().on_start()
         # Now, because starting a thread blocks the main loop, and may exceed the host's limit of threads.
         started = threading.Event()
@@ -44,7 +47,7 @@ class TaskPool(thread.TaskPool):
         event_loop.get().loop.set_default_executor(ThreadPoolExecutor(self.limit, "to_thread"))
 
     def register_with_event_loop(self, hub: Any) -> None:
-        """Start collecting log lines, which the worker's main loop ``hub`` writes."""
+        """Buffer the tasks' log lines, and write them on each iteration of the main loop ``hub``."""
         task_log.received.held, task_log.succeeded.held = self._received, self._succeeded
         hub.on_tick.add(self._write_all)
 

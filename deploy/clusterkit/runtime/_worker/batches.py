@@ -236,7 +236,10 @@ class Batch:
 
     @property
     def is_opaque(self) -> bool:
-        """Whether `celery.worker.state` may miss the running task: it is one of several, or is unparsed."""
+        """Whether the running task may be missing from `celery.worker.state`.
+
+        That is the case if the batch has several tasks, or if its only message is not parsed yet.
+        """
         return len(self.requests) > 1 or type(self.requests[0]) is Delivery
 
 
@@ -306,7 +309,10 @@ class Batches:
         self._watching = False
 
     def short_task(self, name: str) -> Any:
-        """Return the task ``name`` if it is short and a pool process may parse its messages, or else None."""
+        """Return the task called ``name`` if its messages can go to a pool process unparsed, or else None.
+
+        Only tasks with a short measured run time qualify.
+        """
         is_running = self._consumer.blueprint.state == bootsteps.RUN and not lifecycle.is_stopping()
         longest = min(SPAN, FAST_PATH_INTERVAL * self._consumer.controller.concurrency)
         is_short = self._seconds.get(name, math.inf) <= longest

@@ -180,7 +180,11 @@ class Consumer(Lifecycle):
             drop_cancelled_timers(self.timer)
 
     def _beat(self) -> None:
-        """Notify the watchdog that the worker is alive. On gevent and eventlet, the loop usually does so."""
+        """Notify the watchdog that the worker is alive.
+
+        On gevent and eventlet, do so only while connecting or stopping. At other times, the consumer's loop
+        notifies the watchdog.
+        """
         self._last_timer_tick = time.monotonic()
         if is_stopping():  # a blocked loop may not see the signal for a long time
             watchdog.stopping()
@@ -304,12 +308,12 @@ class Consumer(Lifecycle):
             self.batches.synchronize()
 
     def parse_waiting(self) -> None:
-        """Parse each raw message in `waiting`, the prefetched tasks, into a Celery ``Request``."""
+        """Build a Celery ``Request`` for each prefetched message that is not parsed yet."""
         if self.batches:
             self.batches.parse_waiting()
 
     def unparsed(self) -> list[wire.Delivery]:
-        """Return the prefetched messages that are not parsed yet, and so not in ``reserved_requests``."""
+        """Return the prefetched messages that are not parsed yet. ``reserved_requests`` omits them."""
         return (
             [each for each in self.batches.requests() if type(each) is wire.Delivery] if self.batches else []
         )

@@ -82,7 +82,10 @@ def prepare(task: Any, *, is_green: bool = False) -> bool:
 
 
 class _Stop(BaseException):
-    """Carries the end of a stopped task past ``autoretry_for``, which may catch any ``Exception``."""
+    """Raised when an async task is terminated or reaches its hard time limit.
+
+    It is a ``BaseException``, so that ``autoretry_for`` does not retry the task.
+    """
 
 
 class StoppedError(Reject):
@@ -120,7 +123,7 @@ def _awaiting(task: Any, function: Callable[..., Any], *, is_green: bool) -> Cal
 
 
 def _deferring(task: Any, retry: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap ``task.retry`` so that the pool's thread publishes the retry, and the loop need not wait."""
+    """Wrap ``task.retry`` to publish from the pool's thread, so that it does not block the event loop."""
 
     @functools.wraps(retry)
     def call(*args: Any, **options: Any) -> Any:
@@ -140,7 +143,7 @@ def _deferring(task: Any, retry: Callable[..., Any]) -> Callable[..., Any]:
 
 
 class Job:
-    """The time limits of one task in a thread, in seconds, and the means to stop its coroutine."""
+    """Holds a running async task's time limits in seconds, and lets another thread terminate the task."""
 
     def __init__(self, task_id: str, hard: float | None = None, soft: float | None = None) -> None:
         now = time.monotonic()
@@ -180,7 +183,7 @@ class _Run:
         async_tasks.inherit(self._task)
 
     def complete(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
-        """Run ``coroutine``, publish the retry that it asked for, and return or raise its outcome."""
+        """Run ``coroutine`` and return its result or raise its error. Publish any retry that it requests."""
         if event_loop.is_in_coroutine():  # as with `apply()` in an async task: a loop cannot wait for itself
             context = copy_context()
             context.run(self._enter)
@@ -213,7 +216,10 @@ class _Run:
             raise
 
     def _wait(self, waiter: event_loop.Waiter) -> SoftTimeLimitExceeded | None:
-        """Start the coroutine and wait for its end. Return the error of a soft time limit that expired."""
+        """Start the coroutine and wait until it finishes.
+
+        Return a ``SoftTimeLimitExceeded`` if the soft time limit expired, or else None.
+        """
         job = self._job
         try:
             try:
@@ -281,7 +287,7 @@ class Request(celery.worker.request.Request):
         super().cancel(self, *args, **options)
 
     def terminate_job(self, _pid: int, _signal: int | None = None) -> None:
-        """Stop the running task. Celery calls this on the object that it takes to be the pool."""
+        """Stop the running task. Celery calls this method because the request passes itself as the pool."""
         if self._job:
             self._job.terminate()
 

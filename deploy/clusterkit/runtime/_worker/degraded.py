@@ -42,7 +42,10 @@ def concurrency() -> int | None:
 
 
 class Consumer(celery.worker.consumer.Consumer):
-    """The consumer for an untested Celery version. It overrides only public methods that run no task."""
+    """The consumer for a Celery version that clusterkit was not tested with.
+
+    It overrides only public methods, and leaves task execution to Celery.
+    """
 
     class Blueprint(celery.worker.consumer.Consumer.Blueprint):
         """Celery's bootsteps, adapted to a durable control queue, plus `SupervisionStep`."""
@@ -106,7 +109,11 @@ class SupervisionStep(bootsteps.StartStopStep):
         self._reporter.report(final=True)
 
     def info(self, consumer: Consumer) -> dict[str, Any]:
-        """Return the pool's details and the guarantees lost with this Celery, for ``inspect stats``."""
+        """Return the pool's details and a compatibility report, for ``inspect stats``.
+
+        On an untested Celery version, most of clusterkit's worker extensions are off. The report names the
+        version, and lists the clusterkit guarantees that therefore do not hold.
+        """
         kind = type(consumer.pool)  # the status needs it, and Celery 5.2 does not report it
         pool = {"implementation": f"{kind.__module__}:{kind.__name__}", **consumer.pool.info}
         return {STATS: versions.degradation(), "pool": pool}

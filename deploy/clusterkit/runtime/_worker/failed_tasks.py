@@ -66,7 +66,10 @@ class BlockedError(Exception):
 
 
 class KeptRequest(BaseRequest):
-    """A request that leaves the acknowledgement of a finally failed task to the `Keeper`."""
+    """A task request whose message is copied to the queue `celery.failed` if the task fails permanently.
+
+    The `Keeper` publishes the copy, then acknowledges the original.
+    """
 
     defer_ack: Callable[[Message], bool]
     #: Whether Celery has reported a failure, rather than a retry or a success that was already stored.
@@ -88,7 +91,10 @@ class KeptRequest(BaseRequest):
 
     @contextlib.contextmanager
     def _keeping(self, error: BaseException, traceback: str) -> Iterator[None]:
-        """Defer an acknowledgement made in the block: Celery reports the reason for it only afterwards."""
+        """Hold back any acknowledgement made in the block, so that a failed task can be copied first.
+
+        Celery acknowledges a message before it reports whether the task has failed.
+        """
         if not (isinstance(self.message.channel, amqp.Channel) and self._is_wanted(error)):
             yield
             return
@@ -157,7 +163,10 @@ def copy_of(message: Message, failure: Failure) -> amqp.Message:
 
 
 class Keeper:
-    """Publishes a worker node's failed tasks in order, from a thread that starts at the first failure."""
+    """Copies the messages of a worker node's failed tasks to the queue `celery.failed`, in order.
+
+    It publishes from a thread that starts at the first failure.
+    """
 
     def __init__(self, app: Celery, node: str) -> None:
         self._app, self._node = app, node
@@ -196,7 +205,7 @@ class Keeper:
         self._wait()
 
     def _pause(self) -> None:
-        """Keep the thread out of library code during a fork: the child would inherit a lock that it holds."""
+        """Pause the publishing thread before a fork, so that the child does not inherit a held lock."""
         self._working.acquire(timeout=_FORK_WAIT)
 
     def _resume(self) -> None:

@@ -80,7 +80,7 @@ def log_errors(handler: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def outcome_after(error: BaseException, task: Any, request: Context) -> Any:
-    """Return the outcome of a task when ``error`` was raised around it, for example in a signal receiver.
+    """Return a task's outcome after an ``error`` outside its body, for example in a signal receiver.
 
     The outcome is a failure, unless the task's success is already stored.
     """

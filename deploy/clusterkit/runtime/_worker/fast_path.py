@@ -34,9 +34,10 @@ _RECHECK_INTERVAL: Final = 1.0
 
 
 class FastPath(dict[str, Any]):
-    """Maps a task's name to the task if ``consumer`` can leave its messages unparsed, or else to None.
+    """Caches which tasks can take the fast path, on which a pool process parses their messages.
 
-    Entries are computed on demand. Call ``clear`` before anything that may change an `obstacle`.
+    Maps a task's name to the task, or to None if the main process must parse its messages. Call ``clear``
+    before changing anything that `obstacle` checks, such as a rate limit.
     """
 
     def __init__(self, consumer: Lifecycle) -> None:

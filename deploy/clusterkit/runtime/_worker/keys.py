@@ -85,7 +85,10 @@ class Keys:
         self._is_checking = False
 
     def prepare(self, request: Any) -> None:
-        """Make ``request`` acquire its leases once the pool has a free slot, or be delayed if it cannot."""
+        """Make ``request`` acquire its leases (expiring locks in the result store) just before it runs.
+
+        If a lease is not available, the message is republished with a delay.
+        """
         if getattr(request, "is_republished", False):  # by its rate limit
             return
         if request in self._runs:  # a pause took it from the pool's queue

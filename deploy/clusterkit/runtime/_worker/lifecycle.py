@@ -423,7 +423,7 @@ def shared_state(accept: Collection[str] | None, events: Any, batch: list[Any]) 
 
 @dataclass(slots=True)
 class Call:
-    """A message that a pool process has parsed. The first three fields are those of kombu's message."""
+    """A task message that a pool process has parsed. Its first three fields mirror kombu's ``Message``."""
 
     headers: dict[str, Any]
     payload: Any
@@ -476,7 +476,10 @@ def _events(shared: Shared, position: int, headers: dict[str, Any], arrived: flo
 
 
 def execute(call: Call) -> tuple[Any, Summary | None]:
-    """Run a task in a pool process. Return the result of Celery's tracer, and the summary of a success."""
+    """Run a task in a pool process, and return ``(result of Celery's tracer, summary)``.
+
+    The summary holds the task's metrics and events. It is None unless the task succeeded.
+    """
     headers, properties = call.headers, call.properties
     request = {  # as in `Request.__init__`; the tracer adds the arguments and the host name
         **headers,
@@ -539,7 +542,7 @@ def check_immediate(message: Any, name: str) -> None:
     get = message.headers.get
     is_special = get("eta") or get("expires") or get("compression") or any(get("timelimit") or ())
     if is_special or get("task") != name or isinstance(message.payload, dict):
-        raise ValueError("the message needs the main process")
+        raise ValueError("only the worker's main process can handle this task message")
 
 
 def received_fields(headers: dict[str, Any]) -> dict[str, Any]:

@@ -40,7 +40,10 @@ class Notifier:
         self._started_at = -_RESTART_DELAY
 
     def start(self) -> None:
-        """Start the notifier process. Do nothing if it is running or just started, or without a cluster."""
+        """Start the dead-letter notifier process, unless it is running or was started moments ago.
+
+        Do nothing if the worker is not connected to a cluster.
+        """
         if (
             not os.environ.get(_CONFIG)
             or self._is_running()

@@ -181,7 +181,10 @@ class Pauses:
             self._consumer.depths.query(queue.name for queue in self._consumer.task_consumer.queues[:1])
 
     def _apply(self) -> None:
-        """Hold back paused queues' tasks, cancel their consumers and republish, each step when it is due."""
+        """Take the steps of pausing a queue that are now due, and schedule the next check.
+
+        The steps are: hold back the queue's tasks, cancel its consumers, and republish the held messages.
+        """
         if not (self._is_running() and self._known):
             return
         self._hold_waiting()
@@ -209,7 +212,7 @@ class Pauses:
             self.hold(request)
 
     def _release_resumed(self) -> None:
-        """Run the tasks that are still held although their queue was resumed."""
+        """Run the tasks that were held back during a pause, if their queue has since been resumed."""
         resumed = [request for queue, request in (*self._held, *self._kept) if queue not in self.queues]
         if resumed:
             self._held = deque(each for each in self._held if each[0] in self.queues)

@@ -35,7 +35,7 @@ _TIMEOUT: Final = 1.0
 
 
 class RequeueLog:
-    """Records the deliveries that a worker of ``app`` requeues without starting their tasks."""
+    """Records in the result store which messages a worker requeued before their tasks started."""
 
     def __init__(self, app: Celery) -> None:
         cluster = app.conf.get("clusterkit_cluster_file")

@@ -41,7 +41,7 @@ class Backlog(Prefetching, PoolOwner, Protocol):
     requeue_log: RequeueLog
 
     def parse_waiting(self) -> None:
-        """Parse each raw message in ``waiting``, the prefetched tasks, into a Celery ``Request``."""
+        """Build a Celery ``Request`` for each prefetched message that is not parsed yet."""
 
 
 @control_command(name=REQUEUE_COMMAND)  # type: ignore[untyped-decorator]
@@ -104,7 +104,7 @@ def unacknowledged_by_tag(consumer: Prefetching, excluding: Collection[Any] = ()
 
 
 def own_consumers(consumer: Backlog, queue: str) -> int:
-    """Return how many of the consumers that the broker counts for ``queue`` belong to this node."""
+    """Return this node's share of the consumer count that the broker reports for ``queue``."""
     return consumer.task_consumer.consumers_of(queue, unacknowledged_by_tag(consumer))
 
 

@@ -69,6 +69,9 @@ def wrap_tracer(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
 def _share(task: Any, lease: leases.Lease, result: Any) -> None:
     encoded = b"\n".join(map(str_to_bytes, dumps(result, task.app.conf.result_serializer)))
     if len(encoded) > _MAX_RESULT:
-        raise ValueError(f"its result has {len(encoded):,} bytes, but at most {_MAX_RESULT:,} are shared")
+        raise ValueError(
+            f"the result has {len(encoded):,} bytes, but at most {_MAX_RESULT:,}"
+            " can be stored for duplicate calls"
+        )
     if store := backend.store_of(task.app):
         leases.share(store.fail_fast_client, lease, encoded)

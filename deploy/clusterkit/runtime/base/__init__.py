@@ -1,1 +1,1 @@
-"""Names that service commands and Ansible roles use. They must exist in every release."""
+"""Modules that service command lines and Ansible roles refer to by name. Never rename or remove them."""

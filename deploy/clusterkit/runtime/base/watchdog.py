@@ -1,1 +1,1 @@
-"""Marker file: the worker role enables the systemd watchdog only for a release that has this path."""
+"""A marker file. Ansible enables systemd's watchdog for a worker only if its release contains this file."""

@@ -229,7 +229,10 @@ def _needs_app(request: Context, message: amqp.Message) -> bool:
 
 
 def _delegate(notification: Notification, message: amqp.Message, error: Exception) -> None:
-    """Send a task that makes a worker report a dead letter's failure, with the app's backend and decoders."""
+    """Send a task that makes a worker record a dead-lettered task as failed.
+
+    Unlike this process, a worker has the app's own result backend and serializers.
+    """
     request, body = notification.request, bytes(message.body or b"")
     names = (*_ERRBACK_FIELDS, "chain", "chord", "group_index", "ignore_result")
     fields = {name: request.get(name) for name in names} | {"delivery_info": {}}

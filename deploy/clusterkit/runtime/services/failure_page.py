@@ -151,7 +151,9 @@ class Found:
 
 
 def search(app: Celery, source: Source, query: str) -> Found:
-    """Return the messages of ``source`` whose visible texts contain each word of ``query``, in any case.
+    """Return the failed tasks or dead letters in ``source`` that contain every word of ``query``.
+
+    The search is case-insensitive, and covers the fields that the page displays.
 
     Raises:
         ClusterkitError: the broker is unreachable or denies access, or the queue is too long or is in use.
@@ -169,7 +171,10 @@ def search(app: Celery, source: Source, query: str) -> Found:
 
 
 def _reader(connection: Connection, source: Source) -> SoleReader:
-    """Return a reader of the whole queue. A partial read would miss the newest messages, and reorder it."""
+    """Return a reader for the queue of ``source``. Raise `BadInputError` if it is too long to read in full.
+
+    A partial read would miss the newest messages and change the order of the queue.
+    """
     if (count := check_queue(connection, source.queue)) > MAX_PREFETCH:
         raise BadInputError(
             f"there are {count:,} {source.noun}s, and this page can read at most {MAX_PREFETCH:,}",
@@ -193,9 +198,10 @@ def _sent(dead: DeadLetter) -> str:
 
 
 def retry(app: Celery, file: ClusterFile, source: Source, name: str, sent: str) -> bool:
-    """Republish the message of ``source`` with the id ``name`` and the time ``sent`` to its original queue.
+    """Republish one failed task or dead letter from ``source`` to its original queue.
 
-    ``file`` has the credentials of a user that may publish.
+    ``name`` is the message's id, and ``sent`` is its timestamp from `search`. ``file`` has the credentials of
+    a user that may publish.
 
     Returns:
         False if nothing was sent, because the task has already succeeded.
@@ -217,7 +223,10 @@ def retry(app: Celery, file: ClusterFile, source: Source, name: str, sent: str) 
         for dead in found:
             # Flower does not know the release's tasks. A worker dead-letters an unknown one.
             if reason := Destination({dead.task}, file.queues).skip_reason(dead):
-                raise BadInputError(f"cannot retry {name!r}: {reason}", next_step="use the command line")
+                raise BadInputError(
+                    f"cannot retry {name!r}: {reason}",
+                    next_step="resend the message from the command line",
+                )
             is_sent |= results.resend(dead, dead.queue, publisher, reader)
     return is_sent
 
@@ -241,7 +250,10 @@ def _connected(app: Celery, url: str | None = None) -> Iterator[Connection]:
 
 
 class Throttle:
-    """Runs one queue read at a time, with a gap after each, so that page views cannot lock out a command."""
+    """Runs the page's queue reads one at a time, with a pause after each.
+
+    Only one reader may use a queue at a time. The pause gives a waiting `clusterkit` command its turn.
+    """
 
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1)
@@ -336,7 +348,11 @@ def _explained(error: ClusterkitError) -> str:
 
 
 def install(retry_file: str = "") -> None:
-    """Add the page to Flower, before it starts. ``retry_file`` is the cluster file of the user `retry`."""
+    """Add the Failures page to Flower. Call this before Flower starts.
+
+    ``retry_file`` is the path of the file with the credentials for retrying tasks. If it is "", the page is
+    read-only.
+    """
     registry.apply(registry.Role.DEAD_LETTER_READER)
     folder = Path(flower.urls.settings["template_path"])
     templates = {path.name: path.read_text(encoding="utf-8") for path in folder.glob("*.html")}

@@ -38,7 +38,7 @@ def __getattr__(name: str) -> Any:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Register the plugin's key in pytest's configuration file."""
+    """Register the ini option `clusterkit_inventory`, which names the inventory that test clusters copy."""
     parser.addini(
         "clusterkit_inventory", "Name or path of the inventory that test clusters copy.", default="local"
     )
@@ -55,7 +55,7 @@ def task_queue() -> Iterator[TaskQueue]:
 
 @pytest.fixture(scope="session")
 def clusterkit_settings() -> dict[str, Any]:
-    """Return the inventory keys that differ in test clusters. Override this fixture, with session scope.
+    """Return inventory overrides for test clusters. To set some, redefine this fixture with session scope.
 
     The values must be JSON-serializable. Each replaces a whole key of the inventory, except that
     `environment` and `secrets` are merged by variable name.

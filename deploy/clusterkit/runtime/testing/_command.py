@@ -22,7 +22,9 @@ if TYPE_CHECKING:
 
 @contextlib.contextmanager
 def provided(kind: str, config: pytest.Config, settings: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """Yield the reply of `clusterkit fixture KIND`. If the command fails, fail the test with its output.
+    """Run `clusterkit fixture KIND` to set up a test resource, such as a cluster, and yield its JSON reply.
+
+    If the command fails, fail the test with the command's output.
 
     The command cleans up when its standard input closes, which also happens if pytest is killed.
     """

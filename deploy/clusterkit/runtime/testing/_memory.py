@@ -74,7 +74,7 @@ class Message:
         }
 
     def describe(self) -> SentTask:
-        """Return the message in the form that tests inspect."""
+        """Decode the message into a `SentTask`, for a test's assertions."""
         request = self.request()
         return SentTask(
             name=request["task"],
@@ -115,7 +115,10 @@ class _Channel(memory.Channel):
 
 
 class Transport(virtual.Transport):
-    """A transport that passes task messages to the transport option ``record``, and drops other messages."""
+    """A kombu transport that records task messages instead of sending them, and drops all other messages.
+
+    Each task message is passed to the callback in the transport option ``record``.
+    """
 
     Channel = _Channel
     driver_type = driver_name = "memory"
@@ -156,7 +159,10 @@ class Backend(KeyValueStoreBackend):
         return count
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **options: Any) -> None:
-        """Count a finished task of a chord. As on a cluster, the body also receives ignored results."""
+        """Count a chord's finished header task.
+
+        As on a real cluster, the chord's body receives the result even if the task has `ignore_result` set.
+        """
         if state == states.SUCCESS:
             self.store_result(request.id, result, state, request=request)
         super().on_chord_part_return(request, state, result, **options)

@@ -54,7 +54,7 @@ def recording() -> Iterator[TaskQueue]:
 
 
 class TaskQueue:
-    """The tasks that were sent during one test. A task runs only when the test says so, in the test's thread.
+    """Records the tasks sent during one test, and runs them on request in the test's thread.
 
     Arguments and results pass through the app's serializers. Tasks run in Celery's tracer, as on a worker, so
     task signals, handlers such as `on_failure`, and callbacks work. Delays, expiry, priorities, revokes, rate
@@ -90,7 +90,7 @@ class TaskQueue:
             count: The expected number of messages. Each retry is a message.
 
         Raises:
-            AssertionError: Another number of tasks match. The message lists the sent tasks.
+            AssertionError: The number of matches is not `count`. The error lists the sent tasks.
             TypeError: `task` is neither a task nor a name.
         """
         name = _name_of(task)
@@ -105,16 +105,16 @@ class TaskQueue:
         return found
 
     def assert_nothing_sent(self) -> None:
-        """Assert that no task was sent. For one kind of task, use `assert_sent` with `count=0`."""
+        """Assert that no task was sent at all. To check one task name, use `assert_sent` with `count=0`."""
         if self.sent:
             raise AssertionError(f"expected no task\n{_listing(self.sent)}")
 
     def run(self, signature: Signature) -> Any:
         """Send one task, such as `charge.s(7)`, run it and its retries, and return the deserialized result.
 
-        The tasks that it sends are recorded, but do not run until `drain`. Its own first message is left out
-        of `sent`. An ignored result is returned without serialization. If the task raises `Ignore`, or
-        replaces itself with a chain or a group, the result is None.
+        Any further tasks that the task sends are recorded in `sent`, but do not run until `drain`. The
+        message for `signature` itself is not recorded. An ignored result is returned without serialization.
+        If the task raises `Ignore`, or replaces itself with a chain or a group, the result is None.
 
         Raises:
             Exception: The exception with which the task failed, or `Reject`.

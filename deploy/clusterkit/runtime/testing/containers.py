@@ -66,13 +66,19 @@ _TIMEOUT: Final = 300
 
 @pytest.fixture
 def clusterkit_pool() -> str:
-    """Return the nodes' pool. Parametrize it: prefork (default), threads, asyncio, gevent, eventlet, solo."""
+    """Return the name of the Celery pool that the test's worker nodes use.
+
+    Parametrize this fixture to choose prefork (the default), threads, asyncio, gevent, eventlet or solo.
+    """
     return "prefork"
 
 
 @pytest.fixture
 def clusterkit_nodes() -> int:
-    """Return the number of worker nodes. Parametrize it with 1 (default) or 2. Each consumes every queue."""
+    """Return the number of worker nodes to start. Each node consumes from every queue.
+
+    Parametrize this fixture to choose 1 (the default) or 2.
+    """
     return 1
 
 
@@ -171,7 +177,7 @@ def celery_backend_cluster(celery_redis_backend: Any) -> Iterator[Any]:
 def _clusterkit_addresses(
     _clusterkit_images: dict[str, Any], celery_broker_cluster: Any, celery_backend_cluster: Any
 ) -> dict[str, str]:
-    """Return the /etc/hosts entries for the names in the worker nodes' cluster file."""
+    """Return the /etc/hosts entries with which worker containers find the broker and the result store."""
     names = _clusterkit_images["names"]
     return {
         names["brokers"]: celery_broker_cluster[0].container.ips.primary,

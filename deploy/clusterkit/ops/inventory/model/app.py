@@ -31,12 +31,12 @@ def joined(value: Any) -> Any:
 
 
 def locations(source: str) -> list[str]:
-    """Return the entries of `app_source` that are not requirements."""
+    """Return the paths and URLs in the `app_source` value ``source``, without its package requirements."""
     return [entry for entry in source.split(_SEPARATOR) if not _REQUIREMENT.match(entry)]
 
 
 def version_hint(entries: list[str]) -> str:
-    """Return a sentence to append to an error if one of ``entries`` could be a package name, else ""."""
+    """Return the hint to write `NAME==VERSION` if an entry looks like a bare package name, else ""."""
     names = [entry for entry in entries if _REQUIREMENT.fullmatch(f"{entry}==") and ".whl" not in entry]
     return f". For a package from the index, add a version: {names[0]}==VERSION" if names else ""
 

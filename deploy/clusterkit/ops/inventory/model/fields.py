@@ -56,7 +56,10 @@ def queue_name(value: str) -> str:
 
 
 def overlap(name: str, others: Iterable[str]) -> str:
-    """Return why queue ``name`` cannot exist beside one of the queues ``others``, or "" if it can."""
+    """Return an error message if a queue in ``others`` would also receive the tasks of queue ``name``.
+
+    Return "" if there is no such queue.
+    """
     for other in others:
         if name.endswith(f".{other}"):
             return f"queue {other!r} would also receive the tasks of {name!r}: Celery binds it to '#.{other}'"
