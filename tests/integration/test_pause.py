@@ -150,7 +150,8 @@ def test_every_pool_follows_the_record_without_a_command_and_after_a_reconnect(
     eventually(lambda: consumers() == {0}, what="the nodes have noticed the pauses", cluster=cluster)
     results = [app.send_task("promises.app.sleep_once", (0,), queue=queue) for queue in POOLS]
     cluster.make("broker-restart")
-    cluster.healthy()
+    # Not `cluster.healthy()`, which waits until every queue has a consumer.
+    eventually(lambda: cluster.status()["healthy"], what="the nodes have reconnected", cluster=cluster)
     assert [cluster.waiting(queue) for queue in POOLS] == [1] * len(POOLS)
     store.delete(*keys)
     assert [one.get(timeout=WAIT_TIMEOUT) for one in results] == [FIRST_DELIVERY] * len(POOLS)
