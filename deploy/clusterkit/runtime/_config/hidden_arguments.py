@@ -19,13 +19,20 @@ _PUNCTUATION: Final = str.maketrans("", "", "()[],'")
 
 def text(app: Celery, request: Any, field: str) -> str | None:
     """Return the caller's masking text for ``field`` ("args" or "kwargs"), or None if it is not masked."""
-    value, shown = request.get(field), request.get(f"{field}repr")
+    limit = getattr(app.amqp, f"{field}repr_maxsize")
+    return mask(request.get(field), request.get(f"{field}repr"), limit, app.conf)
+
+
+def mask(value: Any, shown: Any, limit: int = 1_024, settings: Any = None) -> str | None:
+    """Return the header ``shown`` if it masks the arguments ``value``, else None.
+
+    ``limit`` is the length at which Celery truncates such a header, and ``settings`` the app's configuration.
+    """
     if not value or not isinstance(shown, str):
         return None
     wanted = shown.translate(_PUNCTUATION)
-    limit = getattr(app.amqp, f"{field}repr_maxsize")
     # repr() gives the same text for most arguments, at a tenth of the cost of saferepr().
     if len(shown) < limit and "..." not in shown and repr(value).translate(_PUNCTUATION) == wanted:
         return None
-    generated = saferepr(value, limit, maxlevels=app.conf.get("task_repr_maxlevels", 3))
+    generated = saferepr(value, limit, maxlevels=(settings or {}).get("task_repr_maxlevels", 3))
     return None if generated.translate(_PUNCTUATION) == wanted else shown

@@ -130,7 +130,7 @@ class DeadLetter:
             reason=_X_DEATH_REASONS.get(_text(death.get("reason")), Reason.UNKNOWN),
             died=_datetime(death.get("time")),
             times=x_death.times(headers),
-            arguments=_described_arguments(message) or _arguments(payload, decoded.body),
+            arguments=_described_arguments(message, payload) or _arguments(payload, decoded.body),
             expires=_datetime(headers.get("expires", old.get("expires"))),
             failure=failure,
         )
@@ -242,14 +242,21 @@ def _payload(body: Any) -> Any:
         return None
 
 
-def _described_arguments(message: Message) -> str:
-    """Return the `argsrepr` and `kwargsrepr` headers of a non-JSON message, or "" for a JSON message.
+def _described_arguments(message: Message, payload: Any) -> str:
+    """Return the `argsrepr` and `kwargsrepr` headers if they must stand in for the arguments, else "".
 
-    The headers stand in for the arguments, because decoding a body such as a pickle may run code.
+    They must if the caller hid the arguments, or if the body is not JSON: decoding a pickle may run code.
     """
-    if message.properties.get("content_type") in {None, "application/json"}:
-        return ""
-    return readable(" ".join(_text(message.headers.get(name)) for name in _ARGUMENT_HEADERS).strip())
+    from clusterkit.runtime._config.hidden_arguments import mask  # noqa: PLC0415 - imports Celery
+
+    shown = [message.headers.get(name) for name in _ARGUMENT_HEADERS]
+    described = readable(" ".join(map(_text, shown)).strip())
+    try:
+        if isinstance(payload, list) and any(text is not None for text in map(mask, payload, shown)):
+            return described or HIDDEN
+    except RecursionError:  # the message may be malformed
+        return described
+    return "" if message.properties.get("content_type") in {None, "application/json"} else described
 
 
 def _arguments(payload: Any, body: bytes | str) -> str:

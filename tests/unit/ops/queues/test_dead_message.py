@@ -9,7 +9,7 @@ import pytest
 
 from clusterkit.ops.queues.transport import Message
 from clusterkit.runtime._config.x_death import DEATHS
-from clusterkit.runtime._queues.dead_message import DeadLetter, Reason, Selection
+from clusterkit.runtime._queues.dead_message import HIDDEN, DeadLetter, Reason, Selection
 from clusterkit.runtime._store.rejections import Rejection
 from clusterkit.runtime.errors import BadInputError
 
@@ -34,6 +34,20 @@ def test_parses_the_task_queue_and_reason() -> None:
 @pytest.mark.parametrize(("before", "times"), [(1, 3), (4, 6), ("many", 2), (None, 2)])
 def test_counts_deaths_before_a_replay(before: Any, times: int) -> None:
     assert dead_letter(**{DEATHS: before}).times == times
+
+
+@pytest.mark.parametrize(
+    ("args", "kwargs", "listed"),
+    [
+        ("('pin',)", "{'key': 1}", '["pin"] {"key": 1}'),
+        ("(***)", "{'key': 1}", "(***) {'key': 1}"),
+        ("('pin',)", "{***}", "('pin',) {***}"),
+        ("", "", HIDDEN),
+    ],
+)
+def test_lists_no_arguments_that_the_caller_hid(args: str, kwargs: str, listed: str) -> None:
+    found = dead_letter(b'[["pin"], {"key": 1}, {}]', argsrepr=args, kwargsrepr=kwargs)
+    assert found.arguments == found.to_json(redact=False)["arguments"] == listed
 
 
 def test_prefers_the_last_death_header() -> None:
