@@ -288,8 +288,7 @@ def _confirm_drop(cluster: Cluster, found: Survey, source: Source = DEAD, *, yes
     if yes:
         return
     question = f"Drop {found.matched} of {found.total} {source.noun}s of cluster {cluster.name!r}?"
-    command = cluster.make(f"{source.command}-drop", YES="yes")
-    refusal = BadInputError(question, next_step=f"to confirm: {command}")
+    refusal = BadInputError(question, next_step="to confirm, repeat the command with YES=yes")
     confirm(question, refusal, "nothing was dropped")
 
 
@@ -299,7 +298,7 @@ def _selected(
     if not (names or task or queue or reason or every):
         raise BadInputError(
             "no dead letters selected",
-            next_step="pass IDs, --task, --queue or --reason, or --all for all of them",
+            next_step="pass ID=, TASK=, QUEUE= or REASON=, or ALL=yes for all of them",
         )
     return Selection(tuple(names or ()), task, queue, reason)
 

@@ -213,7 +213,9 @@ def _load(name: str) -> Cluster:
 def _selection(
     names: list[str] | None, task: str, error: str, queue: str, since: str, until: str
 ) -> Selection:
-    start, end = _time("--since", since), _time("--until", until)
+    start, end = _time("SINCE=", since), _time("UNTIL=", until)
+    if start and end and start > end:
+        raise BadInputError(f"SINCE={since} is later than UNTIL={until}", next_step="swap the two values")
     return Selection(tuple(names or ()), task, queue, error=error, since=start, until=end, source=FAILURES)
 
 
@@ -226,7 +228,7 @@ def _time(option: str, text: str) -> datetime | None:
         time = datetime.fromisoformat(text)
     except ValueError:
         raise BadInputError(
-            f"{option} {text!r} is neither an age nor a time",
+            f"{option}{text!r} is neither an age nor a time",
             next_step="pass an age such as 30m, 2h or 7d, or a UTC time such as 2026-01-02T03:04",
         ) from None
     return time if time.tzinfo else time.replace(tzinfo=UTC)
@@ -236,6 +238,6 @@ def _required(selection: Selection, *, every: bool) -> Selection:
     if selection == Selection(source=FAILURES) and not every:
         raise BadInputError(
             "no failed tasks selected",
-            next_step="pass IDs, --task, --error, --queue, --since or --until, or --all for all of them",
+            next_step="pass ID=, TASK=, ERROR=, QUEUE=, SINCE= or UNTIL=, or ALL=yes for all of them",
         )
     return selection

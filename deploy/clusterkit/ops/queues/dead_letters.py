@@ -197,7 +197,7 @@ def _all_skipped(reasons: Counter[str], source: Source) -> UnknownTaskError:
     summary = "; ".join(f"{count} x {reason}" for reason, count in reasons.most_common())
     return UnknownTaskError(
         f"{reasons.total()} {source.noun}s not replayed: {summary}",
-        next_step="deploy a release that has the task, or pass --to QUEUE; --force replays unknown and"
+        next_step="deploy a release that has the task, or pass TO=QUEUE; FORCE=yes replays unknown and"
         " expired tasks anyway, and clears `expires`",
     )
 

@@ -339,11 +339,12 @@ class Selection:
     def check(self, found: Iterable[str]) -> None:
         """Raise `BadInputError` unless each requested id or id prefix identifies one id in ``found``."""
         found, noun = sorted(set(found)), self.source.noun
+        has_filters = self != Selection(self.names, source=self.source)
         for name in self.names:
             hits = [candidate for candidate in found if candidate.startswith(name)]
             if not hits:
                 raise BadInputError(
-                    f"there is no {noun} {name!r}",
+                    f"there is no {noun} {name!r}" + (" that matches the filters" if has_filters else ""),
                     next_step=f"run make {self.source.command}-list to list {noun}s",
                 )
             if len(hits) > 1 and name not in hits:

@@ -225,7 +225,7 @@ def retry(app: Celery, file: ClusterFile, source: Source, name: str, sent: str) 
             if reason := Destination({dead.task}, file.queues).skip_reason(dead):
                 raise BadInputError(
                     f"cannot retry {name!r}: {reason}",
-                    next_step="resend the message from the command line",
+                    next_step="use make failed-retry for a failed task, or make dlq-replay for a dead letter",
                 )
             is_sent |= results.resend(dead, dead.queue, publisher, reader)
     return is_sent

@@ -90,7 +90,7 @@ def test_commands_reject_undeployed_cluster_without_creating_secrets(
 @pytest.mark.parametrize("command", ["replay", "drop"])
 def test_dlq_commands_require_a_selection(command: str, call: Call) -> None:
     error = refused(call("dlq", command), BadInputError)
-    assert "--all for all of them" in error.next_step
+    assert "ALL=yes for all of them" in error.next_step
 
 
 @pytest.mark.parametrize(
@@ -98,7 +98,8 @@ def test_dlq_commands_require_a_selection(command: str, call: Call) -> None:
     [
         ("retry", "no failed tasks selected"),
         ("drop", "no failed tasks selected"),
-        ("retry --since yesterday", "--since 'yesterday' is neither an age nor a time"),
+        ("retry --since yesterday", "SINCE='yesterday' is neither an age nor a time"),
+        ("list --since 1h --until 2h", "SINCE=1h is later than UNTIL=2h"),
     ],
 )
 def test_failed_commands_refuse_a_missing_or_invalid_selection(
@@ -110,7 +111,7 @@ def test_failed_commands_refuse_a_missing_or_invalid_selection(
 def test_dlq_drop_requires_yes_without_a_terminal(inventory: Inventory) -> None:
     with pytest.raises(BadInputError, match="Drop 3 of 9 dead letters of cluster 'test'") as refusal:
         dlq._confirm_drop(inventory.load(), Survey(9, matched=3), yes=False)
-    assert "YES=yes" in refusal.value.next_step
+    assert "repeat the command with YES=yes" in refusal.value.next_step
     dlq._confirm_drop(inventory.load(), Survey(9, matched=3), yes=True)
 
 

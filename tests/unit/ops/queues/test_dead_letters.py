@@ -152,9 +152,9 @@ def test_replay_skips_messages_from_unknown_queues(cluster: Cluster, dead: DeadL
     done = replay(cluster, force=True)
     assert (done.queues, tags(dead.queued)) == ({"cpu": 1}, [1, 3, 4])
     assert done.left == {
-        "queue renamed is not in the inventory; pass --to QUEUE": 1,
-        "queue celery.dead is not in the inventory; pass --to QUEUE": 1,
-        "the original queue is unknown; pass --to QUEUE": 1,
+        "queue renamed is not in the inventory; pass TO=QUEUE": 1,
+        "queue celery.dead is not in the inventory; pass TO=QUEUE": 1,
+        "the original queue is unknown; pass TO=QUEUE": 1,
     }
     assert replay(cluster, to="io").queues == {"io": 3}
 

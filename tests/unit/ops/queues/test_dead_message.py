@@ -142,3 +142,8 @@ def test_prefix_must_be_unique_and_an_exact_name_wins() -> None:
         Selection(names=("b",)).check(names)
     with pytest.raises(BadInputError, match="no dead letter 'x'"):
         Selection(names=("x",)).check(names)
+
+
+def test_an_id_that_a_filter_excludes_is_not_reported_as_unknown() -> None:
+    with pytest.raises(BadInputError, match="no dead letter '12' that matches the filters"):
+        Selection(("12",), task="other").check([])
