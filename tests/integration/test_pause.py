@@ -14,9 +14,10 @@ from everypool import POOLS
 from harness import WAIT_TIMEOUT, LocalCluster, eventually
 
 from clusterkit.ops.operations import pause
-from clusterkit.ops.queues import removal
+from clusterkit.ops.queues import dead_letters, removal
 from clusterkit.ops.remote import metrics, session
 from clusterkit.runtime._config import pauses
+from clusterkit.runtime._queues.dead_message import FAILURES, Selection
 from clusterkit.runtime.errors import BadInputError
 
 SETTINGS = everypool.SETTINGS
@@ -119,6 +120,12 @@ def test_the_commands_know_of_a_pause(cluster: LocalCluster, app: Celery, operat
     login, paused = metrics.login(cluster.model), 'clusterkit_queue_paused{queue="solo"} 1.0'
     eventually(lambda: paused in metrics.read(cluster.model, login), what="the metric", cluster=cluster)
     assert cluster.waiting("solo") == 1, "the task, and no probe"
+
+    failed = app.send_task("promises.app.fail_until", [gate := uuid(), []], queue="threads")
+    selection = Selection((failed.id,), source=FAILURES)
+    eventually(lambda: list(dead_letters.read(cluster.model, selection, print)), what="the failure is kept")
+    operator.backend.client.set(f"clusterkit:executions:{gate}", 1, ex=3600)
+    assert "the bank is down" in cluster.make("failed-retry", f"ID={failed.id}", "TO=solo").stderr
 
     change(cluster, "solo", paused=False)
     assert app.AsyncResult(submitted.stdout.strip()).get(timeout=WAIT_TIMEOUT) == 7

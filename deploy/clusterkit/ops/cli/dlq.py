@@ -214,6 +214,8 @@ def replay_selected(loaded: Cluster, selection: Selection, *, to: str, force: bo
     with audited(loaded), Progress(title, ["Replay"], stderr) as progress:
         progress.start("Replay")
         done = dead_letters.replay(loaded, selection, to=to, force=force, report=progress.doing)
+    for pause in dead_letters.pauses_of(loaded, done.queues):
+        warn(f"the tasks will wait, because {pause}")
     if as_json:
         counts = {"replayed": done.number, "queues": dict(done.queues), "left": dict(done.left)}
         print_json(counts if selection.source == DEAD else counts | {"succeeded": done.succeeded})

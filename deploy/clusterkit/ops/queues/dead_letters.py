@@ -11,6 +11,8 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
 
+from redis.exceptions import RedisError
+
 from clusterkit.ops.queues.files import Writer
 from clusterkit.ops.queues.transport import (
     Message,
@@ -22,9 +24,11 @@ from clusterkit.ops.queues.transport import (
     connected,
     interruptible,
 )
+from clusterkit.runtime._config import pauses
 from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._queues.dead_message import DEAD, FAILURES, DeadLetter, Selection, Source
 from clusterkit.runtime._queues.replay import Destination, Report, Results, with_reasons
+from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.errors import (
     BadInputError,
     ClusterkitError,
@@ -34,7 +38,7 @@ from clusterkit.runtime.errors import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Collection, Iterator
     from pathlib import Path
 
     from clusterkit.ops.inventory.model import Cluster
@@ -274,3 +278,10 @@ def show(cluster: Cluster, name: str, warn: Report, source: Source = DEAD) -> li
     selection.check(dead.name for dead in found)
     exact = selection.exact(dead.name for dead in found)
     return [dead for dead in found if dead.name in exact]
+
+
+def pauses_of(cluster: Cluster, queues: Collection[str]) -> list[pauses.Pause]:
+    """Return the pauses of ``queues``, or an empty list if the result store is unreachable."""
+    with contextlib.suppress(RedisError, OSError), store_client(_file(cluster), retry_for=0) as store:
+        return list(pauses.read(store, queues).values())
+    return []
