@@ -9,7 +9,6 @@ per message, which limits the worker to ten tasks per second.
 from __future__ import annotations
 
 import contextlib
-import math
 import threading
 import time
 from collections import deque
@@ -31,10 +30,14 @@ _MAX_WAITING = 10_000
 #: Seconds after which a send counts as stuck, and later events use a new connection.
 _STUCK_AFTER = 30.0
 _RECONNECT_DELAY = 1.0
-#: Seconds for which task events are collected into one message, and the maximum per message.
-FLUSH_DELAY, _MAX_PER_MESSAGE = 0.05, 100
+#: Seconds for which task events are collected into one message.
+FLUSH_DELAY = 0.05
+#: The most task events per message of `GreenDispatcher`, and of `BufferedDispatcher`.
+_MAX_PER_MESSAGE, _MAX_BUFFERED = 100, 300
 #: Characters of encoded events after which a new message starts: those of about one full batch.
 _MAX_ENCODED = 100_000
+#: The keyword arguments of Celery's ``send`` that are not fields of the event. Workers pass none of them.
+_SEND_OPTIONS = frozenset({"blind", "utcoffset", "retry", "retry_policy", "Event"})
 #: Seconds that a stopping worker waits for its last events to be sent.
 _SHUTDOWN_TIMEOUT = 1.0
 
@@ -50,33 +53,46 @@ def without_confirms(connection: kombu.Connection) -> kombu.Connection:
 
 
 class BufferedDispatcher(celery.events.dispatcher.EventDispatcher):
-    """An event dispatcher that saves CPU time by sending up to 100 task events per message (Celery: 24).
+    """An event dispatcher that saves CPU time by sending up to 300 task events per message (Celery: 24).
 
     In Celery 5.7, the pool thread that fills the buffer also sends it, while the worker's loop reads the same
     connection. py-amqp is not thread-safe, so the worker can hang. Here, pool threads only add to the buffer.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, buffer_limit=_MAX_PER_MESSAGE, **kwargs)
+        super().__init__(*args, buffer_limit=_MAX_BUFFERED, **kwargs)
         self._loop_thread = threading.get_ident()
         #: The unsent task events. An entry is one of Celery's dicts, or the events of a batch as JSON
         #: objects with commas between them. One list keeps them in order: Flower shows RETRY for a task whose
         #: retry event arrives after its success.
         self.task_events: list[dict[str, Any] | str] = self._group_buffer["task"]
+        self._update_common_fields()
+
+    def _update_common_fields(self) -> None:
+        self._common = {"hostname": self.hostname, "utcoffset": utcoffset(), "pid": self.pid}
         #: The fields that all events have, as JSON without braces.
-        self.common_fields = self._common_fields()
+        self.common_fields = str(json.dumps(self._common)[1:-1])
 
-    @property
-    def buffer_limit(self) -> float:
-        """The number of buffered events at which ``send`` flushes them in the calling thread."""
-        return self._limit if threading.get_ident() == self._loop_thread else math.inf
-
-    @buffer_limit.setter
-    def buffer_limit(self, limit: float) -> None:
-        self._limit = limit
-
-    def _common_fields(self) -> str:
-        return str(json.dumps({"hostname": self.hostname, "utcoffset": utcoffset(), "pid": self.pid})[1:-1])
+    def send(self, type: str, *args: Any, **fields: Any) -> Any:  # noqa: A002 - Celery's name
+        """Buffer a task event, with less CPU time than Celery needs. Send any other event at once."""
+        is_buffered = type.startswith("task-") and "task" in self.buffer_group
+        if args or not is_buffered or not _SEND_OPTIONS.isdisjoint(fields):
+            return super().send(type, *args, **fields)
+        if self.enabled and (not self.groups or "task" in self.groups):
+            self.task_events.append(
+                {
+                    **self._common,
+                    "clock": self.clock.forward(),
+                    "timestamp": time.time(),
+                    "type": type,
+                    **fields,
+                }
+            )
+            if len(self.task_events) >= self.buffer_limit and threading.get_ident() == self._loop_thread:
+                self.flush()
+            elif self.on_send_buffered:
+                self.on_send_buffered()
+        return None
 
     def extend_buffer(self, other: Any) -> None:
         """Take over the unsent events of the previous connection's dispatcher."""
@@ -84,14 +100,14 @@ class BufferedDispatcher(celery.events.dispatcher.EventDispatcher):
         self.task_events += other._group_buffer["task"]
 
     def _publish(self, event: Any, producer: Any, routing_key: str, *args: Any, **options: Any) -> None:
+        self._update_common_fields()  # daylight saving time changes the offset
         if not isinstance(event, list):
             super()._publish(event, producer, routing_key, *args, **options)
             return
         if str not in map(type, event):
-            for start in range(0, len(event), _MAX_PER_MESSAGE):
-                super()._publish(event[start : start + _MAX_PER_MESSAGE], producer, routing_key)
+            for start in range(0, len(event), _MAX_BUFFERED):
+                super()._publish(event[start : start + _MAX_BUFFERED], producer, routing_key)
             return
-        self.common_fields = self._common_fields()  # daylight saving time changes the offset
         entries, size = [], 0
         for position, entry in enumerate(event, 1):
             entries.append(entry)

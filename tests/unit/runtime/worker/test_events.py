@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 from celery import Celery
+from celery.events import EventDispatcher
 
 from clusterkit.runtime._compat import events
 from clusterkit.runtime._compat.events import BufferedDispatcher, GreenDispatcher
@@ -98,14 +99,27 @@ def test_limits_the_number_of_events_per_message(producers: list[Producer]) -> N
     assert producers[0].messages == 3
 
 
-def test_the_buffered_dispatcher_sends_a_hundred_events_per_message(producers: list[Producer]) -> None:
+def test_the_buffered_dispatcher_sends_300_events_per_message(producers: list[Producer]) -> None:
     app = Celery("unit", broker="memory://", set_as_current=False)
     sender = BufferedDispatcher(app.connection_for_write(), app=app, hostname="cpu@h1", buffer_group=["task"])
-    for _ in range(250):
+    for _ in range(750):
         sender.send("task-received")
-    assert (producers[0].messages, len(producers[0].sent)) == (2, 200)
+    assert (producers[0].messages, len(producers[0].sent)) == (2, 600)
     sender.flush()
-    assert len(producers[0].sent) == 250
+    assert len(producers[0].sent) == 750
+
+
+@pytest.mark.parametrize("options", [{}, {"groups": ["worker"]}, {"groups": ["task"]}, {"enabled": False}])
+def test_buffers_the_same_task_events_as_celery(options: dict[str, Any]) -> None:
+    def buffered(kind: Any) -> list[dict[str, Any]]:
+        app = Celery("unit", broker="memory://", set_as_current=False)
+        sender = kind(app.connection_for_write(), app=app, buffer_group=["task"], **options)
+        sender.send("task-started", uuid="1")
+        sender.send("task-custom", retry=True, timestamp=1.0)
+        sender.send("task-succeeded", uuid="1", timestamp=2.0)
+        return [one | {"timestamp": min(one["timestamp"], 3)} for one in sender._group_buffer["task"]]
+
+    assert buffered(BufferedDispatcher) == buffered(EventDispatcher)
 
 
 def test_a_pool_thread_leaves_the_event_connection_to_the_loop(producers: list[Producer]) -> None:
@@ -117,10 +131,10 @@ def test_a_pool_thread_leaves_the_event_connection_to_the_loop(producers: list[P
         on_send_buffered=lambda: wakeups.append(None),
     )
     with ThreadPoolExecutor(4) as pool:
-        list(pool.map(sender.send, ["task-started"] * 250))
-    assert (producers[0].messages, len(wakeups)) == (0, 250)
+        list(pool.map(sender.send, ["task-started"] * 750))
+    assert (producers[0].messages, len(wakeups)) == (0, 750)
     sender.flush()
-    assert (producers[0].messages, len(producers[0].sent)) == (3, 250)
+    assert (producers[0].messages, len(producers[0].sent)) == (3, 750)
 
 
 def test_does_not_send_events_of_disabled_groups(producers: list[Producer]) -> None:
