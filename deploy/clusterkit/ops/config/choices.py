@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 def check(cluster: Cluster, manifest: dict[str, Any]) -> None:
     """Raise `ReleaseError` if the app conflicts with the inventory's `serializers` or `result_backend`.
 
-    ``manifest`` describes the imported app. On hosts, the import check does the same validation.
+    ``manifest`` describes the imported app. Hosts repeat this validation when they install a release.
     """
     try:
         app_choices.check(

@@ -107,8 +107,8 @@ def _check_not_paused(cluster: Cluster, queue: str, to: str) -> None:
     if pause:
         raise BadInputError(
             f"cannot remove a paused queue; {pause}",
-            next_step=f"run {cluster.make('queue-resume', QUEUE=queue)}, then repeat this command;"
-            f" if the tasks must not run yet, pause queue {to} first",
+            next_step=f"removal moves the tasks to queue {to}, so pause that queue if they must not run yet."
+            f" Then run {cluster.make('queue-resume', QUEUE=queue)}, and repeat this command",
         )
 
 

@@ -146,7 +146,7 @@ def _filled_in(
     groups = {name: content.get(name) or {} for name in users}
     for name, group in groups.items():
         if not isinstance(group, dict):
-            raise store.damaged(f"{name} is not a mapping of users")
+            raise store.damaged(f"{name} is not a mapping of users to passwords")
     complete = {
         **content,
         **{

@@ -195,8 +195,8 @@ def disconnect() -> None:
 def locked(cluster: Cluster, entry: AuditEntry, owns: Callable[[str], bool]) -> Iterator[None]:
     """Hold the cluster lock on the hosts. Download the deployment state first, and upload it at the end.
 
-    ``entry`` is this command's audit entry. If the hosts have no state yet, this checkout's is uploaded only
-    if ``owns`` returns true for each host's CA certificate.
+    ``entry`` is this command's audit entry. If the hosts have no state yet, upload the local state, but only
+    if the hosts belong to this cluster. ``owns`` decides that from each host's CA certificate.
 
     Raises:
         BusyError: another command has the lock.

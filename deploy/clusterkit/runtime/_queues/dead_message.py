@@ -243,9 +243,10 @@ def _payload(body: Any) -> Any:
 
 
 def _described_arguments(message: Message, payload: Any) -> str:
-    """Return the `argsrepr` and `kwargsrepr` headers if they must stand in for the arguments, else "".
+    """Return the text to display instead of the task's arguments, or "" if they can be shown.
 
-    They must if the caller hid the arguments, or if the body is not JSON: decoding a pickle may run code.
+    The text is from the `argsrepr` and `kwargsrepr` headers. It is used if the caller hid the arguments, or
+    if the body is not JSON: decoding a pickle may run code.
     """
     from clusterkit.runtime._config.hidden_arguments import mask  # noqa: PLC0415 - imports Celery
 

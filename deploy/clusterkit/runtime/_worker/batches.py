@@ -369,7 +369,7 @@ class Batches:
         self._requested = 0
 
     def requests(self) -> Iterator[Any]:
-        """Yield the requests and deliveries that wait for a process or were sent to one."""
+        """Yield each task that waits for a pool process or is in one, as a `Request` or a raw `Delivery`."""
         yield from self._waiting
         for batch in self._running.values():
             yield from batch.requests

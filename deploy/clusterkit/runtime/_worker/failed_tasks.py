@@ -85,7 +85,7 @@ class KeptRequest(BaseRequest):
             return super().on_failure(exc_info, *args, **options)
 
     def on_timeout(self, soft: bool, timeout: float) -> None:  # noqa: FBT001 - Celery's signature
-        """Handle a time limit. The hard limit is a final failure only if the message is not requeued."""
+        """Handle a time limit. After a hard limit, copy the message to `celery.failed` unless requeued."""
         with self._keeping(TimeLimitExceeded(timeout), ""):
             super().on_timeout(soft, timeout)
 
