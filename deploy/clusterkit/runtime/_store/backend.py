@@ -110,6 +110,18 @@ def tasks_of(result: Any) -> Iterator[Any]:
         yield from tasks_of(one) if isinstance(one, ResultSet) else [one]
 
 
+def _mark_finished_groups(group: Any) -> None:
+    """Mark ``group`` and its nested groups as ready if all their members are.
+
+    Celery 5.7 never does so if this process had received all results before it created the group's object.
+    """
+    for one in group.results:
+        if isinstance(one, ResultSet):
+            _mark_finished_groups(one)
+    if group.results and not group.on_ready.ready and all(one.on_ready.ready for one in group.results):
+        group.on_ready()
+
+
 class Backend(EncodingBackend):
     """Result backend for task states and revokes. With Sentinel, each write waits for a replica."""
 
@@ -125,6 +137,7 @@ class Backend(EncodingBackend):
         for one in tasks_of(result):
             if one.ignored:
                 one.on_ready(one)
+        _mark_finished_groups(result)
         return super().iter_native(result, **options)  # type: ignore[no-any-return]
 
     def mget(self, keys: list[Any]) -> Any:

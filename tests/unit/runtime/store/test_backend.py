@@ -192,6 +192,19 @@ def test_worker_and_producer_acls_allow_their_commands(store: Store) -> None:
         assert AsyncResult(grouped.results[0].id, app=producer).state == "PENDING"
 
 
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_joins_a_group_whose_results_arrived_before_it_was_restored(store: Store, is_nested: bool) -> None:
+    worker, producer = store.app("worker").backend, store.app("producer")
+    ids = [f"early-{is_nested}-{number}" for number in range(2)]
+    for number, task_id in enumerate(ids):
+        worker.mark_as_done(task_id, number)
+        producer.backend.result_consumer.on_state_change(worker.get_task_meta(task_id), None)
+    restored = producer.GroupResult("inner", [producer.AsyncResult(one) for one in ids])
+    if is_nested:
+        restored = producer.GroupResult("outer", [restored])
+    assert restored.join_native(timeout=60) == ([[0, 1]] if is_nested else [0, 1])
+
+
 def test_a_result_that_is_too_large_is_a_failure(store: Store) -> None:
     worker, producer = store.app("worker"), store.app("producer")
     with start_worker(worker, pool="solo", perform_ping_check=False):
