@@ -44,7 +44,10 @@ def main() -> None:
     if options.resume:
         result = client.restore(app, options.resume)
         if len(result) != len(plan):
-            raise BadInputError(f"group {options.resume} has {len(result)} tiles, not {len(plan)}")
+            raise BadInputError(
+                f"group {options.resume} has {len(result)} tiles, not {len(plan)}",
+                next_step="pass the --width, --height and --tile of the interrupted run",
+            )
     else:
         result = group(mandelbrot_tile.s(**arguments) for arguments in plan.values()).apply_async()
         result.save()

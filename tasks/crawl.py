@@ -276,6 +276,6 @@ def _port(url: httpx.URL) -> int:
 
 
 def _same_site(one: httpx.URL, other: httpx.URL) -> bool:
-    """Return whether two URLs have the same host and port. The default HTTP and HTTPS ports are equal."""
+    """Return whether two URLs have the same host and port. If both use a default port, compare only hosts."""
     same_port = _port(one) == _port(other) or (one.port is None and other.port is None)
     return one.host == other.host and same_port

@@ -152,7 +152,7 @@ def find_file(cluster: str) -> Path:
 
 
 def _check_trusted(file: Path) -> None:
-    """Raise `NoClusterError` if another user could have written `file` to redirect tasks, as in `/tmp`."""
+    """Raise `NoClusterError` if another user could have written `file` to point at their own broker."""
     for path in (file.parent.parent, file.parent, file):
         found = path.stat()
         if not {found.st_uid, path.lstat().st_uid} <= {os.geteuid(), 0}:
@@ -386,7 +386,7 @@ def _in_order(group: ResultSet, values: dict[str, Any]) -> list[Any]:
 
 
 def _raise_if_never_started(group: ResultSet) -> None:
-    """If a task before `group` or a nested group has failed, raise its error: the group will never run."""
+    """Raise the error of any failed task that precedes `group`, or one of its nested groups, in a chain."""
     parent = getattr(group, "parent", None)
     while parent is not None:
         parent.maybe_throw()

@@ -107,7 +107,7 @@ class PublishTimeoutError(ClusterkitError, OperationalError):
 
 
 class NoClusterError(ClusterkitError):
-    """No usable cluster file exists: the cluster name is wrong, or this machine never deployed it."""
+    """No usable file with the cluster's addresses and credentials was found, e.g. because of a wrong name."""
 
     exit_code = 13
 

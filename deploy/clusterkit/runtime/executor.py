@@ -155,8 +155,8 @@ def _settle(futures: list[CallFuture[Any]], values: list[Any], errors: dict[int,
 class _Calls:
     """The unsent calls of one `ClusterExecutor.map`.
 
-    `items` holds arguments that are not encoded yet, and `chunks` holds (JSON text, call count) pairs. If
-    `flat` is true, each item is its call's only argument. `common` is the JSON of arguments for every call.
+    `items` has each call's arguments or, if `flat` is true, each call's only argument. `chunks` has already
+    encoded calls as (JSON text, call count) pairs. `common` is the JSON of arguments that all calls share.
     """
 
     def __init__(
@@ -315,7 +315,7 @@ class _Work:
         self._seconds[function] = each if before is None else before + (each - before) * _SMOOTHING
 
     def next_chunk(self, in_flight: int, processes: int, waited: float) -> Chunk | None:
-        """Return the next chunk of calls to send, or None if nothing should be sent now.
+        """Return the next chunk (the calls for one message), or None if nothing should be sent now.
 
         `in_flight` is the number of sent chunks without a result, and `waited` is the age in seconds of the
         oldest of them. `processes` is the number of worker processes that have returned results.

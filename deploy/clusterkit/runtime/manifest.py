@@ -1,4 +1,4 @@
-"""Exposes `_deploy.manifest` under a module name that is the same in every version of clusterkit."""
+"""Prints an app's task names, queues and settings as JSON. Deployments run this module: do not rename it."""
 
 from clusterkit.runtime._deploy.manifest import main, manifest
 

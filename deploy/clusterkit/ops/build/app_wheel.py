@@ -139,8 +139,8 @@ def build(folder: Path, target: Path, python: str = sys.executable) -> Path:
 def _link_repository(folder: Path, copy: Path) -> None:
     """Link ``copy`` to the git repository of ``folder``, because some builds read their version from git.
 
-    ``copy`` lacks the inventories, so it gets its own git index that marks them skip-worktree. Otherwise
-    setuptools-scm would see a modified tree and add the date to the version.
+    ``copy`` is a copy of the project without its Ansible inventories. A separate git index marks those files
+    skip-worktree; otherwise setuptools-scm would see them as deleted and add the date to the version.
     """
     if "version" in plain_folder.pyproject(folder).get("project", {}) or not (folder / CLUSTERS).is_dir():
         (copy / ".git").symlink_to(folder / ".git")
@@ -189,7 +189,7 @@ def _has_build_requirements(folder: Path) -> bool:
 
 
 def _uses_uv(folder: Path) -> bool:
-    """Return whether the project has uv settings or a uv.lock, and so may need uv-only package sources."""
+    """Return whether the project has a `[tool.uv]` table in its pyproject.toml, or uses a uv.lock."""
     found = lock(folder)
     return "uv" in plain_folder.pyproject(folder).get("tool", {}) or (
         found is not None and found.name == "uv.lock"

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def pack(cluster: Cluster) -> str:
-    """Archive the RabbitMQ packages for the brokers. Return the path, or "" if the setting is empty."""
+    """Archive the packages or apt source in `rabbitmq_packages`. Return the archive's path; "" if unset."""
     source = cluster.rabbitmq_packages
     if not source:
         return ""

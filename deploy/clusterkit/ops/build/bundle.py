@@ -133,6 +133,6 @@ def read(path: Path) -> Bundle:
             metadata = json.load(file)
     except (OSError, tarfile.TarError) as error:
         raise PreflightError(
-            f"{path} is not a bundle: {error}", next_step="create one with make bundle"
+            f"{path} is not a bundle of Debian packages: {error}", next_step="create one with make bundle"
         ) from error
     return Bundle(path, metadata["release"], metadata["architecture"], tuple(metadata["packages"].split()))

@@ -136,10 +136,11 @@ def _channel() -> str:
 
 
 def download(packages: Mapping[str, str], folder: Path) -> dict[Path, str]:
-    """Download and verify ``packages``; return each file with its hash. Raises like `install`.
+    """Download ``packages`` (URL path -> SHA-256) into ``folder``. Return the SHA-256 of each file by path.
 
-    rattler is not used here: it unpacks an archive before checking its hash, and has no connect timeout.
+    Raise `UnavailableError` if a download fails, and `PreflightError` if a hash does not match.
     """
+    # rattler's downloader unpacks an archive before checking its hash, and has no connect timeout.
     channel = _channel()
     try:
         # The default context trusts the system's CAs and SSL_CERT_FILE; httpx reads the proxy variables.

@@ -47,10 +47,10 @@ def is_conflict(error: ToolError) -> bool:
 def explain(
     error: ToolError, without: Callable[[tuple[str, ...]], object], target: Target, app: App
 ) -> ReleaseError:
-    """Return the error to show for uv's failure ``error``.
+    """Convert uv's failure ``error`` into an error that lists the dependency conflicts and their fixes.
 
-    uv stops at the first conflict. To find the others, this calls ``without``, which must resolve again while
-    ignoring the named packages, and raise `ToolError` if that fails too.
+    uv reports only the first conflict, so the callback ``without(names)`` is used to find the others. It must
+    rerun uv without the packages ``names``, and raise `ToolError` if uv fails again.
     """
     if not is_conflict(error):
         compiling = "The build backend returned an error" in error.output

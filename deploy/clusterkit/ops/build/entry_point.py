@@ -1,4 +1,4 @@
-"""Detect old releases that lack `clusterkit.runtime.entry`, so that a rollback can still run them."""
+"""Check which features a release built by an older clusterkit supports, for example before a rollback."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def is_in(state_dir: Path, release_id: str) -> bool:
-    """Return whether a release has `clusterkit.runtime.entry`. Assume so if the release has no archive."""
+    """Return whether a release has the module `clusterkit.runtime.entry`; True if its archive is missing."""
     return _has(state_dir, release_id, "entry.py")
 
 
@@ -32,11 +32,9 @@ def _has(state_dir: Path, release_id: str, module: str) -> bool:
 
 
 def check_keys(cluster: Cluster, release_id: str) -> None:
-    """Raise `ReleaseError` if an old release does not support a setting that the inventory uses.
+    """Raise `ReleaseError` if the release was built by a clusterkit too old for the inventory's settings.
 
-    The settings are `serializers`, `result_backend: app`, `beat_scheduler: app` and `pool: asyncio`. The old
-    workers would, for example, dead-letter other serializers' messages, or store results where no caller
-    reads them.
+    The settings checked are `serializers`, `result_backend: app`, `beat_scheduler: app` and `pool: asyncio`.
     """
     used = {
         "serializers": bool(cluster.serializers),

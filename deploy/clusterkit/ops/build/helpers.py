@@ -1,6 +1,6 @@
 """Select the wheels for Flower and the metrics exporter.
 
-These helpers do not import the app. They get clusterkit's pinned versions, whatever the app requires.
+Neither service imports the app, so both use the package versions that clusterkit pins, not the app's.
 """
 
 from __future__ import annotations

@@ -48,7 +48,7 @@ class Interpreter:
         return f"python-{self.version}-{hashlib.sha256(inputs.encode()).hexdigest()[:12]}"
 
     def archive(self) -> Path:
-        """Return a cached ``.tar.gz``. To install it, unpack it anywhere and run its ``relocate.py``.
+        """Return a cached ``.tar.gz`` of this Python. To install it, unpack it and run its ``relocate.py``.
 
         Raises:
             ReleaseError: the download failed, or the cache is not writable.
@@ -95,10 +95,10 @@ def pinned(python: str, machine: str) -> Interpreter | None:
 
 @functools.cache
 def executable(python: str) -> str:
-    """Return the path of an interpreter on this machine that builds wheels for ``python`` (``3.13``).
+    """Return the path of a local interpreter of version ``python`` (``3.13``), downloading it if needed.
 
-    If that version is unavailable, return the running interpreter, which suffices for pure Python. Callers
-    check the tags of the wheel. Raises `PreflightError` if a download does not have its pinned hash.
+    If that version is unavailable, return `sys.executable`; callers must therefore check that the wheels they
+    build are compatible with the hosts. Raise `PreflightError` if a download has the wrong hash.
     """
     is_other = sys.platform == "linux" and not platform.python_version().startswith(f"{python}.")
     if is_other and (found := pinned(python, platform.machine())):

@@ -25,10 +25,10 @@ _IMPORT: Final = re.compile(r"^[ \t]*(?:from|import)[ \t]+(\w+)", re.MULTILINE)
 
 
 def excluded(folder: Path, names: Iterable[str], *, top: bool) -> set[str]:
-    """Return the ``names`` in ``folder`` that are not source files. ``top`` is true in the project root.
+    """Return the ``names`` in ``folder`` that must not be deployed. ``top`` is true in the project root.
 
-    ``.env`` files do not count as source: they hold local settings and passwords, which must not be deployed.
-    Neither do the clusters' inventories.
+    These are build artifacts, virtual environments, Ansible inventories, and ``.env`` files, which hold local
+    settings and passwords.
     """
     known = _ARTIFACTS | _TOP_LEVEL_ARTIFACTS if top else _ARTIFACTS
     return {
@@ -54,7 +54,7 @@ def _holds_inventories(path: Path) -> bool:
 
 
 def is_private(folder: Path, name: str) -> bool:
-    """Return whether the path ``name`` in the project ``folder`` is in a cluster's inventory or state."""
+    """Return whether the path ``name``, relative to ``folder``, is inside an inventory or `.cluster/`."""
     path = Path(name)
     return STATE_DIRECTORY in path.parts or any(
         parent.name == CLUSTERS.name and _holds_inventories(folder / parent) for parent in path.parents

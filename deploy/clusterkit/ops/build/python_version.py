@@ -1,7 +1,7 @@
 """Choose the Python that runs the app on each kind of host, and build the app's wheel for it.
 
-A host's own Python is used if it fits. Otherwise the release gets the fitting interpreter whose version is
-closest to the host's: for ``>=3.12`` that is the oldest one, for which the most packages have wheels.
+A host's own Python is used if it satisfies the app and the inventory. Otherwise the release bundles the
+closest version that does. For example, an app that requires ``>=3.12`` gets 3.12 on a host that has 3.11.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class Wanted:
             versions = " or ".join(sorted({one.python for one in allowed or offered}))
             change = "set python in the inventory to" if allowed else "make the app's requires-python allow"
             raise ReleaseError(
-                f"no Python for {host.machine} fits: {', and '.join(wanted)}",
+                f"no Python for {host.machine} meets the requirements: {', and '.join(wanted)}",
                 next_step=f"{change} {versions}",
             )
         for specifier in self.preferred:
@@ -120,8 +120,8 @@ def of_version_file(folder: Path) -> str:
 def of_packages(requirements: tuple[str, ...], cache: Path) -> tuple[str, ...]:
     """Return the ``requires-python`` specifiers of the packages that limit the app's Python version.
 
-    Those are the first entry of ``requirements`` and each entry pinned with ``==``. For other packages, the
-    resolver can choose a compatible version. Results are cached in the folder ``cache``.
+    Only the first of ``requirements`` and those pinned with ``==`` are looked up. The others set no limit,
+    because uv can pick a version of them that suits the chosen Python. ``cache`` is a folder for the results.
     """
     requirements = tuple(
         one for one in requirements if canonicalize_name(Requirement(one).name) not in wheels.RUNTIME_NAMES

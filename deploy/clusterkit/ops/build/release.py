@@ -1,8 +1,8 @@
 """Build a release on the control machine: archives of wheels that hosts install without a package index.
 
-A release contains the app, the clusterkit runtime and their dependencies. Its id is a digest of the contents,
-so an unchanged app gives the same release. It has one archive per Python version and architecture of the
-hosts. The archive also has the wheels of Flower, and an interpreter if the host's does not fit the app.
+A release contains the app, the clusterkit runtime, Flower and their dependencies. It also bundles Python if
+the app cannot use the host's own. There is one archive per Python version and architecture of the hosts. The
+release's id is a digest of its contents, so rebuilding an unchanged app gives the same id.
 """
 
 from __future__ import annotations
@@ -157,15 +157,15 @@ def check_pools(cluster: Cluster, built: Release) -> None:
             raise ReleaseError(
                 f"release {built.id} was built without {missing}, but a worker node now uses that pool",
                 next_step=f"change that node's pool back, or run {cluster.make('cluster-release')} to build a"
-                " release for it; APP_SOURCE= selects an older version of the app",
+                " release with the missing package (APP_SOURCE= selects the app version to build)",
             )
 
 
 def is_outdated(cluster: Cluster, release_id: str) -> bool:
     """Return whether a release must be rebuilt to match the inventory.
 
-    That is the case if it lacks a pool's package, such as gevent, or does not satisfy the inventory's
-    `python` or `dependency_overrides`.
+    A rebuild is needed if a worker pool requires a package that the release lacks, such as gevent, or if the
+    release does not satisfy the `python` or `dependency_overrides` setting.
     """
     overrides = {canonicalize_name(one.name): one for one in map(Requirement, cluster.dependency_overrides)}
     archives = existing(cluster, release_id, targets_of(cluster, release_id)).archives
@@ -208,9 +208,9 @@ def _built_before(known: Path, targets: Collection[Target]) -> Release | None:
 
 
 def _same_siblings(resolved: Path, app: App) -> bool:
-    """Return whether the dependency resolution cached in the file ``resolved`` can apply to ``app``.
+    """Return whether the dependency versions cached in the file ``resolved`` can be reused for ``app``.
 
-    A resolution that includes other local projects applies only to an app in the same folder as before.
+    Return False if the app depends on other local projects, as in a monorepo, and its folder has changed.
     """
     recorded = json.loads(resolved.read_text()) if resolved.exists() else {}
     return not recorded.get("beside") or recorded.get("app") == str(app.folder)

@@ -48,7 +48,7 @@ def replace_prefix(content: bytes, placeholder: bytes, prefix: bytes, *, binary:
 def _configure(path: Path, placeholder: str, prefix: Path) -> None:
     """Rewrite the sysconfig data at ``path`` for ``prefix``, without conda's compiler and linker paths.
 
-    With conda's flags, an extension would search a folder in the builder's home directory on every host.
+    Otherwise, C extensions built with this Python would search for libraries in a path of the build machine.
     """
     option = r"-B |-isystem |-I|-L|-Wl,-rpath(-link)?,"
     flags = re.compile(rf"({option}){re.escape(placeholder)}\S*")

@@ -1,7 +1,8 @@
 """Choose the versions of the app's dependencies with uv.
 
-In order of precedence: `dependency_overrides`, the app's requirements, the app's lock file, clusterkit's lock
-file, the newest release. clusterkit's only limits are the ranges in the runtime's ``pyproject.toml``.
+A package's version is decided by, in order of precedence: the inventory's `dependency_overrides`, the app's
+requirements, the app's lock file, and clusterkit's lock file. Otherwise the newest version is used.
+clusterkit itself requires only the version ranges in its runtime library's ``pyproject.toml``.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ class Additions:
 
 @dataclass(frozen=True)
 class _Request:
-    """The inputs that differ between the runs of uv."""
+    """The version preferences, constraints and options for one run of uv's dependency resolver."""
 
     preferred: Mapping[str, str] = field(default_factory=dict)
     constraints: tuple[str, ...] = ()
@@ -73,7 +74,7 @@ def _exactly(versions: Mapping[str, str]) -> tuple[str, ...]:
 class Resolver:
     """Resolves the dependencies of ``app`` and of clusterkit's ``runtime`` wheel for ``target``, with uv.
 
-    The folder ``kit`` has the wheels of clusterkit's lock file, whose versions are preferred.
+    ``kit`` is a folder of the wheels that clusterkit pins. Their versions are used where the app allows.
     """
 
     def __init__(self, app: App, runtime: Path, kit: Path, target: Target, additions: Additions) -> None:
@@ -114,7 +115,7 @@ class Resolver:
         return self._if_possible(request, _exactly(own)) or self._compile(request)
 
     def _with_celerys_libraries(self, lines: list[str], request: _Request) -> list[str]:
-        """Downgrade kombu, billiard and amqp to the series released with this Celery, if possible."""
+        """Try to downgrade kombu, billiard and amqp in ``lines`` to match the Celery version pinned there."""
         celery = Version(pins(lines).get("celery", "0"))
         series = map(Requirement, _RELEASED_WITH.get((celery.major, celery.minor), ()))
         wanted = [one for one in series if one.name not in self.locked]
@@ -148,7 +149,7 @@ class Resolver:
         return {package["name"]: package for package in tomllib.loads(text).get("packages", [])}
 
     def remarks(self, lines: list[str]) -> list[str]:
-        """Return warnings about locked versions and overrides that the result of `resolve` does not use."""
+        """Return warnings if ``lines`` differ from the app's lock file, or a version override is unused."""
         remarks = []
         changed = [
             f"{name} {version} (locked: {self.locked[name]})"

@@ -33,10 +33,10 @@ _PLAIN_PATH: Final = re.compile(r"[\w./+@,=~-]+")
 
 @contextlib.contextmanager
 def prefetched(cluster: Cluster) -> Iterator[None]:
-    """Download RabbitMQ and Valkey in the background while the block runs, to speed up `provide`.
+    """Download RabbitMQ and Valkey in a subprocess during the ``with`` block, to speed up `provide`.
 
-    Only a new cluster under supervisord needs the download. A separate process downloads, so that an error
-    or Ctrl-C can end the command at once. A failed download is ignored here, because `provide` retries it.
+    Do nothing unless the cluster is new and runs under supervisord. The subprocess is killed when the block
+    ends. A failed or unfinished download is ignored, because `provide` retries it.
     """
     packages: dict[str, str] = {}
     if cluster.service_backend == "supervisor" and not servers.has_data(cluster):
@@ -85,7 +85,7 @@ def role_variables(cluster: Cluster) -> dict[str, str]:
     The result is empty if the role's defaults apply: on remote hosts, or if apt provides RabbitMQ.
 
     Raises:
-        PreflightError: the servers were deleted and cannot be reinstalled.
+        PreflightError: RabbitMQ and Valkey were deleted from the cache and cannot be reinstalled.
     """
     if installed := _restore(cluster, lambda _: None):
         return {"rabbitmq_server": str(installed.rabbitmq), "rabbitmq_erlang": str(installed.erlang)}

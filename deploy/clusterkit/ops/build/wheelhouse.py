@@ -48,7 +48,7 @@ class Resolved:
 
 @dataclass(frozen=True)
 class Inputs:
-    """The inputs of `pack` that are the same for all platforms."""
+    """The platform-independent inputs for building a release's archive of wheels."""
 
     app: App
     runtime: Path
@@ -60,9 +60,9 @@ class Inputs:
 
 
 def pack(archive: Path, inputs: Inputs, kit: Path, target: Target) -> Resolved:
-    """Write a tar ``archive`` of ``requirements.txt``, ``app.txt`` and all wheels for ``target``.
+    """Write a tar ``archive`` of the app's wheel and all its dependencies for the platform ``target``.
 
-    The folder ``kit`` has the wheels of clusterkit's lock file, which are used where the app allows them.
+    ``kit`` is a folder of the wheels that clusterkit pins. They are reused if the app accepts their versions.
 
     Raises:
         ReleaseError: the requirements conflict, or a dependency is unavailable for ``target``.
@@ -124,9 +124,9 @@ def repack(archive: Path, app: App, earlier: Path) -> None:
 
 
 def complete(archive: Path, runtime: Path, kit: Path, target: Target) -> None:
-    """Add the wheels for Flower and the exporter, and any bundled Python, to a release's ``archive``.
+    """Add Flower, the metrics exporter and any bundled Python interpreter to a release's ``archive``.
 
-    ``kit`` has clusterkit's wheels for the host's Python. Raises `ReleaseError` if a download fails.
+    ``kit`` is a folder of the wheels that clusterkit pins. Raise `ReleaseError` if Python's download fails.
     """
     files = {f"helpers/{wheel.name}": wheel for wheel in (*helpers.wheels(kit), runtime)}
     if target.shipped:

@@ -71,7 +71,7 @@ class Target:
         return self.shipped.version if self.shipped else f"{self.python}.0"
 
     def builder(self) -> str:
-        """Return the Python for builds: the release's bundled version if any, else `sys.executable`."""
+        """Return the path of the local Python interpreter with which to build wheels for this platform."""
         return interpreter.executable(self.python) if self.shipped else sys.executable
 
     @property
@@ -194,7 +194,7 @@ def best_file(package: dict[str, Any], target: Target) -> IndexFile | None:
 
 
 def kit_wheels(lock: Path, cache: Path, target: Target) -> Path:
-    """Download the wheels that ``lock`` pins for ``target`` unless ``cache`` has them. Return the folder.
+    """Return a folder in ``cache`` with the wheels that the file ``lock`` pins, downloading them if needed.
 
     Raises:
         ReleaseError: the download failed.

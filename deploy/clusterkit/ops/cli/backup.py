@@ -159,7 +159,7 @@ def _show(done: Restored, name: str) -> None:
 
 
 def _directory(cluster: str, name: str) -> Path:
-    """Return the inventory directory for ``cluster``, which must match the backup's cluster ``name``."""
+    """Return the inventory directory of ``cluster``. Raise `BadInputError` if it is not called ``name``."""
     project_root.check_owns(ROOT, cluster)
     directory = Path(cluster).expanduser() if "/" in cluster else ROOT / "deploy" / "clusters" / cluster
     if directory.name != name:

@@ -161,8 +161,8 @@ def retry(
 ) -> None:
     """Run failed tasks again, with their IDs, arguments and callbacks.
 
-    A task leaves the list once the broker confirms its new message, and returns if it fails again. Exits with
-    10 if none of the selected tasks could be sent.
+    A task is removed from the failed tasks once the broker confirms its new message. If the task fails again,
+    it is listed again. Exits with 10 if none of the selected tasks could be sent.
 
     \b
     Examples:

@@ -19,8 +19,8 @@ from clusterkit.runtime.errors import BadInputError
 def fixture(kind: Literal["cluster", "images"], cluster: OwnClusterName) -> None:
     """Provide a temporary cluster, or container images, to the pytest plugin.
 
-    Reads one line of JSON with `version` and `settings`, and replies with one line of JSON. A cluster is
-    destroyed at the next line or the end of standard input.
+    Reads one line of JSON with `version` and `settings` from standard input, and prints one line of JSON. The
+    temporary cluster then runs until the plugin sends another line or closes standard input.
     """
     from clusterkit.ops.fixtures import containers, local
 
@@ -28,8 +28,7 @@ def fixture(kind: Literal["cluster", "images"], cluster: OwnClusterName) -> None
     if request["version"] != __version__:
         raise BadInputError(
             f"the pytest plugin has version {request['version']}, but {sys.argv[0]} has {__version__}",
-            next_step="install the same version of clusterkit's runtime package, which provides the plugin,"
-            " and of the command",
+            next_step="install matching versions of the command and of clusterkit's runtime package",
         )
     source = loader.load(cluster, ROOT)
     if kind == "images":

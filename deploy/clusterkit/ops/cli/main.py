@@ -510,7 +510,7 @@ def remove_broker(host: BrokerHost, cluster: ClusterName = DEFAULT_CLUSTER) -> N
 @broker_commands.command("replace")
 @locking
 def replace_broker(host: BrokerHost, cluster: ClusterName = DEFAULT_CLUSTER) -> None:
-    """Let a broker that lost its data rejoin as a new node.
+    """Prepare a broker that lost its data to rejoin as a new node.
 
     Removes the old node from the RabbitMQ cluster. The next `cluster up` adds the host as a new node.
 

@@ -179,9 +179,9 @@ def run() -> None:
 
 
 def _variables_for(target: str, goals: Sequence[str]) -> dict[str, str]:
-    """Return the variables on make's command line that are meant for ``target``, one of the ``goals``.
+    """Return the make variables that the user set for ``target``. ``goals`` are all targets given to make.
 
-    If a variable's CLI option can be read from the environment, export the value instead of returning it.
+    A variable whose option has an environment variable, such as CLUSTER, goes into `os.environ` instead.
     """
     typed, known = command_line_variables(os.environ.get("MAKEFLAGS", "")), variables(targets()[target])
     others = {name for goal in goals if goal in targets() for name in variables(targets()[goal])}

@@ -35,7 +35,7 @@ def _complete(incomplete: str) -> list[str]:
 
 
 def _cluster(variable: str | None) -> Any:
-    """Return the --cluster option. ``variable``, if given, names the environment variable of its default."""
+    """Return the --cluster option, which defaults to the environment variable ``variable``, if given."""
     return typer.Option(
         "--cluster",
         "-c",
@@ -60,7 +60,9 @@ Yes = Annotated[bool, typer.Option("--yes", "-y", envvar="YES", help="Skip the c
 def load(name: str, *, containers: bool = False, secrets: bool = True) -> Cluster:
     """Load a cluster's inventory, omitting the worker nodes of hosts that `cluster drain` has stopped.
 
-    Raise `BadInputError` for a cluster that runs in Docker Compose, unless ``containers`` is true.
+    Raise `BadInputError` for a cluster that runs in Docker Compose, unless ``containers`` is true. If
+    ``secrets`` is true and the inventory keeps the cluster's passwords in vault.yml, also update this
+    machine's connection settings from that file.
 
     After `cluster share`, the passwords are in the inventory's vault.yml. If ``secrets`` is true, check that
     file and rebuild this machine's connection files from it.

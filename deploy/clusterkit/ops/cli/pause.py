@@ -29,9 +29,9 @@ def pause(
 ) -> None:
     """Stop all worker nodes from starting a queue's tasks.
 
-    Running tasks finish, and publishing goes on. The pause outlives restarts and releases, and applies to
-    nodes that start later. Returns when every node has confirmed. Otherwise names the other nodes and exits
-    with 7; the queue stays paused.
+    Running tasks finish, and producers can still publish. The pause survives restarts and releases, and
+    applies to nodes that start later. If a node does not confirm the pause within --timeout, the command
+    names that node and exits with 7. The queue stays paused.
 
     \b
     Examples:
@@ -57,8 +57,8 @@ def resume(
 ) -> None:
     """Resume a paused queue, so that its tasks start again.
 
-    Returns when every node has confirmed. Otherwise names the other nodes and exits with 7; the queue is
-    resumed anyway.
+    If a worker node does not confirm the change within --timeout, the command names that node and exits with
+    7. The queue is resumed anyway.
 
     \b
     Examples:

@@ -94,7 +94,7 @@ _TITLES = {
 
 
 def _targets() -> str:
-    """Return what `make help` prints. Plain `make` prints only the first part of this text."""
+    """Return the text that `make help` prints: each make target with its summary and variables."""
     sections: dict[str, list[str]] = {title: [] for title in _TITLES}
     for target, command in make.targets().items():
         lines = sections[target.rpartition("-")[0]]

@@ -18,7 +18,7 @@ def _group() -> None:
 def list_secrets(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:
     """List each secret's source, services and last change.
 
-    Values are never read or shown.
+    The services listed are those that receive the secret. Secret values are never read or shown.
 
     \b
     Examples:

@@ -15,9 +15,9 @@ from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 def takeover(cluster: ClusterName = DEFAULT_CLUSTER, yes: Yes = False, as_json: Json = False) -> None:
     """Replace the CA and all passwords, even if they are lost.
 
-    Needs only SSH and sudo on the hosts. The whole cluster restarts with its current release, and no task
-    is lost. Producers then need a new export. The command shows its plan and asks for confirmation. If the
-    command is interrupted, run it again to resume.
+    Needs only SSH and sudo on the hosts. The whole cluster restarts with its current release, and no task is
+    lost. Afterwards, give each producer its new credentials with `producer export`. The command shows its
+    plan and asks for confirmation. If the command is interrupted, run it again to resume.
 
     \b
     Examples:

@@ -90,7 +90,7 @@ class Section(Vertical):
         self._by = (self._by + 1) % (len(self._table.columns) + 1)
 
     def show(self, rows: Sequence[Any], longest: int) -> None:
-        """Render ``rows``. ``longest`` is the width of the longest name in any table."""
+        """Render ``rows``. ``longest``, the length of the longest name in all tables, aligns the columns."""
         width = self.size.width - 1  # a scroll bar has the last
         self.query_one(".heading", Static).update(self._table.heading(self._by, width, longest))
         lines = [self._table.line(row, width, longest) for row in self._table.sorted(rows, self._by)]

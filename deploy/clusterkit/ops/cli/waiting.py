@@ -20,8 +20,8 @@ _Wait = Annotated[bool, typer.Option("--wait", help="Wait if another command is 
 def locking(command: Callable[..., None]) -> Callable[..., None]:
     """Decorate a CLI command that takes the cluster's lock, adding the option `--wait`.
 
-    If another operator changes the cluster before ``command`` gets the lock, ``command`` starts over.
-    Otherwise it would act on outdated state, such as an old list of drained hosts.
+    If another operator changes the cluster before ``command`` gets the lock, ``command`` is called again, so
+    that it does not act on the outdated state that it had already loaded.
     """
 
     @functools.wraps(command)

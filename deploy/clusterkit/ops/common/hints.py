@@ -63,9 +63,9 @@ class Syntax:
     """The target of the running command."""
 
     def convert(self, text: str) -> str:
-        """Convert the make commands in ``text``. Unknown targets and variables stay as they are.
+        """Rewrite the make commands in ``text`` as `clusterkit` commands. Unknown ones are left unchanged.
 
-        A variable on its own belongs to a command earlier in the text, or else to the running command.
+        A lone `NAME=value` becomes an option too, if the running command or one earlier in ``text`` takes it.
         """
         in_scope = dict(self.targets.get(self.running, {}))
 

@@ -46,7 +46,7 @@ class _Phase:
 class Progress:
     """A context manager that displays the progress of ``phases``, given in the order they run.
 
-    ``changed`` is the label of a step that reports a change.
+    ``changed`` is the word printed next to a step that changed something; other steps are labelled "ok".
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Locate the kit's own files: in its checkout, or in the package data of an installed wheel."""
+"""Locate files that ship with clusterkit, such as playbooks, in its git checkout or installed package."""
 
 from __future__ import annotations
 

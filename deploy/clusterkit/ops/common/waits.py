@@ -83,5 +83,5 @@ class Waits:
 
 
 def _due_at(times: int) -> float:
-    """Return how many seconds after its start a step is next reported, given ``times`` earlier reports."""
+    """Return the run time in seconds at which to report a slow step that was reported ``times`` times."""
     return sum(_PAUSES[: times + 1]) + max(0, times + 1 - len(_PAUSES)) * _PAUSES[-1]

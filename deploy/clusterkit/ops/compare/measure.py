@@ -32,7 +32,7 @@ _FIRST_TIMEOUT: Final = 600.0
 
 @dataclass(frozen=True)
 class Setting:
-    """The options shared by all benchmarked systems.
+    """The benchmark options that are the same for the plain loop, threads, processes and Celery pools.
 
     `paths` lists the directories to add to `sys.path`, so that the user's function can be imported.
     """
@@ -68,7 +68,7 @@ class _Trial:
 
 
 def compare(work: Work, variants: Sequence[Variant], setting: Setting, progress: Progress) -> Compared:
-    """Benchmark `work` on all `variants`. Raise `TaskFailedError` if the baseline, a plain loop, fails."""
+    """Benchmark `work` on each system in `variants`. Raise `TaskFailedError` if it fails in a plain loop."""
     with contextlib.ExitStack() as stack:
         trials = []
         for variant in variants:

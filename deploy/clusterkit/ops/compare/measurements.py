@@ -106,7 +106,7 @@ class Compared:
 
 @dataclass(frozen=True)
 class Comparison:
-    """The benchmark results of all workloads, with a Unix start time and a prose summary (`reading`)."""
+    """The benchmark results of all workloads. `started` is a Unix time, and `reading` is the summary text."""
 
     started: float
     cores: int
@@ -168,7 +168,7 @@ class Comparison:
 
 
 def machine(brokers: dict[str, str]) -> dict[str, str]:
-    """Describe the benchmark machine's CPU, OS and software versions. `brokers` adds server versions."""
+    """Return this machine's CPU, OS and software versions, merged with the server versions in `brokers`."""
     lock = (resources.KIT / "requirements" / "worker.txt").read_text(encoding="utf-8")
     pinned = dict(re.findall(r"^([\w-]+)==(\S+)", lock, re.MULTILINE))
     return {

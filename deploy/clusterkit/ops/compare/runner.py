@@ -1,7 +1,7 @@
 """Run one benchmarked system in a process of its own, so that its CPU time and memory can be measured.
 
 The first input line is the job as JSON: `{"variant": "threading", "function": "module:function", ...}`. Each
-further line is a command (`warm`, `run` or `digests`), and gets one line of JSON in response.
+further line is a command, answered in JSON: `warm` warms up, `run` times the calls, `digests` hashes results.
 """
 
 from __future__ import annotations

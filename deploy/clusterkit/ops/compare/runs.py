@@ -119,7 +119,7 @@ def _builtin_workloads(wanted: Wanted) -> Iterator[list[Work]]:
 
 
 def _allow(cluster: Cluster, planned: Sequence[Work], paths: Sequence[str]) -> None:
-    """Write the allowlist of functions that the cluster's workers may call."""
+    """Write the file that allows the cluster's workers to call the functions of the ``planned`` workloads."""
     allowed = {"functions": sorted({work.function for work in planned}), "paths": list(paths)}
     (cluster.home / comparison_app.ALLOWED_FILE).write_text(json.dumps(allowed), encoding="utf-8")
 

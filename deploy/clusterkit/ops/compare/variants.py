@@ -26,7 +26,7 @@ class Variant:
     title: str
     kind: Kind
     pool: Pool
-    """The Celery pool, or the pool whose `concurrency: auto` this variant borrows."""
+    """The Celery pool. A system other than Celery uses only this pool's default concurrency."""
     celery: bool = False
 
     def at_once(self, cores: int, wanted: int | None = None) -> int:

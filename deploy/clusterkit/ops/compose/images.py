@@ -172,7 +172,7 @@ def manifest(cluster: Cluster, image: str, release: str, environment: AppEnviron
 
 
 def run_hook(network: str, image: str, release: str, order: str) -> str:
-    """Run a user's deployment hook in a container of ``image``, and return the output.
+    """Run a deployment hook, such as a database migration, in a container of ``image``. Return its output.
 
     ``order`` describes the hook, and is passed to `clusterkit.runtime.base.hook` on stdin. If ``network``
     does not exist yet, the container uses Docker's default bridge network.

@@ -300,7 +300,7 @@ def _variables(cluster: Cluster, secrets: Secrets, release: str) -> dict[str, An
 
 
 def cluster_files(cluster: Cluster, secrets: Secrets) -> dict[str, dict[str, Any]]:
-    """Return the settings with which each kind of client, such as a worker, connects inside Compose."""
+    """Return the broker and result store connection settings for containers, by role (such as `worker`)."""
     one_broker = _with_one_broker(_by_name(cluster))
     return {
         role: clusterfiles.to_json(clusterfiles.cluster_file(one_broker, secrets, role))

@@ -198,9 +198,9 @@ def _node_alerts(cluster: Cluster) -> Iterator[Alert]:
 
 
 def _unconsumed(queues: str, workers: str) -> str:
-    """Return PromQL for queues that have messages but no consumers.
+    """Return PromQL for queues that have messages but no consumers. Both arguments are label selectors.
 
-    The expression does not match while ``workers`` are fully busy, because a busy worker may pause consuming.
+    Nothing matches while the selected workers are fully busy, because a busy worker may pause consuming.
     """
     return (
         f"clusterkit_queue_messages_ready{queues} > 0 and clusterkit_queue_consumers{queues} == 0"
@@ -222,7 +222,7 @@ def _stuck(workers: str, longest: str) -> str:
 def _idle(workers: str, queues: str) -> str:
     """Return PromQL for worker nodes that start no tasks despite spare capacity and waiting messages.
 
-    During a release a node has an old and a new worker, so both must have spare capacity for a match.
+    While a deployment runs a node's old and new workers side by side, both must have spare capacity to match.
     """
     return (
         f"min by (node) (clusterkit_worker_slots{workers} - clusterkit_worker_busy_slots{workers}) > 0"
@@ -319,9 +319,9 @@ def _storage_alerts(cluster: Cluster) -> Iterator[Alert]:
 
 
 def _filling(free: str, of_size: str = "") -> str:
-    """Return PromQL for disks that both the 2-hour and the 10-minute trend predict to fill in 4 hours.
+    """Return PromQL for disks that will be full within 4 hours, judging by the free-space metric ``free``.
 
-    The 10-minute trend prevents a single large write from firing the alert.
+    The trends of the last 2 hours and the last 10 minutes must agree, so one large write fires no alert.
     """
     return (
         f"predict_linear(({free}{of_size})[2h:5m], {_FULL_IN}) < 0"

@@ -1,4 +1,4 @@
-"""Build and write cluster files: JSON files with the connection settings and credentials of one user."""
+"""Build and write "cluster files": one account's broker and result store settings, saved as JSON."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def cluster_file(
 ) -> ClusterFile:
     """Return the broker and result store connection settings of the account ``role``.
 
-    The account belongs to a service, such as `worker`, or to a program that sends tasks.
+    ``role`` names a service, such as `worker`, or a producer. ``tasks`` maps task names to their queues.
     """
     return ClusterFile(
         cluster=cluster.name,

@@ -1,4 +1,4 @@
-"""Configure Flower. A TLS cluster gets a read-only and an admin instance; others get a single instance."""
+"""Configure Flower: an admin instance, plus a read-only instance if the cluster uses TLS."""
 
 from __future__ import annotations
 

@@ -65,8 +65,8 @@ def manual_changes(
 ) -> list[str]:
     """Compare two file listings of a host, and return the changes that clusterkit did not make.
 
-    ``commands`` holds the (start, end) Unix times of clusterkit's own commands; changes at those times are
-    ignored. Deletions and new directories have no timestamp. They are reported only if ``commands`` is empty.
+    ``commands`` has the (start, end) Unix times of clusterkit's runs; files changed during a run are ignored.
+    Deletions and new directories cannot be dated, so they are attributed to clusterkit if it ran at all.
     """
     old, new = (dict(line.rpartition(": ")[::2] for line in lines) for lines in (before, now))
     found = []

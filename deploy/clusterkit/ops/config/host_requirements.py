@@ -52,7 +52,7 @@ class HostFacts:
         return cls(*(result[field.name] for field in fields(cls)))
 
     def to_ansible(self) -> dict[str, Any]:
-        """Return the facts as a dict. Omit the fields whose values a deployment changes."""
+        """Return the facts as a dict, without `running` and `operators`, which a deployment changes."""
         return {name: value for name, value in asdict(self).items() if name not in {"running", "operators"}}
 
 

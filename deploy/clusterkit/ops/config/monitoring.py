@@ -56,8 +56,8 @@ def to_yaml(content: dict[str, Any]) -> str:
 def to_ansible(cluster: Cluster, secrets: Secrets, alert_secrets: Mapping[str, str]) -> dict[str, str]:
     """Map file names to contents for the `prometheus` role. The result is empty if Prometheus is disabled.
 
-    ``alert_secrets`` holds the values of the secrets in `alerts`. The contents are base64-encoded so that
-    Ansible does not expand the `{{ }}` in alert templates.
+    ``alert_secrets`` has the secrets that the inventory's `alerts` setting refers to. The file contents are
+    base64-encoded so that Ansible does not expand the `{{ }}` in alert templates.
     """
     if not cluster.prometheus:
         return {}

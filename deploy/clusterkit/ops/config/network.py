@@ -145,7 +145,7 @@ def firewall(cluster: Cluster) -> dict[str, list[dict[str, Any]]]:
 def names(cluster: Cluster) -> dict[str, list[dict[str, str]]]:
     """Return each host's /etc/hosts entries, as mappings with ``address`` and ``name``.
 
-    A worker host is not listed in the other hosts' files, so adding a worker host changes none of them.
+    Worker hosts are not listed on other hosts, so adding a worker host changes no existing /etc/hosts file.
     """
     if not cluster.tls:
         return {name: [] for name in cluster.hosts}

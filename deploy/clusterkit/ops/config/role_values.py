@@ -29,7 +29,7 @@ _VARIABLES: Final = (
 
 
 class RoleValues:
-    """Evaluates the container definitions of the roles for the project ``root``, using ``variables``."""
+    """Renders each Ansible role's ``vars/container.yml`` with ``variables``, for the project at ``root``."""
 
     def __init__(self, root: Path, variables: dict[str, Any]) -> None:
         self._ansible = resources.KIT / "ansible"

@@ -1,9 +1,9 @@
 """The RabbitMQ definitions of a cluster: users, permissions, exchanges, queues, bindings and policies.
 
-The definitions target the newest RabbitMQ; `capabilities.fitted` removes what an older broker rejects.
-A task queue is declared with only its type as an argument, exactly as Celery workers declare it. All other
-queue settings are policies, which can change while a queue holds messages. A changed argument would instead
-make the workers' declaration fail with error 406.
+The definitions target the newest RabbitMQ; `capabilities.fitted` removes what an older broker rejects. Task
+queues have only one argument, `x-queue-type`, because Celery workers redeclare them that way and RabbitMQ
+rejects a mismatch with error 406. All other queue settings are policies, which can be changed while a queue
+holds messages.
 """
 
 from __future__ import annotations

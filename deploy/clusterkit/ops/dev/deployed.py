@@ -31,10 +31,10 @@ _ALREADY: Final = {Faults.NOT_RUNNING, Faults.ALREADY_STARTED}
 
 @dataclass(frozen=True)
 class Service:
-    """How to run a deployed service from the source folder.
+    """The command and environment with which `make dev` runs a service from the app's source folder.
 
-    ``program`` is the service's name in supervisord, such as worker-cpu or worker-cpu.b. ``arguments`` is the
-    command line for `launcher.py`. ``stop_timeout`` is in seconds.
+    ``program`` is the service's name in supervisord, such as worker-cpu. ``arguments`` is the command line
+    for `launcher.py`. ``stop_timeout`` is in seconds.
     """
 
     program: str
@@ -47,7 +47,7 @@ class Service:
 
     @property
     def name(self) -> str:
-        """The service's name without any `.b` suffix: worker-cpu for the program worker-cpu.b."""
+        """The program name without the suffix, such as `.b`, that tells old and new workers apart."""
         return self.program.partition(".")[0]
 
     @property

@@ -54,7 +54,8 @@ _BUILT: Final = "dev-built"
 def run(cluster: Cluster, folder: str, console: Console, progress: Console, *, allow_missing: bool) -> None:
     """Deploy ``cluster``, then run its app from ``folder`` (default: `app_source`) until interrupted.
 
-    Logs go to ``console`` and deployment progress to ``progress``. The cluster lock is held throughout.
+    Logs go to ``console`` and deployment progress to ``progress``. ``allow_missing`` accepts an app version
+    that removes tasks. The cluster stays locked against other deployments until this function returns.
 
     Raises:
         BadInputError: the cluster does not run on this machine, or the app is not in the source folder.
@@ -77,7 +78,7 @@ def run(cluster: Cluster, folder: str, console: Console, progress: Console, *, a
 
 
 def needs_release(cluster: Cluster, source: Source) -> bool:
-    """Return whether to rebuild the app, because the deployed dependencies may be out of date."""
+    """Return whether `make dev` must first build a release, as the app's dependencies may have changed."""
     current = releases.Record.load(cluster).current
     if not current or current.source != cluster.app_source or release.is_outdated(cluster, current.id):
         return True
@@ -160,7 +161,7 @@ class _Session:
     def _restart(self) -> None:
         """Stop the services, and start a subprocess that checks whether the app can be imported.
 
-        `_advance` starts the services if the check passes. An import error is thus logged only once.
+        `_advance` starts the services only if the import works, so that they do not all log the same error.
         """
         for process in self._running:
             process.stop()
@@ -274,9 +275,9 @@ class _Session:
             self._supervisor.kill_if_stopping(service.program)
 
     def _restore(self, pending: set[str]) -> set[str]:
-        """Start the deployed programs ``pending``; return those that are not running yet.
+        """Restart the supervisord programs that `make dev` stopped (``pending``). Return those not yet up.
 
-        A program may still be shutting down, because it is finishing a task from before `make dev` started.
+        A program that is still finishing a task cannot be started yet, so call this until none is returned.
         """
         states = self._supervisor.states()
         for program in pending:

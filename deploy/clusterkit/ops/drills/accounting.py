@@ -52,27 +52,27 @@ class Account:
 
     sent: int
     confirmed: int
-    """Confirmed by the broker (with stock Celery: published without an error)."""
+    """Tasks that the broker confirmed. With publisher confirms off, tasks published without an error."""
     once: int
-    """Executed once."""
+    """Tasks that started exactly once and completed."""
     started_again: int
-    """Started more than once, for example because the worker died during the task."""
+    """Tasks that started more than once, for example because their worker died."""
     completed_again: int
-    """Completed more than once; the reason that tasks must be idempotent."""
+    """Tasks that ran to completion more than once."""
     lost: tuple[int, ...]
-    """Numbers of the tasks that were confirmed but neither completed nor dead-lettered."""
+    """Sequence numbers of the tasks that were confirmed but neither completed nor dead-lettered."""
     dead: tuple[int, ...]
-    """Numbers of the dead-lettered tasks."""
+    """Sequence numbers of the dead-lettered tasks."""
     refused: int
-    """The producer got an error."""
+    """Tasks whose publish raised an error in the producer."""
     errors: dict[str, int]
-    """Publish error type -> count."""
+    """The number of failed publishes for each exception type."""
     refused_but_ran: int
     unknown: int
-    """Neither confirmed nor refused: the producer was killed in between."""
+    """Tasks whose producer was killed during the publish, before it got a confirm or an error."""
     unknown_but_ran: int
     results_missing: int
-    """Completed, revoked or dead-lettered without a stored result, so a caller would wait forever."""
+    """Completed, revoked or dead-lettered tasks that have no stored result. A caller would wait forever."""
     waiting: int
     """Messages still queued when the drill stopped waiting."""
     delays: dict[str, Delays]
@@ -80,17 +80,17 @@ class Account:
     late_after: float
     """Seconds of waiting after which a task counts as late."""
     recovery: float
-    """Seconds; see RECOVERY."""
+    """Seconds from the end of the fault until tasks were no longer late and publishes no longer failed."""
     revoked: int = 0
     revoked_but_ran: int = 0
     results_wrong: int = 0
-    """Completed, but the stored result is not what the task returned or raised."""
+    """Completed tasks whose stored result is not what the task returned or raised."""
 
     @property
     def well(self) -> bool:
         """Whether the drill passed: no task was lost, stayed queued, ran when revoked or had a wrong result.
 
-        A dead-lettered task also fails the drill, unless the task was a bad task that the drill injected.
+        A dead-lettered task also fails the drill, unless the drill sent that task as part of the fault.
         """
         return not (self.lost or self.results_wrong or self.waiting or self.revoked_but_ran) and all(
             number >= SPECIAL for number in self.dead
@@ -98,7 +98,7 @@ class Account:
 
     @classmethod
     def of_json(cls, values: dict[str, Any]) -> Account:
-        """Build an account from its JSON form."""
+        """Build an `Account` from ``values``, its fields as parsed from JSON."""
         delays = {name: Delays(**each) for name, each in values["delays"].items()}
         return cls(
             **{**values, "lost": tuple(values["lost"]), "dead": tuple(values["dead"]), "delays": delays}

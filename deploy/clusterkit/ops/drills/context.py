@@ -43,7 +43,7 @@ class FaultContext:
     report: Callable[[str], None]
     done: list[str] = field(default_factory=list)
     failing: set[int] = field(default_factory=set)
-    """The numbers of the tasks that count as lost unless they are kept as failed tasks."""
+    """Sequence numbers of tasks that fail on purpose. Each must end up in the queue of failed tasks."""
     start: float | None = None
     end: float | None = None
 
@@ -53,7 +53,7 @@ class FaultContext:
         self.report(what)
 
     def mark_start(self, run: ScriptRun | None = None) -> None:
-        """Record when the fault began: at the start of the script ``run`` if given, otherwise now.
+        """Record the fault's start time for the report: ``run.start`` if ``run`` is given, otherwise now.
 
         Only the first call has an effect.
         """
@@ -61,7 +61,7 @@ class FaultContext:
             self.start = run.start if run else time.time()
 
     def mark_end(self, run: ScriptRun | None = None) -> None:
-        """Record the fault's end time: the end of the script ``run`` if given, otherwise now."""
+        """Record the fault's end time for the report: ``run.end`` if ``run`` is given, otherwise now."""
         self.end = run.end if run else time.time()
 
     @cached_property
@@ -121,7 +121,7 @@ def prefork_queue(cluster: Cluster) -> str | None:
 def pool_queues(cluster: Cluster) -> dict[str, str]:
     """Map each pool type in the cluster, such as `gevent`, to one queue that such a worker consumes.
 
-    Prefork gets a separate key, `prefork, PROFILE`, for each inventory `profile` that its nodes use.
+    Prefork has one key for each tuning preset (`profile`) in use, such as "prefork, throughput".
     """
     found: dict[str, str] = {}
     for node in cluster.worker_nodes:

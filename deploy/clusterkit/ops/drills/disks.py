@@ -108,7 +108,7 @@ def full(context: FaultContext, server: Server, host: str) -> Iterator[None]:
 
 
 class _Scripts:
-    """Shell scripts for one server's data directory."""
+    """Builds the shell scripts that simulate a full disk for the broker or the result store."""
 
     def __init__(self, cluster: Cluster, server: Server) -> None:
         services = ["rabbitmq"] if server == "brokers" else ["valkey"]

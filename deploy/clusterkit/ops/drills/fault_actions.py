@@ -249,7 +249,8 @@ def broker_disk_full(context: FaultContext) -> Iterator[None]:
                 break
         if time.monotonic() > give_up_at:
             raise DeployError(
-                f"the broker node on {host} is not back {_BROKER_BACK} s after its disk was freed"
+                f"the broker node on {host} is not back {_BROKER_BACK} s after its disk was freed",
+                next_step=context.cluster.make("cluster-logs"),
             )
         time.sleep(1)
     # Also if none is down: a member with a corrupt log works until its next start, and this rebuilds it.
@@ -300,7 +301,9 @@ def producer_killed(context: FaultContext) -> Iterator[None]:
                 break
             context.producer.start_again()
         else:
-            raise DeployError("could not kill the producer between a publish and its confirm")
+            raise DeployError(
+                "could not kill the producer between a publish and its confirm: rerun the drill"
+            )
         yield
     finally:
         context.producer.start_again()

@@ -53,7 +53,8 @@ class Hosts:
     ) -> ScriptRun:
         """Run ``scripts``, a mapping of host names to shell scripts, on all those hosts in parallel.
 
-        ``undo`` maps hosts to cleanup scripts, which run when ``timer`` expires unless `Hosts.undo` ran.
+        ``undo`` maps hosts to cleanup scripts, in case this process dies. Each host runs its cleanup script
+        when ``timer`` expires. Calling `Hosts.undo` cancels the timer.
 
         Raises:
             DeployError: a script failed, or a host cannot be reached.
@@ -111,7 +112,7 @@ class Hosts:
     def _serving(self, service: str) -> str:
         """Return a shell expression for the systemd unit or supervisord program that now runs ``service``.
 
-        The name varies between releases: worker-cpu may be running as worker-cpu.b.
+        The name must be looked up on the host, because a release can add a suffix, as in worker-cpu.b.
         """
         if self._cluster.tls:
             units = f"clusterkit-{service}.service 'clusterkit-{service}.?.service'"
@@ -157,7 +158,7 @@ done"""
     def kill_notifier(self, times: int) -> str:
         """Return a script that kills the dead-letter notifier ``times`` times, waiting for each restart.
 
-        The notifier reports dead-lettered tasks as failed. A running worker node restarts the notifier.
+        The notifier is the process that marks dead-lettered tasks as failed. A worker node restarts it.
         """
         ours = quote(f"^CLUSTERKIT_CONFIG={self._cluster.home}/")
         current, before_0_3 = "clusterkit.runtime.services.deadletter_notifier", "clusterkit.runtime.notices"

@@ -1,4 +1,4 @@
-"""Drills of the task options `concurrency_limit` and `unique`. Each fault is a context manager."""
+"""Fault-injection tests of clusterkit's task options `concurrency_limit` and `unique` (deduplication)."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def _wait_for(store: Store, ids: list[str]) -> None:
 
 @contextlib.contextmanager
 def limit(context: FaultContext) -> Iterator[None]:
-    """Test `concurrency_limit`: send tasks that share one limit to all queues, and kill pool processes.
+    """Check that tasks in different queues obey one `concurrency_limit` while pool processes are killed.
 
     Raises:
         DeployError: more tasks ran at once than the limit allows.
@@ -59,17 +59,17 @@ def limit(context: FaultContext) -> Iterator[None]:
     if most > drill.LIMIT:
         raise DeployError(
             f"{most} tasks of one concurrency key ran at once, but their concurrency_limit is {drill.LIMIT}",
-            next_step="check that the worker hosts' clocks agree, and that no node is in degraded mode",
+            next_step="check that the hosts' clocks agree, and that Celery is supported (docs/versions.md)",
         )
     yield
 
 
 @contextlib.contextmanager
 def unique(context: FaultContext) -> Iterator[None]:
-    """Check that no call of a `unique` task gets a stale result while pool processes are killed.
+    """Check that deduplicated (`unique`) tasks return no stale result while pool processes are killed.
 
-    Before each call, the drill increases a number in the result store that the task returns. The calls are
-    not in the drill's publish log, where a deduplicated call would count as lost.
+    The task returns a counter, which this function increases before each call. A result is stale if it is
+    lower than the counter was at the time of the call.
 
     Raises:
         DeployError: a call got no result, or the result of a run that started before the call.

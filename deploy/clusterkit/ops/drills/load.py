@@ -51,7 +51,7 @@ class Options:
     rate: float
     first: int = 0
     bulk: bool = False
-    """Pipeline the publishes, as ``submit_many`` does."""
+    """Whether to publish without waiting for each publisher confirm."""
 
     def to_json(self) -> str:
         """Serialize the options as a command-line argument."""
@@ -75,7 +75,7 @@ def milliseconds(options: Options, number: int) -> int:
 
 
 def seconds(options: Options, number: int) -> float:
-    """Return the sleep time of task ``number`` in seconds, or 0 for an extra task sent to cause a fault."""
+    """Return how many seconds task ``number`` sleeps. Tasks outside the drill's regular load count as 0."""
     return milliseconds(options, number) / 1_000 if number < SPECIAL else 0.0
 
 
@@ -100,7 +100,7 @@ class Sender:
             self._app.send_task(name, **self._call(number, queue, kind), **options)
 
     def use_id(self, number: int, queue: str) -> str:
-        """Publish a dummy task with the id of task ``number``, to test id reuse later. Return the id.
+        """Publish a dummy task under the id that task ``number`` will later reuse. Return that id.
 
         Raises:
             PublishTimeoutError: the broker did not confirm the message.

@@ -1,7 +1,7 @@
 """Build the task messages that the `malformed` drill sends. Each message has one invalid field.
 
-An unmodified Celery worker rejects the message, ignores the field or fails the task. No message crashes such
-a worker, because drills also run against unmodified Celery for comparison.
+Drills also run against unmodified Celery for comparison, so this module omits messages that would crash an
+unmodified worker.
 """
 
 from __future__ import annotations

@@ -129,7 +129,7 @@ def task_exits(context: FaultContext) -> Iterator[None]:
 
 @contextlib.contextmanager
 def failed_tasks(context: FaultContext) -> Iterator[None]:
-    """Send failing tasks to each pool, and meanwhile kill a broker node."""
+    """Kill a broker node while sending tasks that fail, to test that every failed task is still kept."""
     over = threading.Event()
 
     def send() -> None:
@@ -177,7 +177,7 @@ def notifier(context: FaultContext) -> Iterator[None]:
 
 @contextlib.contextmanager
 def revokes(context: FaultContext) -> Iterator[None]:
-    """Revoke 100,000 task ids, 20 of which belong to real delayed tasks. Then replace all worker nodes."""
+    """Test that revokes survive a rolling update: revoke 100,000 ids, including those of 20 delayed tasks."""
     ids = [task_id(context.drill, number) for number in range(SPECIAL, SPECIAL + _REVOKED)]
     store = context.app.backend.client
     delayed = range(SPECIAL, SPECIAL + _DELAYED)
@@ -204,7 +204,7 @@ def revokes(context: FaultContext) -> Iterator[None]:
 
 @contextlib.contextmanager
 def reused_ids(context: FaultContext) -> Iterator[None]:
-    """Send new tasks with the ids of tasks that already succeeded. Each new task is requeued once."""
+    """Test that a requeued task still runs if an earlier task with the same id has already succeeded."""
     numbers = range(SPECIAL, SPECIAL + _REUSED)
     queues = dict(zip(numbers, itertools.cycle(pool_queues(context.cluster).values())))
     context.log(f"{_REUSED} tasks succeed; their ids are then reused by tasks that are redelivered")

@@ -69,14 +69,14 @@ class Outcome:
     does: str
     sees: str
     done: tuple[str, ...]
-    """The actions of the fault, with their targets."""
+    """The steps taken to inject the fault, such as which process was killed on which host."""
     window: Window
     ledger: Account
     timeline: Timeline
     healthy: float | None
     """Seconds from the end of the fault until the cluster was healthy; None if it did not recover."""
     problems: tuple[str, ...]
-    """The status problems that remained."""
+    """The problems that the cluster's status still showed at the end of the drill."""
     beats: ScheduleCheck | None = None
 
     @property
@@ -92,7 +92,7 @@ class Run:
     name: str
     cluster: str
     settings: str
-    """`no-loss`, or `stock`."""
+    """The Celery settings under test: `no-loss` (clusterkit's) or `stock` (Celery's defaults)."""
     tasks: int
     rate: float
     seed: int
@@ -108,7 +108,7 @@ class Run:
     planned: tuple[str, ...] = ()
     """The faults of the run, in their order."""
     bulk: bool = False
-    """Whether tasks were sent as ``submit_many`` does."""
+    """Whether tasks were published without waiting for each publisher confirm."""
 
     @property
     def missing(self) -> tuple[str, ...]:

@@ -22,10 +22,10 @@ _FINISH: Final = 120.0
 
 @contextlib.contextmanager
 def paused(context: FaultContext) -> Iterator[None]:
-    """Pause every queue, replace all worker nodes twice, and resume the queues.
+    """Test that paused queues stay paused during a rolling update and its rollback. Then resume them.
 
     Raises:
-        ClusterUnhealthyError: a node did not confirm, or a task started during the pause.
+        ClusterUnhealthyError: a worker node did not confirm the pause, or a task started during the pause.
     """
     cluster = context.cluster
     store = Store(cluster.state_dir / "operator.json", context.drill)
@@ -49,7 +49,7 @@ def paused(context: FaultContext) -> Iterator[None]:
 def _pause(context: FaultContext, queue: str) -> None:
     """Pause ``queue`` and wait for its running tasks to finish.
 
-    Otherwise a running task could record its start late, and appear to have started during the pause.
+    The wait prevents a task that started just before the pause from being counted as started during it.
     """
     give_up_at = time.monotonic() + _FINISH
     while True:

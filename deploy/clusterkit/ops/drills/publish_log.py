@@ -30,7 +30,7 @@ def id_prefix(drill: str) -> str:
 
 
 def task_id(drill: str, number: int) -> str:
-    """Return the Celery task id of task ``number``. Bulk publishing requires ids of a UUID's length."""
+    """Return the Celery task id for the task with the sequence number ``number`` in the drill ``drill``."""
     return f"{id_prefix(drill)}{number:012d}"
 
 
@@ -68,7 +68,7 @@ class PublishLog:
 
 @dataclass(frozen=True)
 class Sent:
-    """The record of one published task. ``answered`` is the Unix time of the confirm or error, or None."""
+    """One publish attempt. ``answered`` is the Unix time of its confirm or error, or None if neither came."""
 
     number: int
     queue: str

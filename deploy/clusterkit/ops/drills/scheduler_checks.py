@@ -35,7 +35,7 @@ class ScheduleCheck:
     count: int
     longest_gap: float
     twice: int
-    """Tasks beyond one a second: two schedulers sent them."""
+    """The number of duplicate runs, which occur when two schedulers are active at once."""
 
 
 @contextlib.contextmanager

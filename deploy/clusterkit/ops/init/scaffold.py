@@ -1,4 +1,4 @@
-"""Write the inventories, their schemas, the `.gitignore` lines and the workflow into an app's repository."""
+"""Add inventories, JSON schemas, `.gitignore` lines and a GitHub Actions workflow to an app's repository."""
 
 from __future__ import annotations
 

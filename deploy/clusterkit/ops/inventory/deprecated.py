@@ -23,7 +23,7 @@ def conflicts(settings: RawSettings) -> Iterator[Finding]:
 
 
 def migrate(settings: RawSettings) -> list[Finding]:
-    """Replace old names in ``settings.raw`` with the new ones, and return a warning for each."""
+    """Rename the deprecated keys and values in ``settings.raw`` in place. Return a warning for each."""
     warnings: list[Finding] = []
     for path, node in settings.nodes():
         for old, new in NODE_KEYS.items():

@@ -75,20 +75,20 @@ def clusters(root: Path) -> list[str]:
 
 
 def scale_marks(state_dir: Path) -> dict[str, Any]:
-    """Return worker node name -> the concurrency override that `cluster-scale` saved in `scale.json`."""
+    """Return the concurrency changes that `clusterkit cluster scale` has saved, keyed by worker node name."""
     path = state_dir / SCALE_FILE
     return dict(json.loads(path.read_bytes())) if path.exists() else {}
 
 
 def settings(cluster: Cluster) -> dict[str, Any]:
-    """Return the keys that the inventory of ``cluster`` sets or inherits, without defaults."""
+    """Return the settings written in the inventory of ``cluster`` or the file it extends. Omit defaults."""
     reader = _Loader(cluster.directory, cluster.root, cluster.directory)
     reader.load()
     return {key: value for key, value in reader.explicit.items() if key != "extends"}
 
 
 def shared_file(directory: Path) -> Path | None:
-    """Return the file that the inventory in ``directory`` extends, without validating the inventory."""
+    """Return the settings file named by the inventory's `extends` key, or None. Skip inventory validation."""
     name = _Loader(directory, directory, directory).extends()
     return directory.parent / Path(name).name if SHARED_FILE.fullmatch(name) else None
 
@@ -216,7 +216,7 @@ class _Loader:
         self.positions |= document.positions
 
     def _read_shared(self) -> bool:
-        """Add the settings of the file that `extends` names; return whether that file could be read."""
+        """Load the settings file named by the inventory's `extends` key. Return False on an error."""
         name = self.raw.get("extends", "")
         if name == "":
             return True
@@ -312,7 +312,7 @@ class _Loader:
         return settings
 
     def _keep_scaled(self, written: rules.RawSettings) -> None:
-        """Apply the concurrency that `cluster-scale` set, if this inventory still has the older value."""
+        """Override each `concurrency` in ``written`` that `clusterkit cluster scale` has since changed."""
         marks = scale_marks(self.root / ".cluster" / self.directory.name)
         for path, node in written.nodes():
             mark = marks.get(str(node.get("name")))

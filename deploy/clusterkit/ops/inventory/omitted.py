@@ -1,7 +1,7 @@
 """Fill in the queues and worker nodes that an inventory leaves out.
 
-Only a deployment imports the app (`config.routes.derived`). All other commands use the queues that the last
-deployment recorded.
+Omitted queues come from the Celery app's routing. Only a deployment imports the app, so all other commands
+use the queues that the last deployment saved.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ ROUTING_FILE: Final = "routing.json"
 
 
 class Routing(Model):
-    """The deployed queues, and task name -> queue for the tasks that clients may send."""
+    """The queues of a deployed cluster. ``tasks`` maps each task name that clients may send to its queue."""
 
     queues: tuple[str, ...]
     default_queue: str
@@ -37,7 +37,7 @@ class Routing(Model):
 def fill(written: RawSettings, state_dir: Path) -> Derivation | None:
     """Add the default `worker_nodes` and `queues` to the raw inventory settings ``written``, in place.
 
-    Return the inputs for deriving the queues from the app, or None if the inventory sets `queues`.
+    If `queues` was omitted, return the data that a deployment needs to choose the queues. Else return None.
     """
     raw = written.raw
     raw.setdefault("worker_nodes", _default_nodes(written))
@@ -79,7 +79,7 @@ def _fill_queues(written: RawSettings, for_all: list[dict[str, Any]], last: Rout
 
 
 def deployed(state_dir: Path) -> Routing | None:
-    """Return the routing of the last deployment, or None if it is unknown."""
+    """Return the queues and task routes that the last deployment saved in ``state_dir``, or None."""
     with contextlib.suppress(FileNotFoundError, ValueError):
         return Routing.model_validate_json((state_dir / ROUTING_FILE).read_bytes())
     try:

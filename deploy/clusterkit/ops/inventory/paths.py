@@ -1,6 +1,6 @@
 """Resolve the paths in an inventory, which are relative to the inventory directory or to the project root.
 
-The model has them relative to the project root, so that the release history is valid in every clone.
+Relative paths are rewritten to start at the project root, so that a saved path is valid in every git clone.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ def rebase(raw: dict[str, Any], inventory: Path, root: Path) -> None:
 
 
 def _from_root(written: str, inventory: Path, root: Path, contents: tuple[str, ...]) -> str:
-    """Return the path ``written`` relative to ``root``.
+    """Convert ``written``, a path relative to ``inventory`` or to ``root``, into one relative to ``root``.
 
-    If it exists relative to both ``inventory`` and ``root``, prefer the folder with a file that matches one
-    of the patterns ``contents``.
+    If both interpretations name an existing folder, prefer the folder that contains a file matching one of
+    the glob patterns in ``contents``.
     """
     near, far = ((base / Path(written).expanduser()).resolve() for base in (inventory, root))
     if near in {far, inventory} or not near.exists():

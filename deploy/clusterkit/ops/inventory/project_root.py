@@ -48,7 +48,7 @@ def is_kit(root: Path) -> bool:
 def check_owns(root: Path, cluster: str) -> None:
     """Raise `BadInputError` if ``cluster`` is the path of an inventory in a project other than ``root``.
 
-    That project has the cluster's state directory. clusterkit's own checkout may use any inventory.
+    The cluster's local state is in that project. Skip the check if ``root`` is clusterkit's own repository.
     """
     inventory = Path(cluster).expanduser().resolve()
     other = inventory.parent.parent.parent

@@ -21,7 +21,7 @@ _ANSIBLE: Final[dict[str, Any]] = {"patternProperties": {"^ansible_": {}}}
 
 
 def documents(folder: Path) -> dict[Path, str]:
-    """Return the JSON text of the schemas of `group_vars/all.yml` and `hosts.yml`, by path in ``folder``."""
+    """Map file paths in ``folder`` to the text of the JSON Schemas for group_vars/all.yml and hosts.yml."""
     return {
         folder / f"{name}.schema.json": json.dumps({"$schema": _DRAFT, **schema}, indent=2) + "\n"
         for name, schema in (("settings", _settings()), ("hosts", _hosts()))

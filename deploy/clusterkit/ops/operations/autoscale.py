@@ -47,7 +47,7 @@ _TAIL_LINES: Final = 40
 
 @dataclass(frozen=True)
 class Decision:
-    """The hosts to add and remove, and why. ``spare`` is an unneeded host that is kept a while longer."""
+    """The hosts to add and remove, and why. ``spare`` is a host that is removed if it stays unneeded."""
 
     why: str
     add: tuple[str, ...] = ()
@@ -200,8 +200,8 @@ class Autoscaler:
     def _lost(self) -> list[str]:
         """Return the autoscaled hosts that send no status reports and are unreachable over SSH.
 
-        Drained hosts are left out, because they may be rebooting. If a host that is not autoscaled is
-        unreachable too, the network may be at fault, so return an empty list.
+        Drained hosts are left out, because they may be rebooting. Return an empty list if a permanent host is
+        unreachable too, because that suggests a network failure rather than lost machines.
         """
         drained = {mark.host for mark in drain_marks.marks(self._cluster)} - {
             *scaled_hosts.unfinished(self._cluster)
@@ -255,7 +255,7 @@ class Autoscaler:
             scaled_hosts.record_join(self._cluster, failed=False)
 
     def _join(self, hosts: Sequence[str]) -> None:
-        """Create a machine for each host and deploy to the new machines, even if a later creation fails."""
+        """Create a machine per host and deploy to it. If a creation fails, still deploy to earlier ones."""
         machines: dict[str, str] = {}
         failure = None
         try:

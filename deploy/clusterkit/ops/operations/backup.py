@@ -213,7 +213,7 @@ def _are_secrets(content: bytes) -> bool:
 def load_cluster(backup: Backup, root: Path, directory: Path | None = None) -> Cluster:
     """Load and validate the inventory in ``backup``.
 
-    ``directory`` is where the inventory will be restored. Relative paths are resolved as if it were there.
+    Relative paths in the inventory are resolved from ``directory``, the destination of the restore.
 
     Raises:
         InventoryError: the inventory is invalid, or this version of clusterkit does not support it.

@@ -67,7 +67,7 @@ class Baseline:
 
     @classmethod
     def load(cls, cluster: Cluster) -> Self | None:
-        """Return the saved baseline, or None if the last deployment failed."""
+        """Return the saved snapshot of the last deployment, or None if it is missing or unreadable."""
         try:
             content = json.loads(_path(cluster).read_text(encoding="utf-8"))
             facts = {name: HostFacts(**found) for name, found in content.pop("facts").items()}
@@ -104,9 +104,9 @@ def capture(
     outcome: Outcome,
     nodes: Iterable[NodeStatus],
 ) -> None:
-    """Save the state after a successful deployment as the baseline for the next deployment.
+    """Save a snapshot of the hosts and the broker, so that the next deployment can detect changes.
 
-    Compute ``digest`` before deploying, so that files edited during the deployment count as a change.
+    ``digest`` is the result of `input_digest` from before the deployment, so later edits count as changes.
     """
     # The next run must clean up after replaced worker nodes, once their last tasks have finished.
     if any(result.get("retired") for result in outcome.all()) or any(node.retiring for node in nodes):
@@ -122,7 +122,7 @@ def unchanged(
 ) -> Unchanged | None:
     """Return the cluster's status if nothing has changed since the last deployment, otherwise None.
 
-    ``release_id`` selects an existing release. Without an id, the release is built from the app's source.
+    ``record`` is the release history. ``release_id`` is the release to deploy; if empty, the app is built.
 
     Raises:
         PreflightError, ReleaseError: a check failed, or the release cannot be found or built.
@@ -145,10 +145,10 @@ def unchanged(
 def _release(
     cluster: Cluster, record: Record, release_id: str, before: Baseline, progress: Progress
 ) -> release.Release:
-    """Return the release to deploy, built for the Python versions in the baseline.
+    """Find or build the release to deploy, for the Python versions that the last deployment found.
 
     Raises:
-        ChangedError: the hosts have changed since the baseline, or the release's hooks have not run yet.
+        ChangedError: the hosts have changed since that deployment, or the release's hooks have not run yet.
         ReleaseError: the release cannot be found or built.
     """
     if before.facts.keys() != cluster.hosts.keys():

@@ -50,7 +50,7 @@ class UpgradeResult:
 
 
 def plan(cluster: Cluster, offers: list[Offer], release: str) -> BrokerUpgrade:
-    """Plan an upgrade that stops all brokers at once. ``offers`` gives the running and new versions.
+    """Plan an upgrade that stops all brokers at once. ``offers`` has each broker's old and new version.
 
     Raises:
         PreflightError: the cluster is a single-machine cluster, or has no backup from the last 24 hours.
@@ -83,9 +83,9 @@ These versions cannot run side by side, so all brokers stop at once:
 
 
 def missing(before: Holdings, after: Holdings) -> list[str]:
-    """Return a line for each item that the brokers held before the upgrade and no longer hold.
+    """Return lines that describe the messages, queues and other RabbitMQ objects lost in the upgrade.
 
-    Only the total message count is compared, because delayed messages move between queues in the meantime.
+    Messages count as lost only if their total fell, because delayed messages move between queues.
     """
     found = []
     if after.total < before.total:

@@ -107,7 +107,7 @@ def upgrade(
     if Servers.load(cluster):
         raise PreflightError(
             f"cluster {cluster.name!r} runs RabbitMQ from conda-forge, which cannot be upgraded in place",
-            next_step=f"to get the pinned version, save any messages ({cluster.make('queue-dump')}),"
+            next_step=f"to install clusterkit's version, save any messages ({cluster.make('queue-dump')}),"
             f" then {cluster.make('cluster-destroy')} and {cluster.make('cluster-up')}",
         )
     if bundle_path:

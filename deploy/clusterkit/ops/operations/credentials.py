@@ -38,7 +38,7 @@ class Credentials:
             cluster_files.write(cluster_files.cluster_file(cluster, self.secrets, "operator", tasks), path)
 
     def write_cluster_files(self, cluster: Cluster, tasks: dict[str, str | None]) -> None:
-        """Write the connection files for clients and for clusterkit. ``tasks`` maps task names to queues."""
+        """Write the connection settings of clients and clusterkit. ``tasks`` maps task names to queues."""
         self.write_ca(cluster)
         with keystore.publishing(cluster):
             cluster_files.write_here(cluster, self.secrets, tasks)

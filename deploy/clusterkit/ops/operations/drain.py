@@ -105,10 +105,7 @@ class _Nodes:
         )
 
     def include(self, services: list[ServiceStatus]) -> None:
-        """Set the nodes to drain to the running workers among the host's ``services``.
-
-        Unlike a Celery ping, the list of services also reveals unresponsive workers.
-        """
+        """Select the worker nodes to drain: those that the host's ``services`` list as running."""
         names = {
             f"{service.name.removeprefix(_WORKER)}@{service.host}"
             for service in services

@@ -51,7 +51,7 @@ def for_release(
     built: release.Release,
     hosts: dict[str, HostFacts],
 ) -> dict[str, Any]:
-    """Return the variables for playbooks that deploy a release. ``hosts`` holds the preflight facts."""
+    """Return the variables for playbooks that deploy the release ``built`` to the cluster."""
     files = {
         role: cluster_files.to_json(cluster_files.cluster_file(cluster, keys.secrets, role))
         for role in cluster_files.ROLES_ON_HOSTS

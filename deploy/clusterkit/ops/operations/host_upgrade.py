@@ -252,7 +252,7 @@ def _upgrade_host(cluster: Cluster, host: str, release: str, console: Console, *
 
 
 def _in_progress(cluster: Cluster, release: str) -> tuple[str, ...]:
-    """Return the partly upgraded hosts.
+    """Return the hosts that an interrupted upgrade to Debian ``release`` left drained.
 
     Raises:
         PreflightError: a host was drained for another reason, and the upgrade would return it to service.

@@ -1,7 +1,7 @@
 """Move all work from one cluster to another (blue/green), for when an in-place upgrade is impossible.
 
-To avoid losses, the old cluster first stops running tasks. Results and revoked task ids are moved next, and
-messages last. Every step is idempotent, so no progress is recorded.
+The old cluster first stops running tasks. Results and revoked task ids are moved next, and messages last.
+Every step is safe to repeat, so an interrupted move can simply be run again.
 """
 
 from __future__ import annotations
@@ -114,9 +114,9 @@ def _file(cluster: Cluster) -> ClusterFile:
 
 
 def _unresponsive_nodes(cluster: Cluster) -> list[str]:
-    """Return the worker nodes that do not reply to a ping. Solo-pool nodes may be busy and are ignored.
+    """Return the worker nodes that do not reply to a Celery ping.
 
-    A test task cannot replace the ping, because it would wait behind the messages that were already moved.
+    Nodes that use the solo pool are left out, because they cannot reply while they run a task.
     """
     nodes = cluster.expected_nodes()
     answers = session.operator_app(cluster).control.ping(timeout=_PING_TIMEOUT, limit=len(nodes))
@@ -310,7 +310,7 @@ def _move_results(old: Cluster, new: Cluster, progress: Progress) -> int:
 
 
 def _broadcast_revokes(cluster: Cluster, store: redis.Redis) -> None:
-    """Broadcast the revoked task ids, because workers read them from the store only when they connect."""
+    """Tell the running workers to revoke the task ids that the result store lists as revoked."""
     control = session.operator_app(cluster).control
     cursor = None
     while cursor != 0:

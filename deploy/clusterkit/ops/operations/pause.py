@@ -1,4 +1,4 @@
-"""Pause and resume a queue: change its record in the result store, then wait for the worker nodes."""
+"""Pause or resume a queue: set or delete a key in the result store, and wait for the workers to react."""
 
 from __future__ import annotations
 
@@ -76,16 +76,16 @@ class Outcome:
             summary = f"queue {self.queue} is {state}, but these worker nodes {effect} start its tasks:"
             raise ClusterUnhealthyError(
                 "\n  ".join([summary, *lines]),
-                next_step=f"check them with {cluster.make('cluster-status')}, then run this command again",
+                next_step=f"check the nodes with {cluster.make('cluster-status')}, then repeat this command",
             )
 
 
 def pause(
     cluster: Cluster, queue: str, reason: str, report: Callable[[str], None], timeout: float = TIMEOUT
 ) -> Outcome:
-    """Pause ``queue``, and wait up to ``timeout`` seconds until no worker node starts its tasks.
+    """Pause ``queue``, and wait up to ``timeout`` seconds for the workers to stop taking tasks from it.
 
-    If the queue is already paused, the earlier record is kept.
+    Pausing an already paused queue does not change the recorded reason, operator or time.
 
     Raises:
         BadInputError: the queue is not in the inventory, or ``reason`` is empty.
@@ -189,7 +189,7 @@ def _wait(  # noqa: PLR0913 - the arguments of both commands
 
 
 def _listening(cluster: Cluster) -> list[str]:
-    """Return the Celery names of the worker nodes that consume control commands (up to 5 s stale)."""
+    """Return the worker nodes whose control (pidbox) queue has a consumer. The data may be 5 s old."""
     with session.monitor(cluster) as broker:
         queues = broker.items("queues/%2F", "name", "consumers")
     return [

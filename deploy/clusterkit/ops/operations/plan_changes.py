@@ -1,7 +1,4 @@
-"""Describe the results of a check-mode run in the user's terms.
-
-The Ansible modules decide what changes. This module only names their findings, and never reads file contents.
-"""
+"""Convert the results of Ansible's check mode into the list of changes that `cluster plan` prints."""
 
 from __future__ import annotations
 

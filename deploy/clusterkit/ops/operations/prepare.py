@@ -59,8 +59,8 @@ def prepare(
 ) -> Prepared:
     """Check the hosts and build the app's release, or find the existing release ``release_id``.
 
-    Load ``environment`` before ``progress`` is displayed, because loading a secret may prompt for a
-    passphrase. ``app_only`` skips hosts that run only a broker or a result store.
+    ``environment`` holds the app's variables and secrets; load it before showing ``progress``, in case a
+    secret prompts for a passphrase. ``app_only`` skips hosts that run only a broker or a result store.
 
     Raises:
         PreflightError, ReleaseError: a check failed, or the release is unavailable; nothing was changed.
@@ -164,7 +164,7 @@ def running_release(cluster: Cluster, targets: set[release.Target], progress: Pr
 
 
 def hooks(cluster: Cluster, ready: Prepared, record: Record, how: How, progress: Progress) -> ReleaseHooks:
-    """Return the release's hook commands, set up to run on the first host that has worker nodes."""
+    """Return a runner for the inventory's release hooks, which run on the first host with worker nodes."""
     workers = cluster.group("workers")
     host = next((host for host in workers if cluster.nodes_on(host)), workers[0])
 
@@ -202,8 +202,8 @@ def check_hosts(
 ) -> dict[str, HostFacts]:
     """Run the preflight checks and return each host's facts. ``app_only`` checks only the app's hosts.
 
-    ``taking_over`` is for `cluster takeover`: it allows an unfinished earlier run, and skips the check for
-    broker alarms, which needs a password.
+    Set ``taking_over`` when replacing the cluster's CA and passwords (`cluster takeover`). An unfinished
+    replacement is then not an error, and broker alarms are not checked, because that needs a password.
     """
     broker_upgrade.refuse(cluster)
     if not taking_over:
@@ -276,9 +276,9 @@ def _refuse_alarms(cluster: Cluster) -> None:
 def task_names(
     cluster: Cluster, outcome: playbook.Outcome, progress: Progress, *, new: bool
 ) -> dict[str, str | None]:
-    """Return a map of task name to queue, from the release manifest in the playbook result ``outcome``.
+    """Return task name -> queue for the app, as found by the playbook run that installed the release.
 
-    If the release is ``new``, also report the app's configuration settings that have no effect.
+    If ``new`` is true, also warn about settings in the app's Celery configuration that have no effect.
     """
     manifest = outcome.manifest()
     progress.notify(*choices.warnings(cluster))

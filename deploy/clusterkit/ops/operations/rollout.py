@@ -130,7 +130,7 @@ def rollback(
 
 
 def roll(cluster: Cluster, console: Console, release_id: str) -> RolloutResult:
-    """Roll out the existing release ``release_id`` without its hooks. Fault-injection drills use this."""
+    """Roll out the already built release ``release_id``, without running the inventory's hook commands."""
     without = cluster.model_copy(update={"hooks": Hooks()})
     return _roll(without, console, DEFAULT_OPTIONS, _Action("release", release_id))
 
@@ -240,10 +240,7 @@ class _TaskChanges:
 
     @property
     def only_gone(self) -> bool:
-        """Whether the new release removes tasks and adds none.
-
-        If so, the old workers can run every task that the new release's scheduler sends.
-        """
+        """Whether the new release removes tasks and adds none."""
         return self.gone and self.new.keys() <= self.old.keys()
 
     def staying(self) -> dict[str, str | None]:
@@ -251,9 +248,9 @@ class _TaskChanges:
 
 
 def _withdraw_tasks(cluster: Cluster, ready: Prepared, names: _TaskChanges, progress: Progress) -> None:
-    """Stop clients from sending the tasks that the new release drops.
+    """Stop clients from sending the tasks that the new release no longer defines.
 
-    If the new release adds no task, also switch the schedulers to it now.
+    If the release adds no task, also switch Celery beat to it now: the old workers can run all of its tasks.
     """
     if names.gone:
         ready.keys.write_cluster_files(cluster, names.staying())
@@ -380,10 +377,7 @@ def _check_queues(cluster: Cluster, manifest: dict[str, Any]) -> None:
 
 
 def required_tasks(old: dict[str, str | None]) -> list[str]:
-    """Return the task names in the ``old`` release that the next release must still have.
-
-    Built-in tasks are exempt: the inventory and the clusterkit version determine which of them exist.
-    """
+    """Return the app's own task names in ``old``, which the next release must still define."""
     return sorted(name for name in old if not name.startswith("clusterkit."))
 
 
@@ -392,7 +386,7 @@ def check_tasks(
 ) -> None:
     """Check that the ``new`` release has every task of the ``old`` one. Both map task names to queues.
 
-    If ``strict`` is false, missing tasks are accepted if their queues and the delay queues are empty.
+    With ``strict=False``, a task may be missing if its queue and Celery's delay queues are all empty.
 
     Raises:
         ReleaseError: lists each missing task with its queue and the queue's message count.

@@ -83,9 +83,9 @@ def scale(cluster: Cluster, node: str, size: int, console: Console, *, timeout: 
 def resize(
     cluster: Cluster, node: str, size: int, *, timeout: int, progress: Progress | None = None
 ) -> tuple[Sized, ...]:
-    """Apply the concurrency that ``cluster`` specifies for worker ``node``; return the result per host.
+    """Resize the pool of worker node ``node`` on each of its hosts, and return the result per host.
 
-    ``size`` must be that same concurrency. Wait up to ``timeout`` seconds for each pool to reach it.
+    ``cluster`` must already specify the new concurrency ``size``. Wait up to ``timeout`` seconds.
     """
     before = {one.name: one.concurrency for one in _statuses(cluster, node)}
     write_sizes(cluster, node, progress)
@@ -103,7 +103,7 @@ def resize(
 
 
 def write_sizes(cluster: Cluster, node: str, progress: Progress | None = None) -> None:
-    """Write the concurrency that ``cluster`` specifies for ``node`` to the node's hosts."""
+    """Deploy the concurrency setting of worker node ``node`` to its hosts, without waiting for the pools."""
     cluster = addresses.resolved(cluster)
     playbook.run(cluster, "scale", {**base_variables(cluster), "cluster_node": node}, progress)
 

@@ -1,6 +1,6 @@
-"""Replace a cluster's CA and all of its passwords over SSH, without the old ones.
+"""Replace a cluster's CA and all of its passwords over SSH, without needing the old secrets.
 
-All services stop and start again, so no connection outlives its password (docs/decisions/0026-takeover.md).
+All services restart, which closes connections that used an old password (docs/decisions/0026-takeover.md).
 """
 
 from __future__ import annotations
@@ -152,7 +152,7 @@ def _placeholders(cluster: Cluster) -> Credentials:
 def _can_resume(cluster: Cluster) -> bool:
     """Return whether an interrupted replacement of the CA and passwords can be resumed from this git clone.
 
-    The clone must have the new secrets that the brokers were already started with.
+    That is possible if this clone has the new CA that the interrupted run installed on the hosts.
     """
     ca = takeover.installed_ca(cluster)
     try:

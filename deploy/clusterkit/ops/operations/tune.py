@@ -114,7 +114,7 @@ class Tuning:
 
 @dataclass(frozen=True)
 class Sample:
-    """A task that `tune` submits to load an idle cluster, keeping ``number`` calls queued or running."""
+    """A task that generates load during a measurement. ``number`` calls are kept queued or running."""
 
     task: str
     queue: str
@@ -124,7 +124,7 @@ class Sample:
 
     @classmethod
     def of(cls, app: Celery, task: str, arguments: str, number: int) -> Self:
-        """Describe the sample tasks to submit: a task name, its JSON ``arguments`` and how many.
+        """Build a test load of ``number`` concurrent calls of ``task``, with the JSON ``arguments``.
 
         Raises:
             UnknownTaskError: the deployed release has no such task.
@@ -162,7 +162,10 @@ class Watch:
 
 
 def tune(cluster: Cluster, app: Celery, *, seconds: float, sample: Sample | None = None) -> Tuning:
-    """Measure ``cluster`` for ``seconds`` and recommend settings. ``app`` must log in as `operator`."""
+    """Measure the workers for ``seconds``, and recommend their concurrency and prefetch multiplier.
+
+    ``app`` must connect as the RabbitMQ user `operator`. ``sample`` is a task to submit as a test load.
+    """
     watch = Watch()
     with ThreadPoolExecutor(2, thread_name_prefix="tune") as pool:
         futures = [pool.submit(listen, app, watch)]

@@ -154,9 +154,9 @@ def _health_check(cluster: Cluster, progress: Progress) -> Probes:
 
 @contextlib.contextmanager
 def _early_broker(cluster: Cluster, ready: Prepared, progress: Progress) -> Iterator[None]:
-    """Tell the playbook to start a new single-machine cluster's broker before the app is installed.
+    """On the first deployment of a single-machine cluster, start the broker before installing the app.
 
-    If the installation fails, remove the broker, which has no messages yet.
+    Run the playbook inside this block. If the app cannot be installed, the still empty broker is removed.
     """
     early = cluster.service_backend == "supervisor" and not servers.has_data(cluster)
     ready.variables["cluster_early_broker"] = early

@@ -1,6 +1,6 @@
-"""List, replay and drop dead letters or failed tasks, depending on `Selection.source`, without losing any.
+"""List, replay and drop the messages in the dead-letter queue or in the queue of failed tasks.
 
-A command leaves the messages unacknowledged until it has read them all, so that requeueing keeps their order.
+Messages that stay in the queue are requeued together after the last one is read, which keeps their order.
 """
 
 from __future__ import annotations
@@ -281,7 +281,7 @@ def show(cluster: Cluster, name: str, warn: Report, source: Source = DEAD) -> li
 
 
 def pauses_of(cluster: Cluster, queues: Collection[str]) -> list[pauses.Pause]:
-    """Return the pauses of ``queues``, or an empty list if the result store is unreachable."""
+    """Return who paused each paused queue in ``queues``, and why; [] if the result store is unreachable."""
     with contextlib.suppress(RedisError, OSError), store_client(_file(cluster), retry_for=0) as store:
         return list(pauses.read(store, queues).values())
     return []

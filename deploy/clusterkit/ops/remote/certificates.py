@@ -70,7 +70,7 @@ class Certificates:
         return expiries
 
     def untrusted(self) -> list[ServedCertificate]:
-        """Return the certificates that no current cluster CA issued, such as after a missed CA rotation."""
+        """Return the certificates not signed by a CA that the cluster currently trusts."""
         return [one for one in self.served if not one.trusted]
 
     def problems(self) -> list[str]:
@@ -134,7 +134,7 @@ class Certificates:
 
 @dataclass(frozen=True)
 class Due:
-    """The certificates due for renewal. ``subject`` is the first to expire, at the time ``expiry``."""
+    """The certificates due for renewal. ``subject`` names the one that expires first, at ``expiry``."""
 
     hosts: tuple[str, ...]
     ca: bool

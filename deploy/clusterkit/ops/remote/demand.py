@@ -62,7 +62,7 @@ class Demand:
     def more_hosts(self, target_wait: float) -> int:
         """Return how many hosts to add so that tasks wait at most ``target_wait`` seconds.
 
-        The result is capped at the current number of hosts, so one step at most doubles that number.
+        The result never exceeds the current number of hosts or the number of waiting tasks.
         """
         if not self.full or self.wait <= target_wait:
             return 0
@@ -97,7 +97,7 @@ def _unreachable(cluster: Cluster, error: RedisError) -> ClusterUnreachableError
 
 
 def watch(cluster: Cluster) -> list[Demand]:
-    """Measure for 30 seconds, then return the load on each worker node that runs on every worker host.
+    """Measure for 30 s, then return the load on each `worker_nodes` entry that all worker hosts run.
 
     Raises:
         ClusterUnreachableError: the broker or the result store does not answer.

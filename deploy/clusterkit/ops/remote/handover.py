@@ -76,9 +76,9 @@ def pairs_of(host: str, joining: str, queues: str) -> list[Pair]:
 def wait(app: Celery, pairs: Iterable[Pair], deadline: float = DEADLINE) -> dict[str, str]:
     """Wait up to ``deadline`` seconds for new workers. Return ``{worker: reason}`` for those not ready.
 
-    A worker is ready when it consumes its queues and has started a task. Idle workers are sent test tasks. A
-    worker whose queues are all paused need not start a task. If a worker consumes from a paused queue, stop
-    waiting and report that worker.
+    A worker is ready once it consumes from its queues and has started a task; idle workers are sent test
+    tasks for this purpose. If all of a worker's queues are paused, no task is required. Consuming from a
+    paused queue is an error: the function then returns at once, with only the offending workers.
     """
     pending = {pair.new: pair for pair in pairs}
     reasons = dict.fromkeys(pending, "does not answer")

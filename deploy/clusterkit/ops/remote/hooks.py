@@ -37,10 +37,10 @@ _NOTIFY_TIMEOUT: Final = 30
 
 @dataclass(frozen=True)
 class ReleaseHooks:
-    """Runs the commands that the inventory's `hooks` setting defines around the deployment of a release.
+    """Runs the user's commands from the inventory's `hooks` setting before and after deploying a release.
 
-    ``run`` sends an encoded ``HookOrder`` (commands and their environment) to a host, executes it there and
-    returns the output. ``cluster_file`` holds the connection settings of a worker node, for the commands.
+    ``run`` is a callback that executes the commands (a serialized ``HookOrder``) on a host and returns their
+    output. ``cluster_file`` has the settings with which the commands connect to the broker and result store.
     """
 
     cluster: Cluster
@@ -56,8 +56,7 @@ class ReleaseHooks:
     def due(self) -> bool:
         """Whether to run the release hooks.
 
-        `make cluster-up` skips the hooks if they already ran for this release. For other commands, this is
-        always true.
+        This is false only during `make cluster-up`, and only if the hooks already ran for this release.
         """
         return self.how != "up" or self.record.needs_hooks(self.release, self.cluster.hooks.steps())
 
@@ -141,7 +140,7 @@ class ReleaseHooks:
         return ReleaseError(
             f"{state[hook]}: hook {hook}: `{result.command}` failed with exit code {result.code}:\n{output}",
             next_step="fix the hook and run the command again, which reruns the hooks;"
-            " the app's files are in $CLUSTERKIT_APP_FOLDER",
+            " a hook can find the app's files in $CLUSTERKIT_APP_FOLDER",
         )
 
     def _notify(self, variables: dict[str, str], error: ClusterkitError | None) -> None:

@@ -212,7 +212,7 @@ class Broker:
         return Contents(self.version(), self.queues(), self.declared())
 
     def items(self, path: str, *names: str) -> list[dict[str, Any]]:
-        """Return the items that the API lists at ``path``. Each item has only the requested fields."""
+        """GET the list at the API endpoint ``path``, requesting only the fields in ``names``."""
         found: list[dict[str, Any]] = self._get(path, params={"columns": ",".join(names)})
         return found
 

@@ -31,7 +31,7 @@ DASHBOARD: Final = "clusterkit-dashboard.json"
 
 
 def expect(cluster: Cluster, store: redis.Redis) -> None:
-    """Record in the result store which workers and TLS servers the metrics exporter should find running."""
+    """Save the list of expected workers and TLS servers to the result store, for the metrics exporter."""
     cluster = addresses.resolved(cluster)
     servers = certificates.servers(cluster) if cluster.tls else []
     expected = {

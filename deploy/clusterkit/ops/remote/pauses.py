@@ -1,4 +1,4 @@
-"""Query the worker nodes about paused queues, and interpret their replies (`_worker.pause.Pauses.state`)."""
+"""Tell workers to reload the list of paused queues, and check that a pause or resume took effect."""
 
 from __future__ import annotations
 

@@ -102,7 +102,7 @@ class PlaybookError(DeployError):
 
 @dataclass(frozen=True)
 class Step:
-    """The result of a task on a host, with the name of the task's module."""
+    """The result of one Ansible task on one host. ``module`` is the Ansible module that the task ran."""
 
     task: str
     module: str
@@ -242,10 +242,10 @@ def run(
 def preloaded(
     cluster: Cluster, playbook: str, progress: Progress, *, skip_tag: str = ""
 ) -> Iterator[Callable[[dict[str, Any]], Outcome]]:
-    """Start Ansible early, and yield a function that takes the variables and runs ``playbook`` once.
+    """Start Ansible in the background, and yield a function that runs ``playbook`` with given variables.
 
-    This hides Ansible's start-up time of about a second. If the function is never called, nothing runs.
-    Tasks with the tag ``skip_tag`` are left out.
+    The caller can do other work during Ansible's start-up, which takes about a second. Call the function at
+    most once; without a call, the playbook does not run. Tasks tagged ``skip_tag`` are skipped.
     """
     pending: Future[str] = Future()
     interrupted = threading.Event()
@@ -334,7 +334,7 @@ def _run(  # noqa: PLR0913 - options by name
                 if check_mode:
                     raise InterruptedByUserError("interrupted; nothing was changed")
                 raise InterruptedByUserError(
-                    f"interrupted in the middle of {playbook}",
+                    f"interrupted in the middle of the playbook {playbook}",
                     next_step="run the command again to resume",
                 )
     finally:
@@ -386,8 +386,8 @@ def _piped(path: Path, variables: Future[str]) -> Iterator[Path]:
 def _prune_artifacts(work: Path) -> None:
     """Delete the artifacts of finished playbook runs, except for the 10 newest runs.
 
-    ansible-runner's own rotation would also delete the artifacts of a run in progress and make that run fail,
-    because ten status queries can finish during one deployment.
+    ansible-runner's own rotation is not used, because it can delete the artifacts of a playbook that is still
+    running, which makes that playbook fail.
     """
     with contextlib.suppress(FileNotFoundError):  # another command is pruning too
         finished = sorted(work.glob("artifacts/*/rc"), key=lambda path: path.stat().st_mtime)

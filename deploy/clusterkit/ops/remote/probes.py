@@ -1,8 +1,8 @@
 """Check that a cluster works by sending a small test task (a probe) through every queue to every worker.
 
-A probe can wait for hours behind a backlog or long tasks, and hosts are often added in just that situation.
-A deployment therefore also counts a worker node as healthy if the node is running the app's own tasks.
-A paused queue gets no probes. Its nodes must confirm the pause instead.
+On a busy cluster, a probe could wait in its queue for hours. A deployment therefore also counts a worker as
+healthy if it is running the app's own tasks. No probes are sent to a paused queue; its workers must confirm
+the pause instead.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class Probes:
 
     @property
     def complete(self) -> bool:
-        """Whether every worker node answered on each of its queues, apart from nodes skipped as busy."""
+        """Whether every worker ran a test task from each of its queues, or was skipped for being busy."""
         return not self.missing
 
     def describe_missing(self) -> list[str]:

@@ -234,8 +234,8 @@ def of_logs(cluster: Cluster, unsent: dict[str, str]) -> list[Problem]:
 def of_degraded(degraded: dict[str, Any]) -> list[Problem]:
     """Return a problem if the app uses a Celery version that clusterkit was not tested with.
 
-    The problem lists the clusterkit guarantees that do not hold on that version. ``degraded`` is the result
-    of `versions.degradation`; if it is empty, no problem is returned.
+    ``degraded`` is empty for a tested version. Otherwise it has the version under the key `celery`, and the
+    clusterkit guarantees that do not hold on that version under `suspended`.
     """
     if not degraded:
         return []

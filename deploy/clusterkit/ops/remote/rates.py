@@ -55,7 +55,7 @@ class QueueRates:
 
     @property
     def lacks_consumer(self) -> bool:
-        """Whether the queue has messages but no consumer. False for the dead-letter queue, or if paused."""
+        """Whether messages are waiting with no consumer. Always false for paused and dead-letter queues."""
         return self.ready > 0 and not self.consumers and not self.paused and self.name != DEAD_LETTERS
 
 
@@ -281,8 +281,8 @@ def _sums(samples: Samples, metric: str, label: str) -> dict[str, float]:
 def _increase(now: Samples, before: Samples) -> Samples:
     """Return how much each metric sample changed between two scrapes, leaving out unchanged samples.
 
-    A counter missing from ``before`` is treated as 0 only if ``before`` has other data from the same worker.
-    Without this rule, the lifetime totals of a briefly unresponsive worker would be counted as growth.
+    A new counter of a worker counts from 0. However, a worker that is entirely missing from ``before`` is
+    skipped: it may only have missed that scrape, and its lifetime totals would look like a sudden increase.
     """
     known = _sums(before, "clusterkit_worker_slots", "worker").keys()
     grown: Samples = defaultdict(dict)

@@ -85,7 +85,7 @@ def timed_out(outcome: Outcome) -> list[str]:
 
 
 def of_systemd(cluster: Cluster, outcome: Outcome) -> Hosts:
-    """Parse the `status` playbook's results. For a host that did not reply, list one failed dummy service."""
+    """Parse the `status` playbook's results into each host's services, clock offset and disk state."""
     answers = {host: result["stdout"] for host, result in outcome.of(Task.QUERY_UNITS).items()}
     complete = {host: text for host, text in answers.items() if _CLOCK.search(text)}
     slow = timed_out(outcome)

@@ -52,7 +52,7 @@ def query(cluster: Cluster, name: str, variables: dict[str, Any]) -> playbook.Ou
 
 
 def services(cluster: Cluster) -> tuple[ServiceStatus, ...]:
-    """Return the services of all hosts. An unreachable host gets one dummy service named "host"."""
+    """Return the services of all hosts. An unreachable host is listed as a single service named "host"."""
     return _hosts(cluster, _HOST_TIMEOUT).services
 
 

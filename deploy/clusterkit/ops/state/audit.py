@@ -203,7 +203,7 @@ def merge(cluster: Cluster, others: Iterable[str]) -> None:
 def record_killed(cluster: Cluster, earlier: AuditEntry | None) -> None:
     """Add a "killed" entry to the audit log for a command that ended without logging its outcome.
 
-    ``earlier`` is the entry of the last command that held the cluster lock. Do nothing if it is logged.
+    ``earlier`` describes the previous holder of the cluster lock. Do nothing if the log has its outcome.
     """
     if earlier:
         logged = (AuditEntry.from_json(line) for line in lines(cluster) if earlier.since in line)

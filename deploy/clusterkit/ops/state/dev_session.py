@@ -29,7 +29,7 @@ class DevProcess:
 
 @dataclass(frozen=True)
 class DevSession:
-    """A run of `make dev`: its source folder, the services that it replaced, and its own processes."""
+    """A run of `make dev`: the app's source folder, and the processes that replace the deployed services."""
 
     source: str
     replaced: list[str]

@@ -59,8 +59,8 @@ class Agent:
     def lock(self, holder: str, epoch: int) -> bool:
         """Acquire or keep this host's cluster lock, without blocking; return whether this session has it.
 
-        ``holder`` is the command's audit entry in JSON. ``epoch`` is a fencing token, or 0 on the first
-        attempt: a command that reconnects is refused if this host's state has a higher epoch.
+        ``holder`` describes the calling command, in JSON. ``epoch`` is 0 at first, and later the command's
+        sequence number among lock holders. The lock is refused if a later holder has written to this host.
         """
         if self._lock is not None:
             return True
@@ -120,7 +120,7 @@ class Agent:
         return base64.b64encode((self._chunks / digest).read_bytes()).decode()
 
     def prune(self, indexes: list[str]) -> None:
-        """Delete all chunks except those of the release archives ``indexes``. Needs the cluster lock."""
+        """Delete the stored release archives whose digests are not in ``indexes``. Needs the cluster lock."""
         self._require_lock()
         needed = self._needed(indexes)
         for path in self._chunks.glob("*"):

@@ -1,4 +1,4 @@
-"""A long-lived SSH session to the agent on one host (`host_agent`)."""
+"""A long-lived SSH session to `host_agent`, the program that keeps the cluster lock and state on a host."""
 
 from __future__ import annotations
 
@@ -42,9 +42,9 @@ def now() -> float:
 
 
 class Link:
-    """An SSH session to one host's agent. Jobs run in order, in one thread per host.
+    """An SSH session that runs the `host_agent` program on one host and sends requests to it.
 
-    A dead host therefore delays no other host. ``command`` starts Python on the host (`host_ssh.commands`).
+    ``command`` is the SSH command line. Each session has its own thread, so a dead host delays no other.
     """
 
     def __init__(self, cluster: Cluster, host: str, command: list[str]) -> None:

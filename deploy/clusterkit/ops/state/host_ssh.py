@@ -49,7 +49,7 @@ _LAST: Final = ("StrictHostKeyChecking=yes", "ConnectTimeout=25", "ServerAliveIn
 
 
 def commands(cluster: Cluster, hosts: Sequence[str]) -> dict[str, list[str]]:
-    """Return host -> the command line, normally `ssh`, that starts Python as root there with `BOOTSTRAP`.
+    """Return host -> the command line (normally `ssh`) that runs a Python program from stdin as root.
 
     Raises:
         InventoryError: Ansible cannot evaluate a host's connection settings.
@@ -79,7 +79,7 @@ def _cache_key(cluster: Cluster, hosts: Sequence[str]) -> str:
 
 
 def _template() -> str:
-    """Return the Jinja template that prints a host's name and the arguments of `_command`."""
+    """Return the Jinja template with which Ansible prints a host's name and connection settings."""
     values = []
     for option, variables in _SETTINGS.items():
         # This lookup also reads the variables, but does not evaluate their templates (ansible-core 2.19).

@@ -53,7 +53,7 @@ def check_inventory(cluster: Cluster) -> None:
 def claim(cluster: Cluster, *, state_only: bool = False) -> None:
     """Record that the cluster's state directory belongs to this inventory. Needs the cluster lock.
 
-    For a single-machine cluster, also check that its data directory matches, unless ``state_only`` is set.
+    Unless ``state_only`` is set, also check that this checkout created a single-machine cluster's data.
 
     Raises:
         PreflightError: the state directory or the data directory belongs to another inventory or checkout.
@@ -69,7 +69,7 @@ def claim(cluster: Cluster, *, state_only: bool = False) -> None:
 
 @contextlib.contextmanager
 def any_ca() -> Iterator[None]:
-    """Accept hosts with any CA certificate during the block. `cluster takeover` needs this to replace it."""
+    """Skip the check that the hosts have this cluster's CA during the block, so the CA can be replaced."""
     token = _any_ca.set(True)
     try:
         yield
@@ -78,7 +78,7 @@ def any_ca() -> Iterator[None]:
 
 
 def check_hosts(cluster: Cluster, host_cas: Mapping[str, str]) -> None:
-    """Check that no host has a CA certificate from a deployment by another checkout of the project.
+    """Check that the hosts belong to this cluster, by comparing their CA certificates with the local ones.
 
     ``host_cas`` maps each host name to the content of its `ca.pem`, which is empty if the host has no CA yet.
 
@@ -106,9 +106,9 @@ def check_hosts(cluster: Cluster, host_cas: Mapping[str, str]) -> None:
 
 
 def accepts(cluster: Cluster, host_ca: str) -> bool:
-    """Return whether a host's CA certificate ``host_ca`` (PEM) is empty or known to this checkout.
+    """Return whether a host with the CA certificate ``host_ca`` (PEM) may be treated as part of ``cluster``.
 
-    Also return true if the hosts need no check (`needs_host_check`).
+    Return False only if the hosts are not yet verified and this host has a CA that is unknown locally.
     """
     pki, found = cluster.state_dir / "pki", _digests(host_ca)
     known = {*_read(pki / _CA_DIGESTS_FILE).split(), *_digests(_read(pki / "ca.pem"))}
@@ -116,7 +116,7 @@ def accepts(cluster: Cluster, host_ca: str) -> bool:
 
 
 def needs_host_check(cluster: Cluster) -> bool:
-    """Return whether the cluster uses TLS and this process has not yet verified its hosts' CAs."""
+    """Return whether this process must still verify that the hosts have this cluster's CA certificate."""
     return cluster.tls and not _any_ca.get() and (cluster.state_dir, frozenset(cluster.hosts)) not in _checked
 
 

@@ -1,11 +1,11 @@
-"""The secrets of a shared cluster: one that any clone of the repository can operate.
+"""Store a cluster's secrets so that any clone of the repository can operate it (a "shared" cluster).
 
 - `vault.yml`, in the inventory folder, holds the passwords, the CA, a revision number and a random key. It is
   encrypted with Ansible Vault, and rewritten only when a password or the CA changes.
-- `sealed`, in the state on the hosts, holds what must change without a commit: the hosts' certificates and
-  the deployed connection files. It also holds the vault's newest content, which exposes an outdated clone and
-  recovers a change that was never committed. It is encrypted with the random key, so a compromised host can
-  neither forge it nor use it to guess the vault password.
+- The file `sealed`, stored on the hosts, holds the host certificates and the clients' connection settings,
+  which change without a Git commit. It also has a copy of the newest `vault.yml`, used to detect and update
+  an outdated clone. `sealed` is encrypted with the random key, so a compromised host can neither forge the
+  file nor use it to guess the vault password.
 
 Other clusters keep `secrets.yml` and `pki/pki.yml` in the state directory.
 """
@@ -85,12 +85,12 @@ class Section:
 
     @property
     def path(self) -> Path:
-        """The vault file."""
+        """The path of `vault.yml`, the cluster's Ansible Vault file."""
         return path_of(self.cluster)
 
     @contextlib.contextmanager
     def opened(self) -> Iterator[OpenedSection]:
-        """Lock the state directory, and yield the decrypted passwords or CA. Raises like `refresh`."""
+        """Yield the decrypted secrets under a file lock. Raise `PreflightError` if they cannot be read."""
         cluster = self.cluster
         with locked(cluster.state_dir):
             if not has_secrets(cluster) and cluster.state_dir in _pushers:
@@ -117,7 +117,7 @@ class OpenedSection:
     content: Mapping[str, Any] = field(repr=False)
 
     def save(self, content: Mapping[str, Any]) -> None:
-        """Encrypt and save ``content``. Do nothing without the cluster lock, as in a read-only command."""
+        """Encrypt and save ``content``, but only if this command holds the cluster lock."""
         cluster, name = self.section.cluster, self.section.name
         if cluster.state_dir not in _pushers:
             return
@@ -180,9 +180,10 @@ def last_change(cluster: Cluster) -> float:
 
 
 def refresh(cluster: Cluster) -> bool:
-    """Rebuild a shared cluster's connection files and CA certificates. Return whether any file changed.
+    """Update the local connection settings and CA certificates from the hosts' encrypted copy.
 
-    Call `shared.pull` first: the files are rebuilt from the deployment state.
+    Call `shared.pull` first to download that copy. Return whether any file changed. Do nothing unless the
+    cluster keeps its secrets in `vault.yml`.
 
     Raises:
         PreflightError: the vault file is missing, outdated or damaged, or its password is missing or wrong.
@@ -195,9 +196,9 @@ def refresh(cluster: Cluster) -> bool:
 
 @contextlib.contextmanager
 def publishing(cluster: Cluster) -> Iterator[None]:
-    """After the block, upload the connection files to the hosts, encrypted, for other operators.
+    """After the block, upload the clients' connection settings to the hosts, encrypted, for other operators.
 
-    Do nothing unless the cluster is shared and this command holds the cluster lock.
+    Do nothing unless the cluster keeps its secrets in `vault.yml` and this command holds the cluster lock.
     """
     if not (cluster.state_dir in _pushers and is_shared(cluster) and has_secrets(cluster)):
         yield
@@ -209,9 +210,9 @@ def publishing(cluster: Cluster) -> Iterator[None]:
 
 @contextlib.contextmanager
 def writable(cluster: Cluster, push: Callable[[], None]) -> Iterator[None]:
-    """Allow changes to the secrets while the cluster's lock is held; then remind the operator to commit them.
+    """Allow writes to `vault.yml` during the block; then remind the operator to commit any change.
 
-    ``push`` copies the state directory's shared files to the hosts, and raises if it cannot.
+    The caller must hold the cluster lock. ``push`` uploads the deployment state to the hosts, or raises.
     """
     path = path_of(cluster)
     before = _bytes_of(path)
@@ -237,10 +238,10 @@ def hide_cache(root: Path) -> None:
 
 
 def share(cluster: Cluster) -> None:
-    """Move the secrets from the state directory to the vault file, or create an empty vault file.
+    """Move the cluster's secrets, if any, from `.cluster/` to `vault.yml`, which can be committed to Git.
 
-    If the cluster is already shared, replace an outdated vault file with the hosts' copy. Needs the cluster's
-    lock. A rerun completes an interrupted call.
+    If the secrets were moved earlier, update an outdated `vault.yml` from the copy on the hosts. The caller
+    must hold the cluster lock. A rerun completes an interrupted call.
 
     Raises:
         PreflightError: the secrets cannot be read, the vault file belongs to another cluster, or a CI job
@@ -263,12 +264,12 @@ def share(cluster: Cluster) -> None:
 
 
 def reset(cluster: Cluster) -> None:
-    """Discard the passwords and the CA without reading them. Needs the cluster's lock.
+    """Discard the passwords and the CA without reading them. The caller must hold the cluster lock.
 
-    If a vault password is set, write an empty vault file with a new key, which invalidates older vault files.
+    If a vault password is set, write a new, empty `vault.yml`. Older copies of that file then stop working.
 
     Raises:
-        PreflightError: the cluster is shared and the vault password is unusable; nothing was changed.
+        PreflightError: the password for `vault.yml` is missing or unusable; nothing was changed.
     """
     with locked(cluster.state_dir):
         if is_shared(cluster) or vault.from_environment():
@@ -377,12 +378,12 @@ def _recover(cluster: Cluster) -> None:
 
 
 def _load(cluster: Cluster) -> _Sealed:
-    """Return the secrets stored on the hosts, combined with this clone's vault file. Raise if outdated."""
+    """Return the secrets from `vault.yml` and the hosts. Raise `PreflightError` if that file is outdated."""
     content = _read_vault(cluster)
     sealed = _read_sealed(cluster, content["key"])
     if not sealed and _is_deployed(cluster):
         raise PreflightError(
-            f"cluster {cluster.name!r} was not deployed with {path_of(cluster)}",
+            f"cluster {cluster.name!r} was not deployed with the secrets in {path_of(cluster)}",
             next_step=f"run {cluster.make('cluster-share')} in the checkout that deployed it",
         )
     sealed = sealed or _Sealed(content)
@@ -405,7 +406,7 @@ def _read_vault(cluster: Cluster) -> dict[str, Any]:
     if stored is None:
         raise PreflightError(
             f"cluster {cluster.name!r} keeps its passwords in {path}, which is missing",
-            next_step=f"git pull, or ask its creator to commit it; if it is lost, see {GUIDE}",
+            next_step=f"git pull, or ask the file's creator to commit it; if the file is lost, see {GUIDE}",
         )
     if b"<<<<<<<" in stored:
         raise PreflightError(
@@ -420,7 +421,7 @@ def _read_vault(cluster: Cluster) -> dict[str, Any]:
     if content["cluster"] != cluster.name:
         raise PreflightError(
             f"{path} holds the secrets of cluster {content['cluster']!r}, not of {cluster.name!r}",
-            next_step="if the inventory is a copy, delete that file from it: clusters never share secrets",
+            next_step="if you copied another cluster's inventory, delete that file from the copy",
         )
     return content
 

@@ -104,7 +104,7 @@ class Certificate:
 
 @dataclass(frozen=True)
 class Pki:
-    """The TLS material to deploy: the trusted CAs, each host's certificate and key, and the rotation step."""
+    """The trusted CAs and each host's certificate and key, with the current step of any CA rotation."""
 
     ca: str
     """The CA certificates in PEM: one, or two during a CA rotation."""
@@ -134,12 +134,12 @@ class Pki:
 
 
 def location(cluster: Cluster) -> Location:
-    """Return the location of the cluster's certificates, which the other functions take as ``directory``."""
+    """Return where the cluster's certificates are stored: a section of `vault.yml`, or a local directory."""
     return keystore.Section(cluster, "ca") if keystore.is_shared(cluster) else cluster.state_dir / "pki"
 
 
 def store(directory: Location) -> SecretFile | keystore.Section:
-    """Return the storage of the certificates and their private keys."""
+    """Return the object that reads and writes the certificates and private keys in ``directory``."""
     if isinstance(directory, keystore.Section):
         return directory
     return SecretFile(directory / _STATE_FILE, _DESCRIPTION, _COMMENT)
@@ -212,10 +212,10 @@ def renew(
 def advance(
     directory: Location, identities: Mapping[str, Identity], deployed: Pki, *, now: datetime | None = None
 ) -> Pki:
-    """Move a CA rotation to its next step. Call this after ``deployed`` has reached every host.
+    """Move a CA rotation to its next step, and return the certificates to deploy for that step.
 
-    If the saved rotation is already past the step of ``deployed``, return the saved state unchanged, so that
-    no step is skipped. Raises the same errors as ``ensure``.
+    Call this once every host has the certificates ``deployed``. Calling it twice with the same certificates
+    advances only once. Raises the same errors as ``ensure``.
     """
 
     def next_step(state: _State, _: datetime) -> _State:

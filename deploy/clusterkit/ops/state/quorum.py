@@ -1,7 +1,7 @@
-"""Read the shared deployment state from a majority of the brokers, and hold the cluster lock on a majority.
+"""Hold the cluster lock and read the deployment state over SSH, on a majority of the broker hosts.
 
-Any two majorities share a host. So only one command has the lock, and each command finds the newest state
-(``docs/decisions/0024-host-state.md``).
+Any two majorities have a host in common. Therefore two commands cannot both hold the lock, and every read
+reaches a host that has the latest write (``docs/decisions/0024-host-state.md``).
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _HEARTBEAT: Final = 2.0
 
 
 class _Reply(Model):
-    """The result of `host_agent.Agent.read`."""
+    """One host's copy of the deployment state, its lock status, its CA and its new audit log lines."""
 
     model_config = ConfigDict(defer_build=True)  # a local cluster never uses it
 
@@ -59,19 +59,19 @@ def is_majority(hosts: Collection[str], of: Collection[str]) -> bool:
 
 
 def members(cluster: Cluster) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return the voters (by default the brokers), and all hosts that store the deployment state.
+    """Return the hosts that grant the cluster lock, and all hosts that store the deployment state.
 
-    The cluster lock needs a majority of the voters. Only the voters' copies of the state are trusted.
+    The lock is granted by a majority of the brokers, or of the hosts in `$CLUSTERKIT_STATE_HOSTS` if set.
 
     Raises:
-        BadInputError: `OVERRIDE` names an unknown host.
+        BadInputError: that environment variable names an unknown host.
     """
     brokers = cluster.group("brokers")
     named = tuple(dict.fromkeys(os.environ.get(OVERRIDE, "").replace(",", " ").split()))
     if unknown := [host for host in named if host not in cluster.hosts]:
         raise BadInputError(
             f"{OVERRIDE} names {', '.join(unknown)}, but cluster {cluster.name!r} has no such host",
-            next_step=f"unset it, or choose from: {', '.join(cluster.hosts)}",
+            next_step=f"unset that environment variable, or choose from: {', '.join(cluster.hosts)}",
         )
     others = sorted(
         cluster.hosts.keys() - {*brokers, *cluster.scaled_hosts},
@@ -83,7 +83,7 @@ def members(cluster: Cluster) -> tuple[tuple[str, ...], tuple[str, ...]]:
 
 @dataclass
 class View:
-    """The result of reading the deployment state and the cluster lock from the voters (the broker hosts)."""
+    """The broker hosts' replies to a query for the deployment state and the holder of the cluster lock."""
 
     replies: dict[str, _Reply] = field(default_factory=dict)
     states: dict[str, Snapshot] = field(default_factory=dict)
@@ -99,7 +99,7 @@ class View:
 
     @property
     def locked(self) -> set[str]:
-        """The voting hosts on which this command holds the cluster lock."""
+        """The hosts that have granted the cluster lock to this command."""
         return {host for host, reply in self.replies.items() if reply.locked}
 
     @property
@@ -109,7 +109,7 @@ class View:
         return audit.validated(max(found, key=found.count, default=""))
 
     def reasons(self) -> list[str]:
-        """Return a `host: problem` line for each voting host that gave no usable reply."""
+        """Return a `host: problem` line for each host that gave no usable reply."""
         return [f"{host}: {problem}" for host, problem in sorted(self.problems.items())]
 
 
@@ -124,9 +124,9 @@ class Quorum:
         self._reads: dict[Future[_Reply], str] = {}
 
     def read(self, timeout: float, holder: str = "") -> View:
-        """Read the hosts' deployment state within ``timeout`` seconds, and merge their audit logs into ours.
+        """Read the deployment state and new audit log lines from the hosts, within ``timeout`` seconds.
 
-        With ``holder``, an audit entry in JSON, first try to take each host's lock.
+        To also request the cluster lock, pass this command's audit log entry (JSON) as ``holder``.
 
         Raises:
             PreflightError: a newer version of clusterkit has changed the cluster.
@@ -157,7 +157,7 @@ class Quorum:
     def suffices(self, hosts: Collection[str], state: Snapshot | None) -> bool:
         """Return whether ``hosts`` are enough to hold the cluster lock.
 
-        They must include a majority of this inventory's voting hosts, and a majority of the brokers recorded
+        ``hosts`` must include a majority of this inventory's brokers, and a majority of the brokers recorded
         in ``state``. Otherwise two inventories with different brokers could both get the lock.
         """
         before = state.brokers if state and not os.environ.get(OVERRIDE) else self.voters
@@ -287,7 +287,7 @@ class Heartbeat:
         return ""
 
     def renew(self, link: Link) -> None:
-        """Renew or reacquire the cluster lock on the host of ``link``. Call it only through `Link.submit`."""
+        """Renew or reacquire the cluster lock on one host. Must run in that host's thread (`Link.submit`)."""
         if self._stopped.is_set():
             return
         sent = host_link.now()

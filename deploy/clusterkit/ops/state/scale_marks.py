@@ -1,7 +1,7 @@
 """Record the concurrency that `cluster scale` set, so that deploying an older inventory does not undo it.
 
-`scale.json` maps a worker node to its ``concurrency``, and to the inventory values that it ``replaces``. The
-inventory loader applies it. All functions need the cluster lock.
+For each worker node, `scale.json` has the new concurrency and the earlier values. If an inventory still has
+an earlier value, the new concurrency is used instead. Callers must hold the cluster lock.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def set_concurrency(cluster: Cluster, node: str, size: int) -> Cluster:
 
 
 def forget_replaced(cluster: Cluster) -> None:
-    """Delete the `cluster scale` override of each worker node now deployed with another concurrency."""
+    """Forget each concurrency saved by `cluster scale` that differs from the value now in ``cluster``."""
     sizes = {node.name: node.concurrency for node in cluster.worker_nodes}
     marks = loader.scale_marks(cluster.state_dir)
     kept = {node: mark for node, mark in marks.items() if sizes.get(node) == mark["concurrency"]}

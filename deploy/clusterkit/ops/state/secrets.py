@@ -71,7 +71,7 @@ def of(cluster: Cluster) -> Secrets:
 
 
 def store(cluster: Cluster) -> SecretFile | keystore.Section:
-    """Return the storage of the cluster's passwords: the vault file if it is shared, else a private file."""
+    """Return the object that reads and writes the cluster's passwords, in `vault.yml` or `secrets.yml`."""
     if keystore.is_shared(cluster):
         return keystore.Section(cluster, "passwords")
     return SecretFile(cluster.state_dir / keystore.PASSWORDS_FILE, _DESCRIPTION, _COMMENT)
@@ -127,10 +127,9 @@ def _ensure(store: SecretFile | keystore.Section, producers: Collection[str]) ->
 
 
 def _migrated(content: Mapping[str, Any]) -> dict[str, Any]:
-    """Migrate ``content`` from the format that had one password per service instead of one per role.
+    """Convert stored passwords from the old format (one per service) to the current one (one per user).
 
-    Flower's old password goes to its `admin` user. The result store's old password is dropped, because no
-    role has all the permissions of the old user.
+    Flower's old password goes to its `admin` user. The result store's old password is discarded.
     """
     upgraded = dict(content)
     if isinstance(content.get("flower"), str):

@@ -47,7 +47,7 @@ class Servers:
 
     @property
     def valkey(self) -> Path:
-        """Valkey's server; `valkey-cli` is beside it."""
+        """The path of `valkey-server`. `valkey-cli` is in the same directory."""
         return self.prefix / "bin/valkey-server"
 
     @classmethod
@@ -67,7 +67,7 @@ class Servers:
             return None
         except (OSError, ValueError, KeyError, TypeError) as error:
             raise PreflightError(
-                f"cannot read {path}, which names the cluster's servers: {error}",
+                f"cannot read {path}, which records where RabbitMQ and Valkey are installed: {error}",
                 next_step=f"repair the file, or delete the cluster with {cluster.make('cluster-destroy')}",
             ) from error
 
@@ -83,7 +83,8 @@ class Servers:
             write_private(cluster.home / _FILE, content.encode())
         except OSError as error:
             raise PreflightError(
-                f"cannot write to {cluster.home}: {error.strerror}", next_step="set `home` to another path"
+                f"cannot write to {cluster.home}: {error.strerror}",
+                next_step="change `home` in the inventory",
             ) from error
 
 

@@ -1,7 +1,7 @@
 """The deployment state that all operators share, such as the release history and the drained hosts.
 
-The hosts store it, and commands read and write cached files in the state directory (`snapshot.FILES`). `pull`
-updates those files, and `push` uploads them. Both do nothing for a cluster that runs on this machine.
+The hosts store this state, and commands work on a local copy. `pull` downloads the state, and `push` uploads
+it. Both do nothing for a cluster that runs on this machine.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class BusyError(Exception):
 
 
 class OutdatedError(PreflightError):
-    """Another command changed the cluster after this command had loaded it. Nothing was changed."""
+    """Another command changed the cluster after this command read its state, so this command did nothing."""
 
     def __init__(self, cluster: Cluster) -> None:
         super().__init__(
@@ -133,7 +133,7 @@ def push_audit(cluster: Cluster) -> None:
 
 
 def archive_names(cluster: Cluster, release_id: str) -> dict[str, str]:
-    """Return file name -> digest (see `archives`) for the archives of a release that the hosts store."""
+    """Return file name -> identifying digest for each archive of ``release_id`` that the hosts store."""
     stored = (snapshot.stamp(cluster) or Snapshot()).archives
     return {name: index for name, index in stored.items() if name.startswith(f"{release_id}-cp")}
 
@@ -195,8 +195,8 @@ def disconnect() -> None:
 def locked(cluster: Cluster, entry: AuditEntry, owns: Callable[[str], bool]) -> Iterator[None]:
     """Hold the cluster lock on the hosts. Download the deployment state first, and upload it at the end.
 
-    ``entry`` is this command's audit entry. If the hosts have no state yet, upload the local state, but only
-    if the hosts belong to this cluster. ``owns`` decides that from each host's CA certificate.
+    ``entry`` is this command's audit log entry. ``owns`` takes a host's CA certificate and returns whether
+    the host belongs to this cluster. It is checked before the first upload to hosts that have no state yet.
 
     Raises:
         BusyError: another command has the lock.
@@ -292,7 +292,7 @@ class _Holder:
         self.heartbeat = Heartbeat(quorum, running, epoch, view.locked)
 
     def start(self) -> None:
-        """Store a new epoch (a fencing token) on the hosts, so an earlier lock holder cannot reconnect."""
+        """Record on the hosts that the lock has a new holder, so that an earlier holder cannot regain it."""
         if self._is_stored:
             self.quorum.broadcast(_audit_upload(self._cluster))  # it may have a killed command's entry
             self._write()
@@ -353,7 +353,7 @@ class _Holder:
         except ValidationError as error:
             raise DeployError(
                 f"{summary} {error.errors()[0]['msg']}",
-                next_step="check that file; names of tasks and sources must not contain `{{` or `{%`",
+                next_step="check that file; task names and `app_source` must not contain `{{` or `{%`",
             ) from None
         text = state.model_dump_json()
 

@@ -1,9 +1,8 @@
 """Snapshots of the deployment state that all operators share, such as release history and drained hosts.
 
-The hosts store the current snapshot. Its *working copy* is the files `FILES` on the control machine.
-
-A snapshot comes from a host, so it is validated: nothing in it may name a path on the control machine or
-reach Ansible as a template.
+The hosts store the current snapshot, and the control machine keeps a copy in the files listed in `FILES`. A
+host could be compromised, so snapshots are validated: they must not name a path on the control machine or
+pass a Jinja template to Ansible.
 """
 
 from __future__ import annotations
@@ -122,7 +121,7 @@ def texts(files: Files) -> dict[str, str]:
 def apply(cluster: Cluster, snapshot: Snapshot) -> None:
     """Overwrite or delete the local deployment state files, so that they match the hosts' ``snapshot``.
 
-    On a checkout's first synchronization, the files that this replaces are saved in `unshared/`.
+    The first call in a checkout backs up the replaced files to `.cluster/<name>/unshared/`.
     """
     present, is_cache = collect(cluster), bool(stamp(cluster))
     for name, path in paths(cluster).items():

@@ -201,7 +201,10 @@ def _printed_by(command: str) -> bytes:
 
 
 def from_environment() -> Vault | None:
-    """Return the vault for the first password source that is set (variable, command, file), or None."""
+    """Return a `Vault` for the password, password command or password file set in the environment.
+
+    The three sources are tried in that order. Return None if none is set.
+    """
     if password := os.environ.get(PASSWORD_VARIABLE, "").strip():  # Ansible strips a password file too
         return Vault(typed=password, variable=PASSWORD_VARIABLE)
     if command := os.environ.get(COMMAND_VARIABLE):
@@ -230,7 +233,7 @@ def locked(directory: Path) -> Iterator[None]:
 
 @contextlib.contextmanager
 def read_only() -> Iterator[None]:
-    """Disable `write_private` during the block, so that generated passwords and keys stay in memory."""
+    """Skip all writes of secret files during the block, so that new passwords and keys stay in memory."""
     token = _read_only.set(True)
     try:
         yield

@@ -62,7 +62,7 @@ def reference(function: Callable[..., Any]) -> str:
     function = _plain(function)
     module, name = getattr(function, "__module__", None), getattr(function, "__qualname__", None)
     if not module or not name:
-        raise NotCallableError(f"{function!r} has no name that a worker could import")
+        raise NotCallableError(f"{function!r} has no importable name; pass a top-level function")
     if "<lambda>" in name or "<locals>" in name:
         raise NotCallableError(
             f"workers cannot import {name}: it is a lambda or a nested function",
@@ -89,9 +89,9 @@ def allowed(app: Celery) -> tuple[str, ...]:
 
 
 def knows(app: Celery) -> bool:
-    """Return whether `app` sets `clusterkit_callables`, `include` or `imports`.
+    """Return whether `app` is configured enough to tell which functions workers allow to be called remotely.
 
-    An app with none of these settings cannot tell which functions the workers allow to be called remotely.
+    That is assumed if the app sets `clusterkit_callables`, `include` or `imports`.
     """
     return app.conf.get(SETTING) is not None or bool(app.conf.include or app.conf.imports)
 
@@ -131,7 +131,7 @@ def resolve(app: Celery, function: str) -> Callable[..., Any]:
     # Not getattr: that would run a module's __getattr__ with a name from the message.
     found = vars(importlib.import_module(module)).get(name)
     if found is None:
-        raise ImportError(f"the app release on the worker has no function {function}")
+        raise ImportError(f"the deployed app has no function {function}; deploy a version that defines it")
     plain = _plain(found)
     if not callable(plain) or (getattr(plain, "__module__", None), getattr(plain, "__qualname__", None)) != (
         module,

@@ -87,7 +87,7 @@ class ExecutionLog:
 
 
 def _sleep(seconds: float) -> None:
-    """Sleep on the asyncio event loop if this process has one, as its async tasks do."""
+    """Block for ``seconds``. If this process runs an asyncio event loop, sleep on it like an async task."""
     if not event_loop.running():
         time.sleep(seconds)
         return
@@ -103,7 +103,7 @@ def register(app: Celery) -> None:
     def drill(
         task: celery.Task, drill_id: str, number: int, milliseconds: int = 10, kind: Kind = "ok"
     ) -> int:
-        """Record the start of this run, sleep for `milliseconds`, record the end, and return `number`."""
+        """Sleep for `milliseconds`, record the run, and return `number`. `kind` can simulate a fault."""
         if kind == "requeue" and not task.request.delivery_info["redelivered"]:
             raise Reject(requeue=True)
         record = {

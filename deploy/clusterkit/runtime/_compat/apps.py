@@ -81,7 +81,7 @@ def replace(app: Celery, part: str, required: type) -> None:
 class _Overrides:
     """The settings that clusterkit has assigned to one app, and the app's values that they replaced.
 
-    Celery loads an app's configuration at the first read, and again at each later `config_from_object`.
+    This object reapplies overrides whenever Celery loads the app's configuration, as in `config_from_object`.
     """
 
     def __init__(self, app: Celery) -> None:
@@ -121,7 +121,7 @@ class _Overrides:
             self._override_namespaced()
 
     def _override_namespaced(self) -> None:
-        """Also assign names such as Django's CELERY_BROKER_URL: before Celery 5.7, they take precedence."""
+        """Copy each override to its prefixed name (CELERY_BROKER_URL), which Celery before 5.7 prefers."""
         conf = self._app.conf
         for name in self._written.keys() & conf.changes.keys():
             if conf[name] is not conf.changes[name]:
@@ -153,7 +153,7 @@ def hold(app: Celery, **settings: Any) -> None:
 def derive(app: Celery, settings: Callable[[], Mapping[str, Any]]) -> None:
     """Assign the result of ``settings()`` to ``app.conf`` each time Celery loads the app's configuration.
 
-    These values override those of `hold`. ``settings`` may call `own` to read the app's original values.
+    Use this for overrides that depend on the app's own settings. They outrank the values passed to `hold`.
     """
     overrides = _Overrides.of(app)
     overrides.derive = settings
@@ -213,7 +213,7 @@ def existing() -> list[Celery]:
 class _ChosenAfterLoading(AMQP):
     """A placeholder for ``app.amqp_cls`` that loads the configuration before ``app.amqp`` is created.
 
-    A receiver of ``on_after_configure`` can then still `replace` the class.
+    Loading sends ``on_after_configure``, whose receivers can thus still choose the class of ``app.amqp``.
     """
 
     def __new__(cls, app: Celery) -> Any:

@@ -25,7 +25,7 @@ _RUNS_COROUTINES: Final = re.compile(r"async|await|corou|anyio|trio|event_loop|r
 
 
 class _InheritingStack(LocalStack):
-    """A thread-local stack that also shows the entries that `inherit` saved in a context variable."""
+    """A thread-local stack of tasks or requests that also includes entries inherited through contextvars."""
 
     @property
     def stack(self) -> list[Any]:
@@ -45,7 +45,7 @@ class _InheritingStack(LocalStack):
 def patch_task_stack() -> None:
     """Make ``current_task`` work in the threads and asyncio tasks that run an async task's code.
 
-    They see the task that `inherit` saved in a context variable.
+    The thread that starts the task must call `inherit`, which passes the task on in a context variable.
     """
     _state._task_stack.__class__ = _InheritingStack
 
@@ -95,9 +95,9 @@ def function_of(task: Any) -> Any:
 
 
 def is_replaceable(task: Any) -> bool:
-    """Return whether `replace_function` works on ``task``.
+    """Return whether `replace_function` can replace the body of ``task``.
 
-    It does not if Celery built the task's Pydantic wrapper before `patch_pydantic_wrapper` was applied.
+    The result is False only for a Pydantic task that was created before `patch_pydantic_wrapper` ran.
     """
     function = getattr(task, _function_attribute(task))
     return not _is_pydantic_wrapper(function) or hasattr(function, "around")

@@ -50,9 +50,9 @@ _CLAIM_EXPIRES, _DONE_EXPIRES = 21, 300
 
 
 class Backend(celery_redis.SentinelBackend):
-    """Counts each header task of a chord once, however often the task runs.
+    """A result backend that counts each header task of a chord once, even if the task runs again.
 
-    Celery counts a rerun again if its result differs. The body then starts too early, or never.
+    Celery counts a task twice if a rerun has a different result, so the chord's body starts early or never.
     """
 
     count_chord_part: Callable[..., Any]
@@ -120,7 +120,7 @@ class ResultConsumer(celery_redis.ResultConsumer):
 
     @contextlib.contextmanager
     def reconnect_on_error(self) -> Iterator[None]:
-        """Call ``_reconnect`` after a connection error in the block. Celery 5.5 has no such hook."""
+        """Reconnect to Redis if the ``with`` block raises a connection error, and suppress the error."""
         try:
             yield
         except self._connection_errors:

@@ -34,12 +34,12 @@ class Request(celery.worker.request.Request):
 
     @property
     def store_errors(self) -> bool:
-        """Whether a failure is stored. Celery 5.5 disregards the call's ``ignore_result``."""
+        """Whether to store this task's failure. Unlike Celery 5.5, respect a per-call ``ignore_result``."""
         ignored = internals.ignores_result(self.task, self._context)
         return bool(not ignored or self.task.store_errors_even_if_ignored)
 
     def on_timeout(self, soft: bool, timeout: float) -> None:  # noqa: FBT001 - Celery's signature
-        """Handle a time limit. Requeue the message at the hard limit, where Celery would acknowledge it."""
+        """Handle a time limit. At the hard limit, requeue the message if ``acks_on_timeout`` is False."""
         if not soft and self._rejects_on("timeout"):
             self.reject(requeue=True)
         super().on_timeout(soft, timeout)
@@ -76,7 +76,7 @@ class Request(celery.worker.request.Request):
 
 
 class Consumer(celery.worker.consumer.Consumer):
-    """Keeps its timers and its prefetch count across a reconnect, and acknowledges without delay."""
+    """A Celery consumer that keeps its timers and prefetch count across a reconnect, and acks promptly."""
 
     connection: Any
 
@@ -88,7 +88,7 @@ class Consumer(celery.worker.consumer.Consumer):
         self._waker = _Waker(self.hub) if self.hub and not self.pool.uses_semaphore else None
 
     def start(self) -> None:
-        """Run until shutdown. Celery would drop all timers at a reconnect, including the watchdog's."""
+        """Run the consumer until shutdown, and keep Celery from clearing all timers at each reconnect."""
         self.timer.clear = lambda: None
         try:
             super().start()
@@ -96,7 +96,7 @@ class Consumer(celery.worker.consumer.Consumer):
             del self.timer.clear
 
     def connect(self) -> Any:
-        """Return a new connection for tasks, and record whether its queues share one prefetch count."""
+        """Open and return the connection for tasks. Record whether its prefetch count (QoS) is global."""
         self.connection = super().connect()
         self.qos_global = next(step for step in self.steps if isinstance(step, Tasks)).qos_global(self)
         return self.connection
@@ -148,7 +148,7 @@ class Consumer(celery.worker.consumer.Consumer):
                 internals.cancel_task(request, self.pool)
 
     def on_close(self) -> None:
-        """Drop the timers and the waiting requests of a lost connection."""
+        """Cancel the timers of a lost connection, and forget its prefetched tasks that have not started."""
         for entry in self._connection_timers:
             entry.cancel()
         for request in internals.snapshot(state.reserved_requests):
@@ -158,7 +158,7 @@ class Consumer(celery.worker.consumer.Consumer):
         state.reserved_requests.update(internals.snapshot(state.active_requests))
 
     def add_task_queue(self, queue: str, *args: Any, **options: Any) -> None:
-        """Start consuming from ``queue``, also after a reconnect, at which Celery would forget the queue."""
+        """Start consuming from ``queue``. Unlike Celery, keep consuming from it after a reconnect."""
         super().add_task_queue(queue, *args, **options)
         self.app.amqp.queues.select_add(self.app.amqp.queues[queue])
 
@@ -172,7 +172,7 @@ class Consumer(celery.worker.consumer.Consumer):
 
 
 class _Waker:
-    """Wakes the event loop when a pool thread schedules a call. Before kombu 5.7 it sleeps until a timer."""
+    """Wakes the event loop when a pool thread schedules a call, which kombu before 5.7 does not do."""
 
     def __init__(self, hub: Any) -> None:
         self._receiver, self._sender = socket.socketpair(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
@@ -195,7 +195,7 @@ class _Waker:
 
 
 class Pool(asynpool.AsynPool):
-    """Keeps track of running jobs across a reconnect."""
+    """A prefork pool that keeps track of its running jobs when the worker reconnects to the broker."""
 
     def flush(self) -> None:
         """Drop the jobs that no process has accepted.

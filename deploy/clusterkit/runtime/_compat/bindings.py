@@ -1,9 +1,9 @@
 """Resolves the exchanges and routing keys that an app declares to the name of one queue.
 
-The broker has only the cluster's topic exchange, where each queue's routing key is its name. Delays, retries,
-permissions and dead letters rely on that, so the sender evaluates the app's own bindings.
+The app's exchanges do not exist on the broker: all tasks go through one topic exchange, with the queue's name
+as the routing key. The sending process must therefore evaluate the app's bindings itself.
 
-`make producer-export` copies this file for `loader`, so it must not import clusterkit.
+This file must not import clusterkit: `make producer-export` copies it into programs that have only Celery.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class Bindings:
     def resolve(self, options: Mapping[str, Any], route: Mapping[str, Any] | str | None = None) -> str | None:
         """Return the queue for a call's ``options`` and the task's ``route``, or None for the default queue.
 
-        Without a matching binding, a routing key or an exchange stands for the queue of the same name.
+        If no binding matches, the routing key or the exchange's name may be used as the queue's name.
 
         Raises:
             UnroutableError: the destination is a Broadcast queue, or has no or several bound queues.
@@ -116,7 +116,7 @@ class Bindings:
         return fallback
 
     def _bound(self, exchange: str, key: str) -> list[str]:
-        """Return the queues that receive ``key`` from ``exchange``; "" means from any non-fanout exchange."""
+        """Return the queues whose binding to ``exchange`` ("": any non-fanout exchange) matches ``key``."""
         return sorted(
             {
                 queue
@@ -150,7 +150,7 @@ def _name(entity: Any) -> str:
 
 
 def _matches(kind: str, pattern: str, key: str) -> bool:
-    """Apply AMQP 0-9-1, section 3.1.3: in a topic, ``*`` is one word and ``#`` is zero or more words."""
+    """Return whether routing ``key`` matches a binding's ``pattern`` on an exchange of type ``kind``."""
     if kind != "topic":
         return kind == "fanout" or (kind == "direct" and pattern == key)
     wildcards = {"*": r"\.[^.]*", "#": r"(\..*)?"}

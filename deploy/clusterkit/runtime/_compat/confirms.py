@@ -1,7 +1,7 @@
-"""A cheaper equivalent of py-amqp's ``basic_publish_confirm``, which takes a third of `apply_async`'s time.
+"""A faster replacement for py-amqp's ``basic_publish_confirm``. The original takes a third of a send's time.
 
-This module handles only the usual case: an idle connection under a deadline (`connecting.until`), and a
-confirm as the next frame. py-amqp handles everything else, such as returned messages, nacks and alarms.
+This module handles only the usual case: the connection is idle, `connecting.until` has set a deadline, and
+the broker replies with a confirm. py-amqp handles all other cases, such as returns, nacks and alarms.
 """
 
 from __future__ import annotations

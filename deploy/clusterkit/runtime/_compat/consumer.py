@@ -85,9 +85,9 @@ def run_timers(hub: Any) -> None:
 def delegate_timers(pool: Any) -> bool:
     """Return whether ``pool`` fires timers and sends acks while it stops. If not, call `run_timers`.
 
-    Only the prefork pool of Celery 5.7 does, and only until a reconnect unsets the current event loop. The
-    pool of Celery 5.6 would fire the timers, but hold back all acknowledgements until its last task finishes.
-    Before 5.7, this function therefore unsets the event loop, so that the pool fires no timer.
+    The result is True only for Celery 5.7's prefork pool, and only if the worker has not reconnected. On
+    older versions, this function also unsets kombu's current event loop, so that the pool leaves the timers
+    to the caller. Celery 5.6's pool would fire them, but send no acks until its last task has finished.
     """
     if versions.NEEDS_BACKPORTS:
         set_event_loop(None)

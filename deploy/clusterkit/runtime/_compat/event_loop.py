@@ -1,7 +1,7 @@
 """The one asyncio event loop of a process. It runs in its own thread, and other threads wait for it.
 
-A second thread reports a task that blocks the loop. That needs asyncio's private ``Handle._context``, which
-has no public accessor before Python 3.12.
+A monitoring thread reports any task that blocks the loop. To identify the task, it reads asyncio's private
+``Handle._context``, which has no public accessor before Python 3.12.
 """
 
 from __future__ import annotations
@@ -153,7 +153,7 @@ class EventLoop:
             time.sleep(_CHECK_INTERVAL)
 
     def _sample(self) -> tuple[FrameType | None, FrameType | None]:
-        """Return two stack frames of the loop's thread: the running callback's caller, and the innermost."""
+        """Return the loop thread's ``asyncio.Handle._run`` frame and innermost frame. Either may be None."""
         collects = gc.isenabled()
         gc.disable()  # a collection inside the next call can deadlock (cpython #106883)
         try:
@@ -202,9 +202,9 @@ def is_in_coroutine() -> bool:
 
 
 class Waiter:
-    """Runs one ``coroutine`` on the loop, in a copy of the caller's context, for a thread that waits for it.
+    """Runs ``coroutine`` on the event loop, with the caller's context variables, while a thread waits.
 
-    ``owner`` names the task in the log. Putting anything into ``wakeups`` ends a `wait` early.
+    ``owner`` is the task's name for log messages. Any item put into the queue ``wakeups`` interrupts `wait`.
     """
 
     def __init__(

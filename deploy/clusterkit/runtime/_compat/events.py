@@ -1,9 +1,9 @@
 """Event dispatchers that send many events per message and never block a gevent or eventlet worker.
 
-In Celery 5.7 each greenlet sends its own events under a lock. If the lock's holder is killed or gets no
-reply, all other greenlets wait forever and the worker stops taking tasks. The worker's loop also reads the
-event connection. The loop can then consume a reply that a greenlet is waiting for. The loop also waits 0.1 s
-per message, which limits the worker to ten tasks per second.
+They avoid two defects of Celery 5.7. First, each greenlet sends its own events under a shared lock. If the
+lock's holder is killed or gets no reply, the other greenlets wait forever and the worker takes no more tasks.
+Second, the worker's main loop also reads from the connection for events. That read can consume a reply that a
+greenlet is waiting for, and takes 0.1 s per message, which limits the worker to ten tasks per second.
 """
 
 from __future__ import annotations

@@ -72,7 +72,7 @@ def resize(pool: BasePool, size: int) -> None:
 
 
 def wait_for_eventlet(sender: BasePool, **_: Any) -> None:
-    """Wait until the eventlet pool ``sender`` has no running tasks, without eventlet's hang-prone wait."""
+    """Poll until the eventlet pool ``sender`` has no running tasks. eventlet's own wait can hang."""
     while sender._pool.running():
         time.sleep(_POLL_INTERVAL)
 

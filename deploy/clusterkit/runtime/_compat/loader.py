@@ -50,7 +50,7 @@ class Loader(AppLoader):
 
     @property
     def conf(self) -> Any:
-        """The app's own configuration. Celery reads it just before it sends ``on_after_configure``."""
+        """The app's own configuration. Reading it also schedules the cluster's settings to be applied."""
         # Not in `__init__`: Celery's Django fixup creates the loader before the app has signals.
         self.app.on_after_configure.connect(self._override, weak=False)
         return super().conf
@@ -100,7 +100,7 @@ def _broadcast(
 ) -> Any:
     """Replace ``Control.broadcast``: send revokes through the task exchange, and other commands as usual.
 
-    A producer may not publish to the control exchange. The workers record the revoke in the result store.
+    Revokes take this route because a producer's broker user may not publish to Celery's control exchange.
     """
     if command not in {"revoke", "revoke_by_stamped_headers"} or not isinstance(sender.app.loader, Loader):
         return _stock_broadcast(sender, command, arguments, destination, *args, **options)
@@ -117,9 +117,9 @@ def _broadcast(
 
 
 def _declare(channel: Any, user: str, queues: list[Any], queue: str = "", *args: Any, **options: Any) -> Any:
-    """Declare one of the cluster's ``queues`` passively if the channel belongs to the producer's ``user``.
+    """Declare ``queue``, passively if it is one of ``queues`` and ``channel`` is logged in as ``user``.
 
-    Apps declare a queue to read its length, but a producer has no permission to configure queues.
+    Apps declare a queue to read its length, but a producer's broker user may only declare passively.
     """
     client = getattr(channel.connection, "client", None)  # kombu's connection
     if client and client.userid == user and any(queue == one.name for one in queues):
@@ -130,7 +130,7 @@ def _declare(channel: Any, user: str, queues: list[Any], queue: str = "", *args:
 def _result_serializer(own: str) -> str:
     """Register a serializer that reads the cluster's stored results, and return its name.
 
-    Such a result is JSON that embeds the value in ``own``, the app's result serializer (`_store.encoding`).
+    ``own`` names the app's result serializer. A stored result is JSON that may wrap a value in that format.
     """
 
     def decode(payload: Any) -> Any:

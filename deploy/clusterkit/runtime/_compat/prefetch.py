@@ -68,10 +68,10 @@ class TaskConsumer(kombu.Consumer):
         getattr(self.channel, "cancel_callbacks", {})[tag] = self._stopped
 
     def _stopped(self, tag: str) -> None:
-        """Handle the broker's cancellation of the AMQP consumer ``tag``. `fit` later starts a new consumer.
+        """Record that the broker has cancelled the AMQP consumer ``tag``, so that `fit` replaces it.
 
-        The cancelled consumer keeps its other messages, so the broker may cancel it again. If the queue was
-        deleted, starting the replacement fails and the worker reconnects.
+        The broker cancels a consumer when a message exceeds the consumer timeout, which can happen repeatedly
+        for one tag. It also does so when the queue is deleted; `fit` then fails and the worker reconnects.
         """
         self._watch(tag)
         self.channel.callbacks[tag] = functools.partial(self._resumed, tag)
@@ -86,7 +86,7 @@ class TaskConsumer(kombu.Consumer):
         self.on_stopped(tag)
 
     def _resumed(self, tag: str, message: Message) -> None:
-        """Process a late message for the consumer ``tag`` that the broker cancelled, then cancel ``tag``."""
+        """Process a message for a consumer that the broker had cancelled. Send basic.cancel for ``tag``."""
         self.channel.callbacks[tag] = self._receive_callback
         self.channel.basic_cancel(tag, nowait=True)
         self._receive_callback(message)
@@ -119,7 +119,7 @@ class TaskConsumer(kombu.Consumer):
         return None
 
     def consumers_of(self, queue: str, held: Mapping[str, int]) -> int:
-        """Return an upper bound on this worker's part of the broker's consumer count for ``queue``.
+        """Return at most how many of the consumers that RabbitMQ reports for ``queue`` are this worker's.
 
         RabbitMQ (3.10 and 4.2) counts a cancelled consumer as long as it has unacknowledged messages.
         ``held`` is the number of unacknowledged messages per consumer tag.

@@ -146,20 +146,19 @@ def jobs(pool: BasePool) -> dict[int, Any]:
 
 
 def track_job(job: Any, conclude: Callable[[], int]) -> int:
-    """Return the id of ``job``, and register ``conclude`` to be called as soon as the job finishes.
+    """Return the id of the pool's ``job``, and register ``conclude`` to be called when the job finishes.
 
-    ``conclude`` must return the number of tasks that the job ran. ``conclude`` runs before the pool process
-    gets its next job, so ``conclude`` can put unstarted tasks back in their original order.
+    A job can be a batch of tasks, and ``conclude`` must return how many of them ran. It is called before the
+    pool process gets its next job, so the batch's unstarted tasks can keep their place in line.
     """
     job.conclude = conclude
     return int(job._job)
 
 
 def write_jobs(pool: BasePool, hub: Any) -> None:
-    """Write the submitted jobs to the idle processes of ``pool`` now.
+    """Send the submitted jobs to the idle processes of ``pool`` now.
 
-    Celery writes them in the next iteration of the event loop ``hub``. Until then the process would idle,
-    while the main process settles the previous job.
+    Celery would leave the processes idle until the next iteration of the event loop ``hub``.
     """
     processes = pool._pool
     idle = processes._all_inqueues - processes._busy_workers

@@ -63,7 +63,7 @@ class BaseProducer(kombu.Producer):
 
 
 class BaseAMQP(celery.app.amqp.AMQP):
-    """``app.amqp`` with a producer pool per app and process, and a hook around each task message."""
+    """A base class for ``app.amqp`` with public hooks for the producer pool, routes and task sending."""
 
     _rtable: Any
     _producer_pool: Any

@@ -100,9 +100,9 @@ def _forget_producers(app: Celery) -> None:
 
 @contextlib.contextmanager
 def joined(app: Celery, join: Callable[[Celery], object], settings: Container[str]) -> Iterator[None]:
-    """Call ``join(app)`` once ``app`` has loaded its configuration, and undo the changes after the block.
+    """Connect ``app`` to a cluster with ``join(app)`` once its configuration loads; undo that on exit.
 
-    ``settings`` names the settings that ``join`` copies into the app's tasks.
+    ``settings`` names the settings that ``join`` copies into task classes, so that they are restored too.
     """
     with contextlib.ExitStack() as stack:
 

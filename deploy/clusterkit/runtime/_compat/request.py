@@ -52,10 +52,10 @@ class BaseRequest(_Request):
             self.current_failure = None
 
     def _success_was_stored(self) -> Any:
-        """Return the stored SUCCESS of a task whose process died. Celery does not rerun such a task.
+        """Return the stored SUCCESS result of a task whose process died, or a false value to allow a rerun.
 
-        Ignore a success of another message with the same task id. Also ignore the success of a chord's header
-        task: the chord may not have counted it yet, so the message must be redelivered.
+        A result does not count if it came from another message with the same task id. Nor does it count for a
+        chord's header task, because the process may have died before it updated the chord's counter.
         """
         stored = not self._context.chord and super()._success_was_stored()
         return stored and publish_ids.succeeded(self.request_dict, stored) and stored

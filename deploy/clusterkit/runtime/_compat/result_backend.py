@@ -19,9 +19,9 @@ _Backend: Any = versions.base_class(celery_redis.SentinelBackend, backport_resul
 
 
 def backend_setting(backend_class: str, addresses: str) -> str:
-    """Return the ``result_backend`` for a class (``module:name``). ``addresses`` are only for display.
+    """Return the ``result_backend`` setting that selects ``backend_class`` (``module:name``).
 
-    Before Celery 5.7, ``inspect conf`` fails if the setting has both a class and a URL.
+    ``addresses`` is appended for display only. It is omitted before Celery 5.7: ``inspect conf`` would fail.
     """
     return backend_class if versions.NEEDS_BACKPORTS else f"{backend_class}+{addresses}"
 

@@ -82,7 +82,7 @@ class _LineWriter:
 
 
 def write(lines: list[str]) -> None:
-    """Write buffered log ``lines`` to standard error in few system calls: each one wakes the log's reader."""
+    """Write log ``lines`` to standard error, combining several lines in each system call."""
     if not lines:
         return
     stream: Any = sys.__stderr__
@@ -99,7 +99,7 @@ class _Received(_LineWriter):
     message: Any = None
 
     def log(self, messages: list[Any]) -> None:
-        """Log the arrival of task ``messages`` as Celery's strategy does, but in few writes."""
+        """Log Celery's "Task received" line for each of ``messages``, combining the lines into few writes."""
         if not self.logger.isEnabledFor(logging.INFO):
             return
         lines: list[str] = []
@@ -153,7 +153,10 @@ def _queue_name(routing_key: str | None, exchange: str | None) -> str | None:
 
 
 def _template(logger: logging.Logger, second: int) -> _Template | None:
-    """Return the handler and line prefix for the Unix time ``second``, or None if logging is customized."""
+    """Return the log handler, and a line's prefix before and after the milliseconds, at Unix time ``second``.
+
+    Return None if logging is customized.
+    """
     handlers: list[logging.Handler] = []
     current: logging.Logger | None = logger
     while current:

@@ -134,7 +134,7 @@ def _escaped(text: Any) -> str:
 
 
 def reset_on_timeout(method: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a py-amqp transport's ``method`` to report a timeout of the kernel as a lost connection."""
+    """Wrap a py-amqp transport's ``method`` to raise ConnectionResetError on a TCP timeout (ETIMEDOUT)."""
 
     @functools.wraps(method)
     def call(transport: Any, *args: Any, **options: Any) -> Any:
@@ -229,7 +229,7 @@ def decode(header: bytes, body: bytes) -> tuple[dict[str, Any], bytes | str]:
 
 @dataclass(eq=False, slots=True)
 class Delivery:
-    """The first delivery of a task message, with its properties (``header``) and its body still encoded."""
+    """A received task message whose properties (``header``) and body are unparsed. Never a redelivery."""
 
     splitter: Splitter
     channel: Any
@@ -262,7 +262,7 @@ class Delivery:
         return message
 
     def replace_with(self, message: Message) -> None:
-        """Track ``message``, the result of `parse`, for acknowledgement in place of this raw delivery."""
+        """Register the parsed ``message`` in place of this object among the unacknowledged messages."""
         if self.channel is self.splitter.acks._channel:
             self.splitter.acks.track(message)
 
@@ -280,10 +280,7 @@ class Delivery:
 
 
 def dispatch(*deliveries: Delivery) -> None:
-    """Parse and handle the ``deliveries`` of a `Splitter` at once.
-
-    Compared with py-amqp's frame handling, this saves a tenth of an asyncio worker's CPU time on short tasks.
-    """
+    """Parse each of the raw task messages in ``deliveries``, and pass it to the consumer's usual callback."""
     for delivery in deliveries:
         delivery.dispatch()
 
@@ -293,11 +290,11 @@ _Kind = tuple[str, dict[str, str], Any, str]
 
 
 class Splitter:
-    """Takes the task messages of ``consumer`` from the read buffer, and passes them to ``submit`` unparsed.
+    """Takes task messages from the socket buffer of ``consumer``, and passes them to ``submit`` unparsed.
 
-    ``task_named`` returns the task with a given name, or None if py-amqp must parse the task's messages.
-    py-amqp also gets all other frames, and any message that is large, redelivered or in ``revoked``, or has a
-    header such as an ETA (`_is_special`).
+    Other frames are left to py-amqp. So is a message that is large, redelivered or in ``revoked``, or that
+    has a header such as an ETA (`_is_special`). ``task_named(name)`` returns the task object for a task name,
+    or None to leave all messages of that task to py-amqp.
     """
 
     def __init__(
@@ -314,7 +311,7 @@ class Splitter:
         self._connection.splitter = self
 
     def split(self) -> bool:
-        """Submit the task messages at the start of the read buffer, unparsed.
+        """Remove the leading task messages from the read buffer, and pass them to the ``submit`` callback.
 
         Return True if more data must be read from the socket, or False if py-amqp must read the next frame.
         """
@@ -403,9 +400,9 @@ def _is_revoked(header: bytes, revoked: Container[str]) -> bool:
 
 
 def _is_special(data: bytes) -> bool:
-    """Return whether the raw bytes ``data`` seem to have a header that the main process must handle.
+    """Return whether the raw AMQP bytes ``data`` seem to have a header such as an ETA, expiry or time limit.
 
-    Examples are an ETA, an expiry and a time limit. `lifecycle.check_immediate` checks the parsed headers.
+    The worker's main process must parse such a message, instead of passing it on unparsed.
     """
     return (
         b"\x03etaS" in data

@@ -69,5 +69,5 @@ def check(choices: Mapping[str, Any], serializers: Collection[str], *, app_backe
         found = "rpc, whose reply queues are not allowed" if choices["result_backend"] == "rpc" else "not set"
         raise BadInputError(
             f"the inventory has `result_backend: app`, but the app's result_backend is {found}",
-            next_step="remove that line to use the cluster's result store, or set a backend in the app",
+            next_step="remove `result_backend: app` from the inventory, or set a backend in the app",
         )

@@ -120,7 +120,7 @@ class ClusterFile:
 
     @property
     def producer(self) -> str:
-        """The name of the producer that uses this cluster file, or "" if the file is not a producer's."""
+        """The name of the producer (a program that submits tasks) with these credentials, or "" if none."""
         own = {user: name for name, user in OWN_PRODUCERS.items()}
         return own.get(self.role) or self.role.partition(PRODUCER)[2]
 
@@ -131,7 +131,7 @@ class ClusterFile:
 
     @property
     def renewal(self) -> str:
-        """The advice on getting a new cluster file, shown when the passwords in this file are rejected."""
+        """The next step to show if this file's passwords are rejected: how to get an up-to-date file."""
         if self.producer in {"", *OWN_PRODUCERS}:
             return "run make cluster-up to rewrite the cluster file; if this is a copy, copy it again"
         return f"run make producer-export NAME={self.producer}, and copy the exported files to this machine"
@@ -140,6 +140,6 @@ class ClusterFile:
     def may_wait_for_broker(self) -> bool:
         """Whether this process waits for an unavailable broker forever, instead of failing at a deadline.
 
-        A worker or scheduler that gave up would lose a chord's body, a retry or a periodic task.
+        Workers and schedulers wait, because a failed publish would lose a chord's body, retry or beat task.
         """
         return self.role in {"worker", "scheduler"}

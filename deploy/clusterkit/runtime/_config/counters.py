@@ -142,7 +142,7 @@ class Counters:
     def ran_once(self, task: str, waited: Histogram, ran: Histogram) -> None:
         """Count several runs of ``task`` that succeeded on their first delivery.
 
-        ``waited`` has their times from publish to start, and ``ran`` their run times.
+        ``waited`` is a histogram of the seconds from publish to start, and ``ran`` is one of the run times.
         """
         with self._lock:
             counts, number = self._of(task), sum(ran.buckets)
@@ -171,7 +171,7 @@ class Counters:
             self._of(task).deferred += 1
 
     def deduplicated(self, task: str) -> None:
-        """Count a duplicate call of a unique task that is skipped and gets the result of another call."""
+        """Count a call of ``task`` that was skipped because it duplicates another call."""
         with self._lock:
             self._of(task).deduplicated += 1
 

@@ -18,15 +18,15 @@ _PUNCTUATION: Final = str.maketrans("", "", "()[],'")
 
 
 def text(app: Celery, request: Any, field: str) -> str | None:
-    """Return the caller's masking text for ``field`` ("args" or "kwargs"), or None if it is not masked."""
+    """Return the caller's custom ``argsrepr`` or ``kwargsrepr``, or None. ``field`` is "args" or "kwargs"."""
     limit = getattr(app.amqp, f"{field}repr_maxsize")
     return mask(request.get(field), request.get(f"{field}repr"), limit, app.conf)
 
 
 def mask(value: Any, shown: Any, limit: int = 1_024, settings: Any = None) -> str | None:
-    """Return the header ``shown`` if it masks the arguments ``value``, else None.
+    """Return ``shown``, an ``argsrepr`` or ``kwargsrepr`` header, if the caller customized it, or else None.
 
-    ``limit`` is the length at which Celery truncates such a header, and ``settings`` the app's configuration.
+    ``value`` is the real arguments, ``limit`` is Celery's maximum repr length, and ``settings`` is app.conf.
     """
     if not value or not isinstance(shown, str):
         return None

@@ -64,7 +64,7 @@ NO_LOSS: Final[dict[str, Any]] = {
 
 
 def weakened(app: Celery) -> dict[str, tuple[Any, Any]]:
-    """Return the `NO_LOSS` settings that ``app`` has overridden, as name -> (actual, expected)."""
+    """Return the settings against task loss that ``app`` has overridden, as name -> (actual, expected)."""
     transport_options = "broker_transport_options"
     changed = {
         name: (app.conf.get(name), value)

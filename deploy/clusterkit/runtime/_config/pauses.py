@@ -1,7 +1,7 @@
-"""The record of a paused queue in the result store, and the control command that announces it.
+"""Defines how the result store records that a queue is paused, so that workers do not consume from it.
 
-Only the record determines whether a queue is paused. The command makes the worker nodes read the records
-immediately instead of at their next poll (docs/decisions/0029).
+Workers poll the result store for pauses. A control command makes them check immediately, but does not itself
+pause a queue (docs/decisions/0029).
 """
 
 from __future__ import annotations

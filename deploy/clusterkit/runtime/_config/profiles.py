@@ -78,7 +78,7 @@ def current() -> Profile:
 
 
 def max_wait() -> float:
-    """Return the `max_wait` setting: the most seconds that a prefetched task should wait for other tasks."""
+    """Return the `max_wait` setting: the longest that a prefetched task should wait to start, in seconds."""
     return float(os.environ.get(WAIT_VARIABLE, DEFAULT_MAX_WAIT))
 
 

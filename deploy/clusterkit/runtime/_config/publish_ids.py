@@ -41,6 +41,6 @@ def succeeded(request: Any, result: Any) -> bool:
 
 
 def supersedes(request: Any, result: Any) -> bool:
-    """Return whether ``request`` was sent later than the task with the same id that stored ``result``."""
+    """Return whether ``request`` reuses a task id and was sent after the call that stored ``result``."""
     new, old = called_at(request), called_at(result)
     return new is not None and old is not None and new > old

@@ -46,7 +46,7 @@ def queues(names: Iterable[str], *, declare: bool, kind: str = "quorum") -> list
 def named(options: Mapping[str, Any] | str) -> str | None:
     """Return the queue name in a route, call options or delivery info, or None.
 
-    As in Celery's routing guide, a ``routing_key`` or an ``exchange`` can stand in for ``queue``.
+    If ``options`` has no ``queue``, its ``routing_key``, or else its ``exchange``, is taken as the name.
     """
     if isinstance(options, str):
         return options

@@ -66,7 +66,7 @@ class Rules:
         If ``template`` is None, return all arguments in serialized form.
 
         Raises:
-            TaskKeyError: the task does not take these arguments, or they lack a part of the key.
+            TaskKeyError: the task does not take these arguments, or ``template`` names a missing value.
         """
         if template is not None and "{" not in template:
             return template

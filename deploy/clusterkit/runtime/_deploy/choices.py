@@ -1,4 +1,4 @@
-"""Finds the serializers and the result backend that an app uses, for a release's manifest."""
+"""Finds the serializers and the result backend that an app uses, so that a deployment can check them."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def of(app: Celery) -> dict[str, Any]:
     `own_json_decoder` is true if the app has replaced kombu's JSON decoder.
 
     Raises:
-        BadInputError: The choices do not match the inventory.
+        BadInputError: The serializers or the result backend do not match the inventory.
         ImportError: The app's own result backend or scheduler cannot be imported.
     """
     own = apps.own(app)

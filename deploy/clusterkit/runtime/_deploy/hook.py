@@ -100,7 +100,7 @@ def run(order: HookOrder) -> list[CommandResult]:
 
 
 def _app_folder() -> Path:
-    """Return the folder with the app's files: `APP_FOLDER` if it exists, else site-packages."""
+    """Return the app's folder: site-packages, or its subfolder `app-source` if the app is not a package."""
     packages = Path(sysconfig.get_path("purelib"))
     own = packages / APP_FOLDER
     return own if own.is_dir() else packages
@@ -108,7 +108,7 @@ def _app_folder() -> Path:
 
 @contextlib.contextmanager
 def _locked() -> Iterator[None]:
-    """Wait for hooks left running by a killed deployment, so that two migrations never overlap."""
+    """Lock the working directory, so that a hook never overlaps one that a killed deployment left running."""
     directory = os.open(".", os.O_RDONLY)
     try:
         fcntl.flock(directory, fcntl.LOCK_EX)

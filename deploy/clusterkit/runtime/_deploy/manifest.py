@@ -51,7 +51,7 @@ def manifest(app: Celery) -> dict[str, Any]:
     their queues, and `named` maps `task_routes` patterns to their queues. `urgent` lists the tasks that have
     a priority. `memory` is this process's RSS in KiB, as an estimate of an idle worker process's memory.
     `declared` lists the app's own `task_queues`, and `default_queue` is its own `task_default_queue`.
-    `choices` is the result of `choices.of`. `async` maps the `async def` tasks to their queues.
+    `choices` has its serializers and result backend. `async` maps the `async def` tasks to their queues.
 
     Raises:
         BadInputError: The app has no tasks, a task that cannot run, or a task for several queues.
@@ -200,7 +200,7 @@ def _routes(app: Celery) -> Iterator[tuple[str, Any]]:
 
 
 def _inspect_app(name: str) -> dict[str, Any]:
-    """Import the app `name` and return its manifest, plus the `settings` that the cluster overrides."""
+    """Import the app `name`. Return its tasks, its queues and the settings that clusterkit overrides."""
     app = load(name)
     if not app.conf.get("clusterkit_cluster_file"):  # as in an image
         protect(app)

@@ -11,7 +11,7 @@ from clusterkit.runtime.errors import BadInputError
 
 
 def load(name: str) -> Celery:
-    """Import the app `name` as `celery -A` does, configure it unless it did so itself, and return it.
+    """Import and return the app `name` as `celery -A` does. Apply clusterkit's settings if it lacks them.
 
     Raises:
         BadInputError: `name` is not a Celery app, or importing it exits the process.
@@ -35,9 +35,9 @@ def load(name: str) -> Celery:
 
 
 def configure_new_apps() -> None:
-    """Configure every Celery app that this process creates.
+    """Apply clusterkit's settings to every Celery app that this process creates from now on.
 
-    A hook's command, such as `flask db upgrade`, may create the app without importing `celery_app`.
+    Deployment hooks need this: a command such as `flask db upgrade` may create its own instance of the app.
     """
 
     def configure(app: Celery) -> None:
@@ -50,9 +50,9 @@ def configure_new_apps() -> None:
 
 
 def connect_other_apps(main: Celery) -> None:
-    """Connect this process's other Celery apps, present and future, if they name the same broker as `main`.
+    """Connect this process's other Celery apps to the cluster, if they have the same broker URL as `main`.
 
-    A task may create an app of its own to send tasks. An app for another broker is left alone.
+    This includes apps created later, for example by a task that sends other tasks.
     """
     from clusterkit.runtime._setup import join  # noqa: PLC0415 - as in `load`
 

@@ -57,7 +57,7 @@ def until(
 
 
 class _Deadline:
-    """Replaces ``having_timeout`` of a py-amqp transport for the duration of a block."""
+    """A context manager that caps each socket timeout of a py-amqp transport at the time until a deadline."""
 
     def __init__(self, amqp: Any, transport: Any, give_up_at: float, node_timeout: float) -> None:
         self._transport, self._having_timeout = transport, transport.having_timeout
@@ -69,7 +69,7 @@ class _Deadline:
         self._end = self._give_up_at
 
     def seconds_left(self) -> float:
-        """Return the seconds until the deadline, at least `_MIN_TIMEOUT`. `confirms` calls this too."""
+        """Return the seconds until the deadline, but at least `_MIN_TIMEOUT`."""
         return max(self._end - time.monotonic(), _MIN_TIMEOUT)
 
     def __call__(self, timeout: float | None) -> Any:

@@ -71,7 +71,7 @@ class Chunk:
     """A group of ``count`` function calls that are sent in one message. ``calls`` has their JSON arguments.
 
     The callback ``settle(values, errors)`` receives the outcomes, with errors keyed by call index. A chunk of
-    one call has a ``future``. If ``claim`` is true, the future can be cancelled until the call starts.
+    one call has a ``future``. If ``claim`` is true, that future can be cancelled even after sending.
     """
 
     function: str
@@ -90,7 +90,7 @@ class Chunk:
         self.settle(*self.failed(error))
 
     def failed(self, error: BaseException) -> Outcomes:
-        """Return outcomes in which every call has failed with ``error``."""
+        """Return the ``(values, errors)`` pair that reports every call as failed with ``error``."""
         return [None] * self.count, dict.fromkeys(range(self.count), error)
 
 
@@ -181,7 +181,7 @@ class Dispatcher:
             self.wake()
 
     def _revoke(self, task_id: str) -> bool:
-        """Mark a sent chunk as cancelled in the result store. Return False if a worker may still run it."""
+        """Cancel the sent task ``task_id`` in the result store. Return False if a worker may still run it."""
         try:
             revoked = self._backend.claim(calls.CLAIM + task_id, calls.CANCELLED, task_id, "")
         except _STORE_ERRORS:
@@ -294,7 +294,7 @@ class Dispatcher:
             self._pipeline.poll()
 
     def _publish(self, act: Callable[..., Any], *args: Any) -> None:
-        """Call ``act(*args)``. If it raises, fail the affected chunks and keep the executor running."""
+        """Run the publishing step ``act(*args)``. On an error, fail the affected calls and continue."""
         try:
             act(*args)
         except Exception as error:  # noqa: BLE001 - passed to the futures

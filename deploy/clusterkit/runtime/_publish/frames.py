@@ -130,7 +130,7 @@ class _OneProducer:
 def captured(app: Celery) -> Iterator[list[Captured]]:
     """Capture the messages that this thread or greenlet sends inside the block, instead of publishing.
 
-    This replaces the producer pool, because the first task of a chain ignores the ``producer`` option.
+    Yield the list to which the messages are appended.
 
     Raises:
         BadInputError: ``app`` has not been passed to `configure`.

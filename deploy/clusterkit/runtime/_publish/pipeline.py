@@ -71,7 +71,7 @@ class Message:
 
 
 class Outcomes(Protocol):
-    """The callbacks of a `Pipeline`, which calls exactly one per message and does not catch exceptions."""
+    """The callbacks that tell a publisher whether each message was confirmed or refused. Errors propagate."""
 
     def confirmed(self, message: Message) -> None:
         """Handle a confirmed message: a majority of the queue's replicas have written it to disk."""
@@ -177,7 +177,7 @@ class Pipeline:
     def poll(self, seconds: float = _POLL_TIMEOUT) -> None:
         """Process the confirms that arrive within ``seconds``. Raises the same errors as `send`.
 
-        Unlike in `send`, the time that the caller spent between calls counts towards the pipeline's timeout.
+        The confirm timeout keeps running between calls of `poll`, whereas it pauses between calls of `send`.
         """
         if self._pending or self._resend:
             self._step(seconds)

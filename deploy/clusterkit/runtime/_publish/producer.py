@@ -139,11 +139,11 @@ def _describe(problem: Exception, seconds: float | None, *, of_task: bool) -> st
 
 
 class CapturableAMQP(celery.app.amqp.AMQP):
-    """The class of ``app.amqp`` when no cluster is used. `frames.captured` can intercept its messages."""
+    """``app.amqp`` for an app without a cluster. Its messages can be collected instead of published."""
 
     @property
     def producer_pool(self) -> Any:
-        """Celery's producer pool, or the substitute pool while `frames.captured` captures messages."""
+        """Celery's producer pool or, inside a `frames.captured` block, a pool that collects messages."""
         return other_pool.get() or super().producer_pool
 
 
@@ -172,7 +172,7 @@ class AMQP(CapturableAMQP, BaseAMQP):
 
     @property
     def producer_pool(self) -> Any:
-        """The app's producer pool, or the substitute pool while `frames.captured` captures messages."""
+        """The app's producer pool or, inside a `frames.captured` block, a pool that collects messages."""
         return other_pool.get() or self.own_producer_pool()
 
     def Router(self, queues: Any = None, create_missing: Any = None) -> Router:  # noqa: N802 - Celery's name

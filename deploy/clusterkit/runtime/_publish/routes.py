@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 class UnknownQueueError(BadInputError, QueueNotFound):
-    """The task's route does not lead to one queue of this process's cluster file. Nothing was sent."""
+    """The task's route does not lead to exactly one of the cluster's known queues. Nothing was sent."""
 
     __str__ = Exception.__str__  # KeyError's would add quotes
 
@@ -49,8 +49,8 @@ class Router(celery.app.routes.Router):
         """Return the publish options for a call of task ``name``.
 
         Raises:
-            UnknownQueueError: the route does not lead to exactly one queue, or that queue is not in the
-                cluster file. Producers skip the second check.
+            UnknownQueueError: the route does not lead to exactly one queue, or this process does not know
+                that queue. With a producer's credentials, unknown queues are left to the broker to refuse.
         """
         if given := options.pop("queue", None):  # Celery passes a `Queue` to the app's routers
             options["queue"] = self.queues.get(given, given)

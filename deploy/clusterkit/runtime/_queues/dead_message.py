@@ -100,7 +100,7 @@ class DeadLetter:
 
     @classmethod
     def of(cls, message: Message) -> Self:
-        """Parse a message from either `Source`. Malformed messages are accepted."""
+        """Parse a message, even a malformed one, from the dead-letter queue or the failed-task queue."""
         # Every command imports this module for its options, and importing Celery is slow.
         from kombu import Message as KombuMessage  # noqa: PLC0415
 

@@ -180,7 +180,7 @@ class SoleReader(Reader):
         return self
 
     def _take_turn(self) -> bool:
-        """Start consuming, or return False if the queue has another consumer. Quorum queues have no lock."""
+        """Start consuming and return True, or return False if the queue has another consumer."""
         with _must_exist(self._queue):
             before = self._channel.queue_declare(self._queue, passive=True)
         if before.consumer_count:

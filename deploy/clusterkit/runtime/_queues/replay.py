@@ -109,11 +109,9 @@ class Results:
     def resend(self, dead: DeadLetter, queue: str, publisher: Publisher, reader: Reader) -> bool:
         """Republish ``dead`` to ``queue``, acknowledge the original, and delete the task's stored failure.
 
-        A task that was redelivered and failed again is in the queue of failed tasks twice. Its second copy is
-        removed without being republished.
+        A redelivered task can fail twice and leave two copies. Only the first copy is republished.
 
-        Returns:
-            False if ``dead`` is a failed task that succeeded after a redelivery. It is removed, but not sent.
+        Return False if ``dead`` is a failed task that has since succeeded. Its message is then only removed.
         """
         headers = dead.message.headers
         call = dead.id, str(headers.get(SENT))

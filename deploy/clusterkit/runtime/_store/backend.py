@@ -113,7 +113,7 @@ def tasks_of(result: Any) -> Iterator[Any]:
 def _mark_finished_groups(group: Any) -> None:
     """Mark ``group`` and its nested groups as ready if all their members are.
 
-    Celery 5.7 never does so if this process had received all results before it created the group's object.
+    Celery 5.7 never marks a ``GroupResult`` as ready if all its results arrived before it was created.
     """
     for one in group.results:
         if isinstance(one, ResultSet):
@@ -145,7 +145,7 @@ class Backend(EncodingBackend):
         return self.fail_fast_client.mget(keys)
 
     def store_result(self, task_id: Any, result: Any, state: str, *args: Any, **options: Any) -> Any:
-        """Store a task's state. Repeat a SUCCESS, FAILURE or RETRY write that the soft time limit interrupts.
+        """Store a task's state. If the soft time limit interrupts storing the task's outcome, write again.
 
         Raises:
             Reject: the soft time limit expired before the task could start. The message is requeued.
@@ -206,7 +206,7 @@ class Backend(EncodingBackend):
     def result_meta(
         self, result: Any, state: str, traceback: Any, request: Any, **options: Any
     ) -> dict[str, Any]:
-        """Return the result fields to store. Add the publish time, and mask arguments as `argsrepr` does."""
+        """Return the result fields to store, with the publish time. Mask arguments that the caller hid."""
         meta: dict[str, Any] = super().result_meta(result, state, traceback, request, **options)
         if request:
             meta |= publish_ids.marks(request)
@@ -285,7 +285,7 @@ class Backend(EncodingBackend):
             self.check_confirmation(pipe.execute())
 
     def publish_result(self, request: Any, result: str, channel: str) -> None:
-        """Store the JSON text ``result``, and publish it on ``channel`` instead of the task's channel."""
+        """Store the JSON text ``result`` as the task's success, and publish it on the Redis ``channel``."""
         fields = json.dumps({"status": states.SUCCESS, "task_id": request.id, **publish_ids.marks(request)})
         meta = f'{fields[:-1]}, "result": {result}}}'
         self.ensure(self.write_and_publish, (self.get_key_for_task(request.id), meta, None, channel))

@@ -71,13 +71,13 @@ class ChordBackend(ReplicatedBackend):
         self.ensure(self.replicated, (lambda pipe: pipe.set(key, value, ex=self.chord_expires or None),))
 
     def count_chord_part(self, keys: list[Any], args: list[Any], **_: Any) -> list[Any]:
-        """Count a chord's finished header task, and return the reply of Celery's Lua script.
+        """Count a chord's finished header task by running Celery's Lua script, and return the reply.
 
         The last item of the reply is 1 if the caller must send the chord's body.
 
-        Celery's Lua script lets only one process claim the job of sending the chord's body. If the Redis
-        master dies before replying, this method retries and recognizes its own claim. If another process has
-        the claim, this method waits until the body is sent or the claim expires (6 to 21 s in Celery 5.7).
+        The script gives only one process the lock for sending the body. If another process has the lock, this
+        method waits until the body is sent or the lock expires (6 to 21 s in Celery 5.7). When this method
+        retries after a Redis failover, it recognizes a lock that its earlier attempt took.
         """
 
         def count(pipe: Any) -> None:

@@ -1,4 +1,4 @@
-"""A semaphore in the result store for each `concurrency_key` or `unique_key` value (decision 30).
+"""A semaphore in the result store for each `concurrency_key` or `unique_key` value (docs/decisions/0030).
 
 A running task holds a lease, which expires unless its worker renews it. A task that gets no lease is delayed
 in the broker, and requests a lease again when it returns to a worker. The Lua scripts use these terms:
@@ -171,10 +171,10 @@ class Lease:
 
     @classmethod
     def of(cls, task: str, option: str, key: str, limit: int, waits: tuple[float, ...] = ()) -> Lease:
-        """Return a new, not yet acquired lease for the calls of ``task`` that share ``key``.
+        """Return a new, not yet acquired lease (expiring lock) for the calls of ``task`` that share ``key``.
 
-        ``option`` is "unique" or "limit". The key is hashed, because it is built from the call's arguments,
-        which may be secret.
+        ``option`` is "unique" or "limit". At most ``limit`` such calls run at once. The key is hashed,
+        because it is built from the call's arguments, which may be secret.
         """
         digest = hashlib.sha256(key.encode(errors="backslashreplace")).hexdigest()[:32]
         return cls(f"{PREFIX}{task}:{option}:{digest}", limit, waits=waits)
@@ -192,9 +192,9 @@ class Answer(NamedTuple):
 
 
 def acquire(store: Any, lease: Lease, task_id: str, since: float | None) -> Answer:
-    """Try to acquire ``lease`` for a task. If that fails, record the task as waiting, and return its delay.
+    """Request ``lease`` (permission to run) for a task. The answer is to run, wait, or reuse a result.
 
-    ``since`` is `Answer.since` from the task's previous attempt, or None for its first attempt.
+    ``since`` is the time of the task's first request, from the previous `Answer`, or None if there was none.
     """
     jitter = random.uniform(0.7, 1)  # noqa: S311 - spreads the tasks that return
     ticket = "" if since is None else round(since * 1000)

@@ -67,9 +67,9 @@ class ReplicatedBackend(BaseBackend):
         return replies[0]
 
     def try_write(self, key: bytes, value: str | bytes) -> bool:
-        """Store and publish a small value without retries. Return whether the write is confirmed.
+        """Try once to store and publish a small value. Return whether the write and any replication worked.
 
-        If the result is False, call `set`. It sends the same commands, but also connects, retries and raises.
+        After False, fall back to `set`, which accepts large values, reconnects, retries and raises errors.
         """
         if len(value) > _SMALL_VALUE:
             return False

@@ -40,7 +40,7 @@ def stamps(headers: Mapping[str, Any] | list[str]) -> list[str]:
 
 
 def entries(names: Iterable[str], seconds: int = 0) -> dict[str, float]:
-    """Return the sorted-set members and scores that revoke ``names`` for 12 days plus ``seconds``."""
+    """Return the ZADD mapping that marks task ids or stamps as revoked for 12 days plus ``seconds``."""
     now = time.time()
     return {
         member: at
@@ -75,15 +75,15 @@ def has(store: Any, wanted: list[str]) -> bool:
 
 
 def members_of(task_id: str) -> list[str]:
-    """Return the four sorted-set members that can mark ``task_id`` as revoked, running or aborted."""
+    """Return the four names to look up in the Redis sorted set of revoked and aborted tasks for a task."""
     return [prefix + task_id for prefix in ("", _LONG, RUNS, ABORT)]
 
 
 def outcome(task_id: str, status: str, times: list[float | None]) -> dict[str, Any]:
     """Return the result fields that report a task as REVOKED or ABORTED, or {} if neither applies.
 
-    ``times`` holds the sorted-set scores of the task's `members_of`. This function never reports a running
-    task as REVOKED, because the worker that runs the task stores that state itself.
+    ``status`` is the task's stored state. ``times`` holds the Redis scores (timestamps) of the names from
+    `members_of`. A running task is never reported as REVOKED here, because its worker stores that state.
     """
     score, kept_longer, runs, aborted = times
     is_certain = kept_longer is not None if score is None else score < time.time() - _REPORT_WINDOW

@@ -65,9 +65,9 @@ def settle(store: redis.Redis, death: Death) -> None:
 
 
 def store_outcome(store: redis.Redis, death: Death, value: Any, expires: int | None) -> bool:
-    """Store ``value`` as the result of a dead-lettered task.
+    """Store ``value`` as the result of a dead-lettered task, and return whether it is stored.
 
-    Store nothing and return False if the task has another final result, or ``death`` was already handled.
+    Store nothing if the task has another final result, or this dead-lettering (``death``) is already handled.
     """
     key, number = _key(death.task_id), death.number
     while True:
@@ -88,15 +88,15 @@ def result(store: redis.Redis, task_id: str) -> bytes | None:
 
 
 def has_succeeded(headers: dict[str, Any], value: bytes | None) -> bool:
-    """Return whether ``value``, from `result`, is a success of the message with these ``headers``."""
+    """Return whether the stored result ``value`` shows that the message with these ``headers`` succeeded."""
     return bool(value and publish_ids.succeeded(headers, _meta(value)))
 
 
 def replayed(store: redis.Redis, death: Death, before: bytes | None = None) -> None:
     """Record that a dead-lettered message was resent, and delete its failure so that the task is PENDING.
 
-    ``before`` is the result that the caller read before it resent the message. If ``before`` is an exception
-    and is still the stored result, this function deletes that result too.
+    ``before`` is the result as read before resending. A failure that a worker stored is deleted only if it
+    equals ``before``, because a different failure comes from the new run.
     """
     found = result(store, death.task_id) or b""
     is_stale = _death_number(found) or (

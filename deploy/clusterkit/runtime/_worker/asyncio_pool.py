@@ -1,4 +1,4 @@
-"""The pool `asyncio`: one event loop for hundreds of async tasks, each with a thread that waits for it."""
+"""The `asyncio` worker pool. All async tasks share one event loop, and a thread waits for each task."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ if TYPE_CHECKING:
 
 
 class TaskPool(thread.TaskPool):
-    """Celery's thread pool, tuned for many threads. `coroutines` runs the tasks on the loop.
+    """Celery's thread pool, tuned for hundreds of threads that each wait for an async task.
 
-    Each system call hands the GIL to another thread, which costs more than the call. The "received" and
-    "succeeded" log lines are therefore collected, and written once per iteration of the worker's main loop.
+    The "received" and "succeeded" log lines are buffered and written together, because every write hands the
+    GIL to another thread, which is slow.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:

@@ -34,7 +34,7 @@ _LONGEST_HOLD: Final = 300.0
 
 @dataclass(frozen=True)
 class Bounds:
-    """A worker node's autosizing settings from the inventory. ``target_wait`` is in seconds."""
+    """A worker's minimum and maximum concurrency, and the seconds within which a task should start."""
 
     min: int
     max: int
@@ -67,7 +67,7 @@ class Load:
 
 
 class Sizer:
-    """Chooses a worker's concurrency, starting from ``size``. Call the `size` method once per second."""
+    """Chooses a worker's concurrency from one load measurement per second. ``size`` is the initial value."""
 
     def __init__(self, bounds: Bounds, size: int) -> None:
         self.bounds = bounds

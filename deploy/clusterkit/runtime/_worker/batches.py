@@ -77,10 +77,10 @@ Digest = tuple[lifecycle.Totals, str, int, float]
 
 
 class Progress:
-    """The progress of one batch, shared between the main process and the pool processes that it forks.
+    """Shared memory through which the main process follows, and can stop, a pool process's batch of tasks.
 
-    A semaphore holds one token for each task after the first. The pool process records a task's outcome
-    before it takes the next token, so the number of taken tokens is the number of complete records.
+    After each task, the pool process records the outcome, then must take a token from a semaphore to start
+    the next task. The main process stops the batch by taking all remaining tokens.
     """
 
     def __init__(self) -> None:
@@ -89,7 +89,7 @@ class Progress:
         self._issued = 0
 
     def open(self, tasks: int) -> None:
-        """Allow a pool process to run the given number of tasks. Called in the main process."""
+        """Reset this object for a new batch of ``tasks`` tasks. Called in the main process."""
         self._take_tokens()
         self._issued = tasks - 1
         for _ in range(self._issued):
@@ -138,11 +138,11 @@ def run(
 ) -> tuple[float, Outcome, list[str], Digest | None]:
     """Run a batch of tasks (``jobs``) in a pool process.
 
-    Return the elapsed seconds, the last task's outcome and log lines, and a `Digest` of the earlier tasks or
-    None. The digest saves the main process from reading their outcomes one by one.
+    Return ``(elapsed seconds, last task's outcome, last task's log lines, digest)``. The digest sums up the
+    earlier tasks if they were all raw messages and succeeded. Otherwise it is None.
 
-    ``slot`` is the index of the shared `Progress` that records those outcomes, or None for a single job.
-    ``shared`` is needed to parse raw messages, and is None if ``jobs`` has none.
+    ``slot`` is the index of the `Progress` (shared memory) that receives the earlier tasks' outcomes, or None
+    for a single task. ``shared`` has the settings for parsing raw messages, or is None if there are none.
     """
     pid = os.getpid()
     first_started = started = time.monotonic()
@@ -236,9 +236,9 @@ class Batch:
 
     @property
     def is_opaque(self) -> bool:
-        """Whether the running task may be missing from `celery.worker.state`.
+        """Whether the batch has several tasks or an unparsed message.
 
-        That is the case if the batch has several tasks, or if its only message is not parsed yet.
+        In both cases, `celery.worker.state` may not list the task that is running.
         """
         return len(self.requests) > 1 or type(self.requests[0]) is Delivery
 
@@ -277,10 +277,10 @@ class Batching(requeue.Backlog, Settling, Protocol):
 
 
 class Batches:
-    """Passes the waiting requests of a prefork ``consumer`` to its pool, up to ``max_size`` per job.
+    """Sends the waiting tasks of ``consumer`` to its prefork pool, in batches of up to ``max_size``.
 
     ``sample`` collects the task durations. ``on_stall`` is called when no waiting task has started for
-    `max_wait` seconds. Create this object before the pool forks, and use it only in the main thread.
+    `profiles.max_wait` seconds. Create this object before the pool forks; use it only in the main thread.
     """
 
     def __init__(
@@ -309,9 +309,9 @@ class Batches:
         self._watching = False
 
     def short_task(self, name: str) -> Any:
-        """Return the task called ``name`` if its messages can go to a pool process unparsed, or else None.
+        """Return the task ``name`` if a pool process may parse its messages, or else None.
 
-        Only tasks with a short measured run time qualify.
+        Parsing there relieves the main process. Only tasks with a short measured run time qualify.
         """
         is_running = self._consumer.blueprint.state == bootsteps.RUN and not lifecycle.is_stopping()
         longest = min(SPAN, FAST_PATH_INTERVAL * self._consumer.controller.concurrency)
@@ -319,14 +319,14 @@ class Batches:
         return self._consumer.fast_path[name] if is_running and is_short else None
 
     def submit(self, *requests: Any) -> None:
-        """Run each request or `Delivery` as soon as a process is idle."""
+        """Run each task (a ``Request`` or an unparsed message) as soon as a pool process is idle."""
         self._waiting.extend(requests)
         self._request_slots()
         if self._waiting:
             self._watch_soon()
 
     def synchronize(self) -> None:
-        """Stop all batches, so that Celery's worker state shows exactly the tasks that are running."""
+        """End each batch at its current task, so that `celery.worker.state` shows which tasks are running."""
         # Returning unstarted tasks can start a new batch in an idle process.
         while unsettled := [each for each in self._running.values() if each.finished or each.requests[1:]]:
             for batch in unsettled:
@@ -345,7 +345,7 @@ class Batches:
             delivery.dispatch()
 
     def _parse(self, unstarted: Iterable[Any]) -> tuple[list[Any], list[Delivery]]:
-        """Parse ``unstarted`` into requests. Return those, and the raw messages that Celery must handle."""
+        """Parse the raw messages in ``unstarted``. Return (requests, messages left for Celery to parse)."""
         found = [self._parsed(each) for each in tuple(unstarted)]
         declined = [each for each in found if type(each) is Delivery]
         return [each for each in found if type(each) is not Delivery], declined

@@ -180,10 +180,10 @@ class Consumer(Lifecycle):
             drop_cancelled_timers(self.timer)
 
     def _beat(self) -> None:
-        """Notify the watchdog that the worker is alive.
+        """Send a keep-alive to the watchdog, which kills a worker that hangs.
 
         On gevent and eventlet, do so only while connecting or stopping. At other times, the consumer's loop
-        notifies the watchdog.
+        sends the keep-alives.
         """
         self._last_timer_tick = time.monotonic()
         if is_stopping():  # a blocked loop may not see the signal for a long time
@@ -204,7 +204,7 @@ class Consumer(Lifecycle):
         return self._limiter.create_rate(type, per_second) if per_second else None
 
     def ensure_connected(self, conn: Connection) -> Connection:
-        """Connect ``conn``, however long that takes, and keep notifying the watchdog meanwhile."""
+        """Connect ``conn``, however long that takes, without triggering the worker's hang detection."""
 
         def on_retry() -> None:
             watchdog.beat()
@@ -249,7 +249,7 @@ class Consumer(Lifecycle):
         return tuple(super().loop_args())
 
     def on_ready(self) -> None:
-        """Start the dead-letter notifier and the watchdog, and record the initial prefetch count."""
+        """Finish start-up: begin to report metrics and dead-lettered tasks, and turn on hang detection."""
         self.task_consumer.first_prefetch = self.initial_prefetch_count
         self.task_consumer.on_stopped = self._cancel_timed_out
         if self.batches and self.acks:
@@ -284,10 +284,10 @@ class Consumer(Lifecycle):
             raise RecoverableConnectionError("the connection that tasks arrive on was lost")
 
     def _cancel_timed_out(self, tag: str) -> None:
-        """Cancel the tasks that exceeded the broker's consumer timeout, because they are redelivered.
+        """Cancel the running tasks that exceeded RabbitMQ's consumer timeout: the broker redelivers them.
 
-        RabbitMQ 4.3 reports only the consumer ``tag``, so its oldest messages are taken to have timed out
-        (https://www.rabbitmq.com/docs/consumers#acknowledgement-timeout).
+        RabbitMQ 4.3 names the consumer (``tag``) but not the messages, so this method cancels that consumer's
+        oldest tasks (https://www.rabbitmq.com/docs/consumers#acknowledgement-timeout).
         """
         self.synchronize()
         running = [
@@ -303,7 +303,7 @@ class Consumer(Lifecycle):
                 cancel_task(request, self.pool)
 
     def synchronize(self) -> None:
-        """Stop the batches of short tasks, so that Celery's worker state shows which tasks are running."""
+        """Bring `celery.worker.state` up to date. It lags while a pool process runs a batch of tasks."""
         if self.batches:
             self.batches.synchronize()
 
@@ -321,7 +321,7 @@ class Consumer(Lifecycle):
     def withdraw(self) -> list[Any]:
         """Keep all prefetched requests from starting, and return them.
 
-        Requests that were waiting for a process of a prefork pool are dropped, but not returned.
+        The result omits the requests that were waiting for a process of a prefork pool.
         """
         if self.batches:
             self.batches.withdraw()
@@ -334,10 +334,10 @@ class Consumer(Lifecycle):
         super().on_connection_error_after_connected(exc)
 
     def on_close(self) -> None:
-        """Drop the requests that arrived on a lost connection, unless the worker is shutting down.
+        """Drop the prefetched requests when the connection closes, unless the worker is shutting down.
 
-        During shutdown, Celery would also drop a task that a pool process has just received. That task would
-        then run twice.
+        During a shutdown, Celery's cleanup could drop a request that a pool process has just received, and
+        the task would then run twice.
         """
         self._flush_scheduled = False  # the hub drops its pending calls after a connection error
         if not self._drain:

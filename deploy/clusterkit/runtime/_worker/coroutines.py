@@ -63,9 +63,9 @@ def attach(app: Celery, worker: WorkController) -> None:
 
 
 def prepare(task: Any, *, is_green: bool = False) -> bool:
-    """Make Celery's tracer run the coroutine of ``task``. Return whether the task has one.
+    """If ``task`` is async, wrap it so that the worker awaits it. Return whether the task is wrapped.
 
-    A direct call, as in ``await task(1)``, still returns the coroutine.
+    ``is_green`` means a gevent or eventlet pool, on which running an async task raises ``TypeError``.
     """
     if hasattr(task, "clusterkit_awaits"):
         return True
@@ -282,17 +282,17 @@ class Request(celery.worker.request.Request):
         super().terminate(self, *args, **options)
 
     def cancel(self, pool: Any, *args: Any, **options: Any) -> None:
-        """Cancel the coroutine, because its message is redelivered."""
+        """Cancel the task's coroutine. This is called when the broker will redeliver the task's message."""
         del pool
         super().cancel(self, *args, **options)
 
     def terminate_job(self, _pid: int, _signal: int | None = None) -> None:
-        """Stop the running task. Celery calls this method because the request passes itself as the pool."""
+        """Cancel the task's coroutine. Celery calls this method in place of the pool's ``terminate_job``."""
         if self._job:
             self._job.terminate()
 
     def on_failure(self, exc_info: ExceptionInfo, *args: Any, **options: Any) -> Any:
-        """Handle a failed task. A terminated task has already been reported."""
+        """Report a task's failure, unless the task was terminated and so has already been reported."""
         if not (self._job and isinstance(exception_of(exc_info), StoppedError)):
             return super().on_failure(exc_info, *args, **options)
         if self._job.stop == _HARD_LIMIT:

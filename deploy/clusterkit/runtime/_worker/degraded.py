@@ -35,7 +35,7 @@ STATS: Final = "clusterkit_degraded"
 
 
 def concurrency() -> int | None:
-    """Return the pool size in the file ``$CLUSTERKIT_NODE_FILE`` (with autosizing, the maximum), or None."""
+    """Return the concurrency (or its upper bound) in the file ``$CLUSTERKIT_NODE_FILE``; None if unset."""
     path = os.environ.get(resize.NODE_FILE_VARIABLE)
     size = resize.read(Path(path)) if path else None
     return size.max if isinstance(size, Bounds) else size
@@ -70,14 +70,14 @@ class Consumer(celery.worker.consumer.Consumer):
         message.reject_log_error(logger, self.connection_errors)
 
     def synchronize(self) -> None:
-        """Do nothing before a control command: there are no batches to stop."""
+        """Do nothing. Control commands call this to update Celery's worker state, which never lags here."""
 
 
 class SupervisionStep(bootsteps.StartStopStep):
     """Bootstep that supervises a worker on an untested Celery version.
 
-    Its timer notifies the watchdog, reports metrics, starts the dead-letter notifier, and restarts the node
-    when `cluster-scale` has changed the concurrency.
+    It periodically sends watchdog keep-alives, reports metrics, and keeps the process that reports
+    dead-lettered tasks running. It restarts the worker when `cluster-scale` has changed the concurrency.
     """
 
     requires = ("celery.worker.consumer.tasks:Tasks",)
@@ -92,11 +92,11 @@ class SupervisionStep(bootsteps.StartStopStep):
         self._thread: threading.Thread | None = None
 
     def start(self, consumer: Consumer) -> None:
-        """Start this step's timer for a new connection: Celery may drop all timers at a reconnect."""
+        """Schedule the periodic supervision after each connect, because Celery may have dropped timers."""
         self._timer = consumer.timer.call_repeatedly(resize.INTERVAL, self._tick, (consumer,))
 
     def stop(self, _consumer: Consumer) -> None:
-        """Cancel the timer, and notify the watchdog from a thread while the node reconnects or stops."""
+        """Stop the periodic supervision. A thread sends watchdog keep-alives until the reconnect or exit."""
         if self._timer:
             self._timer.cancel()
         self._timer = None

@@ -60,7 +60,7 @@ class ErrorBoundary:
             consumer.on_task_request = self.process
 
     def process(self, request: Any) -> None:
-        """Send ``request`` to the pool as a job of its own."""
+        """Send ``request`` to the pool. On any error but a connection error, reject its message."""
         try:
             self._process(request)
         except self.connection_errors:

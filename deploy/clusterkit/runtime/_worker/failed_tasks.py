@@ -1,4 +1,4 @@
-"""Copies the message of a finally failed task to the queue `celery.failed` before it is acknowledged.
+"""Copies the message of a permanently failed task to the queue `celery.failed` before it is acknowledged.
 
 The main process does this, because only it has the original body: a task can change its decoded arguments. A
 thread (on gevent and eventlet, a greenlet) waits for the confirm, then acknowledges the original. If the
@@ -66,10 +66,7 @@ class BlockedError(Exception):
 
 
 class KeptRequest(BaseRequest):
-    """A task request whose message is copied to the queue `celery.failed` if the task fails permanently.
-
-    The `Keeper` publishes the copy, then acknowledges the original.
-    """
+    """A task request whose message is copied to the queue `celery.failed` if the task fails permanently."""
 
     defer_ack: Callable[[Message], bool]
     #: Whether Celery has reported a failure, rather than a retry or a success that was already stored.
@@ -85,7 +82,7 @@ class KeptRequest(BaseRequest):
             return super().on_failure(exc_info, *args, **options)
 
     def on_timeout(self, soft: bool, timeout: float) -> None:  # noqa: FBT001 - Celery's signature
-        """Handle a time limit. After a hard limit, copy the message to `celery.failed` unless requeued."""
+        """Handle an expired time limit. If that fails the task, copy its message to `celery.failed`."""
         with self._keeping(TimeLimitExceeded(timeout), ""):
             super().on_timeout(soft, timeout)
 
@@ -134,7 +131,7 @@ class KeptRequest(BaseRequest):
         )
 
     def release(self) -> None:
-        """Send the deferred acknowledgement."""
+        """Send the acknowledgement that was held back so that a failed task could be copied first."""
         if not self.defer_ack(self.message):
             send_ack(self)
 
@@ -182,7 +179,7 @@ class Keeper:
         self._backoff = Backoff()
 
     def adapt_to(self, pool: Any) -> None:
-        """Prepare for the worker's ``pool``. Call this before its first task."""
+        """Record whether ``pool`` is a solo or a prefork pool. Call this before the first task runs."""
         self._waits = isinstance(pool, solo.TaskPool)  # the next task would block the event loop
         self._forks = pool.uses_semaphore
 
@@ -200,7 +197,7 @@ class Keeper:
             self._wait()
 
     def finish(self) -> None:
-        """Wait until pending failures are stored, and make `keep` blocking. Call this at shutdown."""
+        """At shutdown, wait for the pending copies to `celery.failed`, and make later copies synchronous."""
         self._waits = True
         self._wait()
 
@@ -324,5 +321,5 @@ class Keeper:
 
 @functools.cache
 def keeper(app: Celery, node: str) -> Keeper:
-    """Return the `Keeper` of the worker node ``node``, creating it on first use."""
+    """Return the object that copies the failed tasks of worker ``node`` to `celery.failed` (cached)."""
     return Keeper(app, node)

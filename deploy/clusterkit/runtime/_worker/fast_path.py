@@ -1,4 +1,4 @@
-"""Selects the tasks whose messages the main process of a prefork worker does not parse: the fast path.
+"""Selects tasks for the fast path, on which a prefork worker's main process does not parse the message.
 
 The main process reads the task's name from a `Delivery` and queues the delivery in `batches`. A pool process
 then does what Celery does in the main process (`lifecycle.parse`). After a success, the main process only
@@ -37,7 +37,7 @@ class FastPath(dict[str, Any]):
     """Caches which tasks can take the fast path, on which a pool process parses their messages.
 
     Maps a task's name to the task, or to None if the main process must parse its messages. Call ``clear``
-    before changing anything that `obstacle` checks, such as a rate limit.
+    before changing a task option that affects this choice, such as the rate limit.
     """
 
     def __init__(self, consumer: Lifecycle) -> None:
@@ -74,16 +74,16 @@ class FastPath(dict[str, Any]):
     def stats(self) -> dict[str, Any]:
         """Return statistics on the fast path, on which a pool process parses the messages.
 
-        ``finished`` counts the tasks that took it. ``obstacles`` maps a task's name to the reason it cannot.
+        ``finished`` counts the tasks run that way. ``obstacles`` maps each excluded task to the reason.
         """
         tasks = self._consumer.app.tasks.items()
         found = {name: why for name, task in tasks if (why := self.obstacle(task))}
         return {"finished": self._consumer.fast_path_count, "obstacles": found}
 
     def request_of(self, delivery: Delivery) -> Request | None:
-        """Parse ``delivery`` into a reserved ``Request``. Return None if it fails `check_immediate`.
+        """Parse the raw message ``delivery`` into a reserved ``Request``, without running the task.
 
-        Celery's strategy cannot build the request, because the task may already have run.
+        Return None if the message is invalid or needs Celery's usual handling, for example for an ETA.
         """
         consumer = self._consumer
         try:
@@ -116,10 +116,10 @@ class FastPath(dict[str, Any]):
 
 
 class FastPathStep(bootsteps.StartStopStep):
-    """Bootstep that adds `FastPath.stats` to ``inspect stats``."""
+    """Bootstep that makes ``inspect stats`` show how many messages bypassed parsing in the main process."""
 
     def info(self, consumer: Lifecycle) -> dict[str, Any]:
-        """Return `FastPath.stats` for ``inspect stats``, or {} if the worker does not batch tasks."""
+        """Return statistics on the messages that pool processes parsed, or {} if batching is off."""
         return {STATS: consumer.fast_path.stats()} if consumer.batches else {}
 
 

@@ -1,7 +1,7 @@
 """Enforces the task options `concurrency_limit`, `unique_key` and `debounce` in the worker's main process.
 
-When a slot of the pool is free for such a task, the worker requests a lease (an expiring permission to run)
-from the result store. With the lease, the slot runs the task. Without it, the slot republishes the message
+When the pool has room for such a task, the worker requests a lease (an expiring permission to run) from
+the result store. If the lease is granted, the task runs. Otherwise the worker republishes the message
 with a delay. The main process renews the leases, so a task that blocks its own process keeps them.
 
 A pool of threads has its own queue, so there the lease is requested as soon as the message arrives.
@@ -139,7 +139,7 @@ class Keys:
         return wanted
 
     def _acquire(self, request: Any, wanted: list[Lease]) -> leases.Answer:
-        """Take all ``wanted`` leases for ``request``, or none."""
+        """Take all the ``wanted`` leases (expiring locks in the result store) for ``request``, or none."""
         answer, requested_at = leases.Answer(request.message.headers.get(SINCE), 0), time.monotonic()
         if self._down_since is not None:
             self.check()  # restore this worker's own leases first
@@ -192,7 +192,7 @@ class Keys:
         return job
 
     def release(self, request: Any) -> None:
-        """Release the leases of ``request``, whose task has returned or raised."""
+        """Release the concurrency and uniqueness locks of ``request``, whose task has returned or raised."""
         with self._lock:
             self._end(request)
             if self._down_since is None:
@@ -208,7 +208,7 @@ class Keys:
             self.check()
 
     def check(self) -> None:
-        """Release the leases of tasks that were killed, cancelled or requeued, and renew the others."""
+        """Release the concurrency locks of killed, cancelled or requeued tasks, and renew the other locks."""
         if not self._is_checking:
             return
         with self._lock:
@@ -225,7 +225,7 @@ class Keys:
             self._update(renew)
 
     def close(self) -> None:
-        """Release the leases at shutdown, except those of running threads, which a shutdown cannot stop."""
+        """Release the tasks' concurrency locks at shutdown. Tasks that still run in threads keep theirs."""
         with self._lock:
             if not isinstance(self._consumer.pool, thread.TaskPool):
                 for request in list(self._runs):

@@ -133,7 +133,7 @@ class Lifecycle(BaseConsumer):
     def on_unknown_task(self, _body: Any, message: Message, exc: Exception) -> None:
         """Dead-letter a message whose task is not registered.
 
-        The dead-letter notifier service stores the failure later, and also fails chords and calls errbacks.
+        A separate process (`deadletter_notifier`) later stores the failure, fails chords and calls errbacks.
         """
         self._dead_letter(message, NotRegistered(*exc.args))
         task = message.headers if "task" in message.headers else message.payload
@@ -269,10 +269,10 @@ class Lifecycle(BaseConsumer):
             return self.boundary.abandon(request, error)
 
     def settle_unparsed(self, deliveries: list[wire.Delivery], totals: Totals) -> bool:
-        """Acknowledge the unparsed messages of successful tasks, and report their metrics and events.
+        """Acknowledge the raw messages of successful tasks, and report the metrics and events in ``totals``.
 
-        Return False, and do nothing, if the acks cannot be grouped, as during a shutdown. The caller must
-        then parse and acknowledge each message.
+        If the messages cannot be acknowledged together, as during a shutdown, do nothing and return False.
+        The caller must then parse and acknowledge each message.
         """
         if not self.acks or self._drain or not self.acks.add(*deliveries):
             return False
@@ -287,7 +287,7 @@ class Lifecycle(BaseConsumer):
         return True
 
     def defer_ack(self, message: Message) -> bool:
-        """Add ``message`` to the next group of acknowledgements, or return False if that is impossible."""
+        """Buffer the ack of ``message``, to send several in one write. Return whether it was buffered."""
         return bool(self.acks and not self._drain and self.acks.add(message))
 
     def on_send_event_buffered(self) -> None:
@@ -398,7 +398,7 @@ def is_stopping() -> bool:
 
 
 class Shared(NamedTuple):
-    """What a pool process must know about the worker to `parse` the messages of one batch."""
+    """The worker settings that a pool process needs to parse a batch of messages and build their events."""
 
     accept: Collection[str] | None
     with_events: Collection[str]
@@ -434,9 +434,9 @@ class Call:
 
 
 def parse(shared: Shared, jobs: list[tuple[Any, ...]]) -> list[Any]:
-    """Replace each unparsed message in ``jobs`` with a `Call`, and log its arrival. For a pool process.
+    """Parse and log the raw messages in ``jobs``, in a pool process. Return a list in the same order.
 
-    A message that is invalid, or that the main process must handle (`check_immediate`), becomes None.
+    A message becomes a `Call`, or None if it is invalid or needs the main process, for example for an ETA.
     """
     calls = [_parse(shared, *job[:4]) if isinstance(job[1], bytes) else job for job in jobs]
     offset, unlogged = time.time() - time.monotonic(), []

@@ -1,7 +1,7 @@
 """Keeps a worker from starting the tasks of paused queues, without using up their delivery limit.
 
 A node reads the pauses from the result store before it consumes, on a control command, and every 10 s. When a
-queue is paused, the node takes three steps, `_STEP` seconds apart (docs/decisions/0029):
+queue is paused, the node takes three steps, 0.5 s apart (docs/decisions/0029):
 
 1. It holds the queue's unstarted tasks back, including those that still arrive.
 2. It cancels the queue's consumers. By then they have run out of prefetch or of messages. A message that was
@@ -79,7 +79,7 @@ class Pauses:
 
     @property
     def is_stopping(self) -> bool:
-        """Whether messages of a paused queue may still arrive."""
+        """Whether the worker has yet to stop consuming from a queue that an operator has paused."""
         return bool(self.queues.keys() - self._stopped.keys())
 
     def before_consuming(self) -> None:
@@ -98,12 +98,12 @@ class Pauses:
             self._schedule()
 
     def state(self) -> dict[str, Any]:
-        """Return this node's progress in pausing and resuming queues.
+        """Return this worker's progress in pausing and resuming queues.
 
-        ``known`` is False until the node has read the pauses. ``queues`` lists the node's queues, ``paused``
-        the cluster's paused queues, and ``settling`` those whose pause or resumption is not complete.
-        ``running`` and ``kept`` map each paused queue to its number of running tasks, and of messages that
-        could not be republished.
+        ``known`` is whether the worker has read the list of paused queues (``paused``) from the result store.
+        ``queues`` lists the worker's queues. ``settling`` lists the queues still being paused or resumed. For
+        each paused queue, ``running`` counts the running tasks, and ``kept`` counts the prefetched messages
+        that the worker could not return to the broker.
         """
         running, reserved = (
             snapshot(one) if self.queues else set() for one in (active_requests, reserved_requests)
@@ -252,7 +252,7 @@ def sync_pauses(state: ControlState[_Consumer]) -> dict[str, Any]:
 
 
 class PauseStep(bootsteps.StartStopStep):
-    """Bootstep that adds `Pauses.state` to ``inspect stats``."""
+    """Bootstep that adds the worker's progress in pausing and resuming queues to ``inspect stats``."""
 
     def info(self, consumer: _Consumer) -> dict[str, Any]:
         """Return this node's progress in pausing and resuming queues, for ``inspect stats``."""

@@ -121,7 +121,7 @@ class ClusterRate(Rate):
     _skip_store_until: float = 0.0
 
     def reserve(self, **task: Any) -> tuple[float, bool, float]:
-        """Reserve a task's start time in the result store. Return the same tuple as `Rate.reserve`."""
+        """Reserve a task's start time in the result store. Return (now, whether it may start, start time)."""
         if time.monotonic() >= self._skip_store_until:
             try:
                 return self._reserve_in_store(**task)
@@ -182,8 +182,8 @@ class Limiter:
     def _hold(self, rate: Rate, *, has_turn: bool) -> float:
         """Return the seconds that a rate-limited task may wait in this worker instead of in the broker.
 
-        Waiting tasks may use at most half of the spare prefetch (prefetch count minus concurrency). A task
-        that was delayed before is exempt from that limit if the rate is at most one task per second.
+        The wait is minimal once waiting tasks fill half of the spare prefetch (count minus concurrency). At
+        rates of up to one per second, a task that has reserved a start time (``has_turn``) is exempt.
         """
         if not self._can_delay:
             return math.inf

@@ -36,7 +36,7 @@ class Rebalancer:
         consumer.timer.call_repeatedly(LONG_WAIT, self.check)
 
     def check(self) -> None:
-        """Query the broker about the queues whose tasks have waited too long in this worker."""
+        """Ask the broker whether other workers consume the queues whose tasks have waited too long here."""
         if self._is_consuming() and len(self._consumer.task_consumer.queues) > 1:
             self._consumer.depths.query(self._stalled_queues())
 

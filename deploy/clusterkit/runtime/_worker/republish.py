@@ -1,6 +1,6 @@
 """Moves a task that may not start yet from the worker to the broker's delay queues.
 
-A slot of the pool publishes a delayed copy of the message. The original is acknowledged once the broker has
+The worker's pool publishes a delayed copy of the message. The original is acknowledged once the broker has
 confirmed the copy, so a crash in between can duplicate the task, but not lose it.
 """
 
@@ -43,7 +43,7 @@ class DeliveredTooOftenError(RuntimeError):
 class Delay:
     """Republishes the message of ``request`` with a delay of ``seconds`` (rounded up) and extra ``headers``.
 
-    ``reason`` completes the log line "Task name[id] ...". ``boundary`` handles a failure to publish.
+    ``reason`` explains the delay in the log. If publishing fails, ``boundary`` requeues the original.
 
     Raises:
         DeliveredTooOftenError: the task's messages were redelivered more than 20 times in total.
@@ -64,7 +64,7 @@ class Delay:
             self._headers[REDELIVERED] = True
 
     def execute(self, pool: Any, **_: Any) -> None:
-        """Publish the delayed message from a slot of ``pool``, in place of ``request.execute_using_pool``."""
+        """Make ``pool`` publish the delayed copy of the message instead of running the task."""
         request, message = self._request, self._request.message
         if request.revoked():
             raise TaskRevokedError(request.id)

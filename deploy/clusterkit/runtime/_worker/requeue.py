@@ -54,7 +54,7 @@ def requeue_prefetched(state: ControlState[Backlog]) -> dict[str, int]:
 
 
 def may_requeue(request: Any) -> bool:
-    """Return whether ``request`` is far enough from its delivery limit to be requeued voluntarily."""
+    """Return whether ``request`` can be requeued without coming close to RabbitMQ's delivery limit."""
     return (request.message.headers.get("x-delivery-count") or 0) < _MAX_DELIVERIES
 
 
@@ -76,7 +76,7 @@ def requeue_waiting(consumer: Backlog, requests: Container[Any]) -> int:
 
 
 def withdraw_waiting(consumer: Backlog, requests: Container[Any]) -> list[Any]:
-    """Remove those ``requests`` that still wait for a pool slot, so that they never start. Return them."""
+    """Keep those ``requests`` that are still waiting for the pool from ever starting, and return them."""
     removed = consumer.boundary.withdraw(requests)
     for request in [each for each in consumer.waiting if each in requests]:
         consumer.waiting.remove(request)
@@ -104,7 +104,7 @@ def unacknowledged_by_tag(consumer: Prefetching, excluding: Collection[Any] = ()
 
 
 def own_consumers(consumer: Backlog, queue: str) -> int:
-    """Return this node's share of the consumer count that the broker reports for ``queue``."""
+    """Return how many of the consumers that the broker reports for ``queue`` belong to this worker."""
     return consumer.task_consumer.consumers_of(queue, unacknowledged_by_tag(consumer))
 
 

@@ -177,7 +177,7 @@ def update_prefetch_soon(consumer: Prefetching) -> None:
 
 
 def update_prefetch(consumer: Prefetching, leaving: Collection[Any] = ()) -> None:
-    """Send the target prefetch count to the broker. The requests in ``leaving`` are about to be requeued."""
+    """Send the worker's new prefetch count to the broker. Requests in ``leaving`` count as requeued."""
     tasks = consumer.task_consumer
     if not (consumer.connection and tasks) or consumer.blueprint.state != bootsteps.RUN:
         return  # the next connection starts with the new count

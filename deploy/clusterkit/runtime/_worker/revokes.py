@@ -94,7 +94,7 @@ def is_outcome(result: Any) -> bool:
 
 
 def invalidate() -> object:
-    """Mark the worker's table of revoked ids as incomplete, so that the store is queried for each task."""
+    """Mark the worker's cache of revoked ids as stale, and return a token that identifies the next reload."""
     marks[COMPLETE] = 0
     token = object()
     _current_load.append(token)
@@ -102,9 +102,9 @@ def invalidate() -> object:
 
 
 def load(app: Celery, consumer: _Consumer) -> None:
-    """Start loading the revoked ids from the result store into the worker's table, in the background.
+    """Start loading the revoked ids from the result store into the worker's cache, in the background.
 
-    A ``solo`` worker receives no commands while a task runs, so it keeps checking every task in the store.
+    A ``solo`` worker has no such cache, because it cannot receive revoke commands while a task runs.
     """
     token = invalidate()
     if backend := results.store_of(app):

@@ -48,7 +48,7 @@ class Exporter(OTLPSpanExporter):
 
 
 def attach(collector: str, pool: Any) -> None:
-    """Trace the tasks of ``pool``. Must be called before the pool starts."""
+    """Export a span for each task to the OpenTelemetry ``collector``. Call this before ``pool`` starts."""
     failures.instrument = traced
     if pool.uses_semaphore:  # prefork: the exporter thread must start after the fork
         signals.worker_process_init.connect(lambda **_: start_exporting(collector), weak=False)

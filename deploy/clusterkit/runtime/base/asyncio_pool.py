@@ -1,4 +1,4 @@
-"""Stable name of `clusterkit.runtime._worker.asyncio_pool`, for ``$CELERY_CUSTOM_WORKER_POOL``."""
+"""Exports the asyncio pool for ``$CELERY_CUSTOM_WORKER_POOL``, under a module name that never changes."""
 
 from clusterkit.runtime._worker.asyncio_pool import TaskPool
 

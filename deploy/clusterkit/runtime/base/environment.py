@@ -1,4 +1,4 @@
-"""Stable command name of `clusterkit.runtime._deploy.environment`."""
+"""Starts a program with the app's environment variables. Services run this module: do not rename it."""
 
 from clusterkit.runtime._deploy.environment import main
 

@@ -1,4 +1,4 @@
-"""Stable command name of `clusterkit.runtime._deploy.hook`."""
+"""Runs a deployment hook, such as a database migration. Deployments run this module: do not rename it."""
 
 from clusterkit.runtime._deploy.hook import main
 

@@ -1,1 +1,1 @@
-"""A marker file. Ansible enables systemd's watchdog for a worker only if its release contains this file."""
+"""Intentionally empty. Ansible enables systemd's watchdog only for workers whose release has this file."""

@@ -239,7 +239,7 @@ class Relay:
 
 
 def _one_of_each_key(rows: list[Row]) -> Iterator[list[Row]]:
-    """Split `rows` into successive groups with at most one row per ordering key and queue."""
+    """Split `rows` into successive batches, so that rows with the same key and queue stay in order."""
     while rows:
         group: list[Row] = []
         later: list[Row] = []

@@ -27,9 +27,9 @@ def create(app: Celery, **options: Any) -> Scheduler:
     interval: float = app.conf.beat_max_loop_interval
 
     class Locked(own):
-        """The app's scheduler, idle until it holds the lock that selects the cluster's active scheduler.
+        """The app's scheduler, changed to send tasks only while it holds the cluster-wide scheduler lock.
 
-        It loads the schedule only then, because the previously active scheduler may have changed it.
+        It loads the schedule after it acquires the lock, because the previous holder may have changed it.
         """
 
         __active = False

@@ -50,8 +50,8 @@ class DatabaseScheduler(Unlocked):
     def _reset_future_times(self, now: datetime) -> int:
         """Set last-run times that are in the future to `now`, and return how many were changed.
 
-        An entry that never ran is timed from its modification time, so that time is reset instead. If such an
-        entry has a last-run time, the app set that time to postpone the entry, and the time is kept.
+        An entry without `last_run_at` is scheduled from `date_changed`, so that field is reset instead. An
+        entry that has `last_run_at` but never ran is left alone: the app has postponed it on purpose.
         """
         if not getattr(settings, "DJANGO_CELERY_BEAT_TZ_AWARE", True):
             now = now.replace(tzinfo=None)

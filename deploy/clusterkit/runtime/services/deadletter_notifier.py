@@ -141,7 +141,7 @@ class Notification:
         return str(states.REVOKED if self.reason == "expired" else states.FAILURE)
 
     def error(self, rejection: rejections.Rejection | None) -> Exception:
-        """Return the exception to store as the task's result, including any `rejection` by a worker."""
+        """Return the exception to store as the result. `rejection` says why a worker rejected the message."""
         why = _REASONS.get(self.reason, self.reason or "for an unknown reason")
         if rejection:
             why = f"{why} {logical(rejection.node)}: {rejection.kind}: {rejection.detail}"
@@ -411,7 +411,7 @@ def _dead_letter_queue_exists(connection: Connection) -> bool:
 
 
 def _exit_with_worker(stop: threading.Event) -> None:
-    """Stop when the worker's main process exits, which closes the socket on standard input."""
+    """Wait for the worker's main process to exit, which closes standard input. Then set `stop` and exit."""
     with contextlib.suppress(OSError):
         while os.read(0, 1):
             pass

@@ -144,7 +144,7 @@ _PAGE: Final = """
 
 @dataclass
 class Found:
-    """A search result: counts of all matching messages, and table rows for the newest."""
+    """A search result: counts of all matching messages, and table rows for the newest matches."""
 
     groups: Groups = field(default_factory=Groups)
     rows: deque[dict[str, str]] = field(default_factory=lambda: deque(maxlen=_SHOWN))
@@ -285,11 +285,11 @@ class FailuresView(BaseHandler):
     """Serves the page, and handles its Retry buttons."""
 
     def initialize(self, retry_file: ClusterFile | None) -> None:
-        """Store the credentials for retries. A read-only Flower has none."""
+        """Store the credentials with which the Retry buttons republish tasks, unless Flower is read-only."""
         self._retry_file = None if self.application.options.read_only else retry_file
 
     def check_xsrf_cookie(self) -> None:
-        """Require the form's token. With a password login, Flower checks only the request's origin."""
+        """Require the form's XSRF token, which Flower does not check for users who log in with a password."""
         super().check_xsrf_cookie()
         web.RequestHandler.check_xsrf_cookie(self)
 

@@ -179,7 +179,7 @@ def scheduler_of(app: Celery, **options: Any) -> BeatScheduler:
 
 
 def _report_first_tick(scheduler: BeatScheduler, path: Path) -> None:
-    """Write this process's ID to `path` after the first successful tick. A release waits for that file."""
+    """Write this process's ID to `path` after the first tick, to tell a deployment that beat has started."""
     tick = scheduler.tick
 
     def first_tick(*args: Any, **options: Any) -> Any:

@@ -46,6 +46,6 @@ class Alerts(Model):
 
     @property
     def secrets(self) -> dict[str, SecretSource]:
-        """The sources of the configured secrets, by key."""
+        """Where to read the `webhook` and `mail_password` secrets from, by key. Unset keys are omitted."""
         found = {"webhook": self.webhook, "mail_password": self.mail_password}
         return {key: source for key, source in found.items() if source}

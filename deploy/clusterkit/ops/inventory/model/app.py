@@ -36,7 +36,7 @@ def locations(source: str) -> list[str]:
 
 
 def version_hint(entries: list[str]) -> str:
-    """Return the hint to write `NAME==VERSION` if an entry looks like a bare package name, else ""."""
+    """Return advice to add `==VERSION` if an `app_source` entry looks like a bare package name, else ""."""
     names = [entry for entry in entries if _REQUIREMENT.fullmatch(f"{entry}==") and ".whl" not in entry]
     return f". For a package from the index, add a version: {names[0]}==VERSION" if names else ""
 
@@ -95,7 +95,7 @@ class AppSource(Model):
     """A parsed `app_source` setting."""
 
     kind: Literal["path", "wheel", "git", "index"]
-    """Type of ``location``. With `index`, the location is empty and the app is among the requirements."""
+    """Where the app comes from. `index` means a package index such as PyPI; ``location`` is then empty."""
     location: str
     """Absolute path of a project or a wheel file, or a git URL."""
     extras: str = ""

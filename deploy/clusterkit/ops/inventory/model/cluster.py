@@ -51,16 +51,16 @@ class Host(Model):
 
 
 class Derivation(Model):
-    """The inputs, besides the app, from which the queues are derived if the inventory omits `queues`."""
+    """Data that is combined with the app's routing to choose the queues, if the inventory lists none."""
 
     listed: tuple[str, ...]
-    """Queues that other keys of the inventory name."""
+    """Queues mentioned in the inventory's `worker_nodes`, `producers` or `default_queue`."""
     deployed: tuple[str, ...]
     """Queues of the last deployment."""
     nodes: tuple[str, ...]
     """Names of the worker nodes that consume every queue."""
     includes_default: bool
-    """Whether the app also determines `default_queue`."""
+    """Whether the inventory also omits `default_queue`, which then comes from the app."""
 
     @property
     def retained(self) -> set[str]:
@@ -86,7 +86,7 @@ class Cluster(Settings):
     nodes_everywhere: tuple[str, ...] = ()
     """Names of the worker nodes without a `hosts` key, which also run on newly added hosts."""
     derivation: Derivation | None = Field(default=None, exclude=True)
-    """Set if the queues are derived from the app."""
+    """Data for choosing the queues from the app's routing. None if the inventory sets `queues`."""
     ports_place: str = ""
     """Location (`file:line`) of the port settings in the inventory."""
     secret_places: dict[str, str] = Field(default={})
@@ -109,7 +109,7 @@ class Cluster(Settings):
 
     @property
     def shared_file(self) -> Path | None:
-        """The file that `extends` names, if any."""
+        """The file from which the inventory inherits settings (its `extends` key), or None."""
         return self.directory.parent / Path(self.extends).name if self.extends else None
 
     @property
@@ -129,7 +129,7 @@ class Cluster(Settings):
         return _MAKE_WITHOUT_CLUSTER.sub(lambda found: self.make(found[1]), advice)
 
     def log_command(self, service: str, container: str) -> str:
-        """Return the command that shows a log: of ``container`` with Docker Compose, else of ``service``."""
+        """Return the shell command that shows the log of ``service``, or of ``container`` under Compose."""
         if self.service_backend == "compose":
             return f"docker compose --env-file {self.state_dir}/compose.env logs {container}"
         return self.make("cluster-logs", SERVICE=service)

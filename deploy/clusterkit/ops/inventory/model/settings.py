@@ -62,12 +62,12 @@ class Settings(Model):
 
     dependency_overrides: Requirements = ()
     """Requirements, such as `redis==5.2.1`, that replace every other requirement for the same package,
-    including its extras and its locked version. Use them if a package declares wrong limits."""
+    including its extras and its locked version. Use them if a package declares wrong version constraints."""
 
     python: PythonVersion = ""
     """The Python version that runs the app, from `"3.11"` to `"3.14"`. By default, the app's
-    `.python-version` or `requires-python` decides. A host whose own Python does not fit gets an interpreter
-    with the release."""
+    `.python-version` or `requires-python` decides. If a host's own Python does not match, a matching
+    interpreter is installed with the app."""
 
     environment: Environment = Field(default={})
     """Environment variables for the app, as `NAME: value`. They are set for worker nodes, the scheduler and
@@ -91,7 +91,7 @@ class Settings(Model):
     """Settings for `make cluster-autoscale`, which adds and removes worker hosts. Requires systemd."""
 
     service_backend: Backend = "systemd"
-    """Process manager: `systemd` for servers, `supervisor` for a private single-user cluster on one machine,
+    """Process manager: `systemd` for servers, `supervisor` for a single-user cluster on one machine,
     or `compose` for containers (`make compose-up`)."""
 
     home: Path = Field(default=SYSTEM_HOME, strict=False)
@@ -120,8 +120,8 @@ class Settings(Model):
     queues in the app's settings, task options and beat schedule, and those that `worker_nodes` names."""
 
     worker_nodes: tuple[WorkerNode, ...] = Field(default=(), min_length=1, strict=False)
-    """The Celery workers to run. Default: one prefork node for all queues with the same `profile`, named
-    after that profile."""
+    """The Celery workers to run. Default: one prefork node for each `profile` that the queues use. The node
+    is named after the profile, and consumes the queues that have it."""
 
     producers: tuple[Producer, ...] = Field(default=(), strict=False)
     """Applications on other machines that submit tasks, such as web applications."""
@@ -208,8 +208,8 @@ class Settings(Model):
     Celery's defaults, classic queues and no dead-lettering. `stock` requires `drills: true`."""
 
     extends: str = ""
-    """A file beside the inventory directories with settings for several clusters, such as `../shared.yml`.
-    The cluster's own keys replace the shared ones, except that `environment` and `secrets` are merged."""
+    """A file beside the inventory directories to inherit settings from, such as `../shared.yml`. The
+    cluster's own keys replace the inherited ones, except that `environment` and `secrets` are merged."""
 
     min_clusterkit_version: KitVersion = ""
     """The oldest version of clusterkit that may use this inventory, such as `"0.4.0"`."""

@@ -42,8 +42,8 @@ class Sizes(Model):
     """Maximum number of concurrent tasks. The node runs fewer if its host lacks the capacity."""
 
     target_wait: int = Field(default=5, ge=1)
-    """Seconds that a task should wait at most. The node adds slots as soon as tasks would wait longer. It
-    removes slots that were not needed for ten times `target_wait` (at least 10 s, at most 300 s)."""
+    """Seconds that a task should wait at most. The node raises its concurrency as soon as tasks would wait
+    longer, and lowers it after having spare capacity for ten times `target_wait` (limited to 10 to 300 s)."""
 
     # Omitted when false, because older releases reject this key in the node file.
     dry_run: bool = Field(default=False, exclude_if=lambda value: not value)
@@ -87,9 +87,9 @@ class AutoConcurrency(Model):
     """Formula for `concurrency: auto`: ``per_core`` x cores + ``plus``."""
 
     per_core: int
-    """Slots per CPU core."""
+    """Concurrent tasks per CPU core."""
     plus: int
-    """Additional slots, independent of the number of cores."""
+    """Additional concurrent tasks, independent of the number of cores."""
 
     def on(self, cores: int) -> int:
         """Return the concurrency on a host with ``cores`` processor cores."""
