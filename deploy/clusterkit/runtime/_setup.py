@@ -130,7 +130,10 @@ def _degrade(app: Celery) -> None:
 
 
 def join(app: Celery, cluster: ClusterFile) -> Celery:
-    """Configure ``app`` with the addresses and credentials in the file ``cluster``, and return ``app``."""
+    """Configure ``app`` to use a cluster's broker and result store, and return ``app``.
+
+    ``cluster`` holds the addresses, credentials and options, as loaded from the cluster's connection file.
+    """
     _connect(protect(app), cluster)
     if not cluster.producer:  # services and the operator's command may compute due times
         registry.apply(Role.SCHEDULER)

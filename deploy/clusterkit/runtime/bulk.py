@@ -120,7 +120,11 @@ class SubmissionTimeoutError(PublishTimeoutError):
 
 
 class SubmissionRefusedError(RefusedError):
-    """The broker refused a task. The attribute `first` is that task, and `submission` has the counts."""
+    """`submit_many` stopped because a task could not be routed, or because its queue was full.
+
+    `first` describes the first task that the broker refused. `submission` says how many tasks were sent and
+    confirmed.
+    """
 
     submission: Submission
     first: Refused

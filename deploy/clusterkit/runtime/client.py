@@ -90,8 +90,9 @@ def connect(
 ) -> Celery:
     """Connect a Celery app to a cluster and make it the current and default app.
 
-    If neither `cluster` nor `path` is given, use the cluster file that `$CLUSTERKIT_CONFIG` names. If that
-    variable is unset, use the cluster named in `$CLUSTER`, or the cluster named "local".
+    The addresses and credentials come from a JSON file, called the cluster file. If neither `cluster` nor
+    `path` is given, its path is `$CLUSTERKIT_CONFIG`. If that variable is unset, `cluster` defaults to
+    `$CLUSTER`, and then to "local".
 
     Args:
         app: The app; it is passed to `configure` if necessary. Default: a new `ScriptApp`.
@@ -146,7 +147,8 @@ def find_file(cluster: str) -> Path:
     if IN_CHECKOUT:
         advice = f"make cluster-up CLUSTER={cluster}, choose another cluster with --cluster, or {advice}"
     raise NoClusterError(
-        f"there is no running cluster {cluster!r} here",
+        f"there is no running cluster {cluster!r} here: {STATE_DIRECTORY}/{Path(cluster).name}/client.json"
+        " was not found in the working directory, the script's directory or their parents",
         next_step=advice,
     )
 
@@ -274,7 +276,10 @@ def restore(app: Celery, group_id: str) -> GroupResult:
     """
     result = app.GroupResult.restore(group_id)
     if result is None:
-        raise BadInputError(f"no group {group_id}: the group has expired or belongs to another cluster")
+        raise BadInputError(
+            f"no group {group_id}: the group has expired or belongs to another cluster",
+            next_step="check the group id and the cluster name, and that GroupResult.save() was called",
+        )
     return result
 
 

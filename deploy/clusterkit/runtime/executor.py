@@ -55,9 +55,10 @@ _SMOOTHING: Final = 0.3
 
 
 class CallFuture(Future[T]):
-    """The future of one call. It can be cancelled until a worker process starts the call.
+    """The future of one function call that was submitted to a `ClusterExecutor`.
 
-    A call that was sent in one message together with other calls can no longer be cancelled.
+    An unsent call can always be cancelled. A sent call can be cancelled only if it has not started and does
+    not share its message with other calls.
     """
 
     #: Revokes the task. Set once the call has been sent in a message of its own.
@@ -153,10 +154,13 @@ def _settle(futures: list[CallFuture[Any]], values: list[Any], errors: dict[int,
 
 
 class _Calls:
-    """The unsent calls of one `ClusterExecutor.map`.
+    """The calls of one `ClusterExecutor.map` that have not been sent to the broker yet.
 
-    `items` has each call's arguments or, if `flat` is true, each call's only argument. `chunks` has already
-    encoded calls as (JSON text, call count) pairs. `common` is the JSON of arguments that all calls share.
+    Args:
+        items: One tuple of arguments per call, not yet encoded.
+        chunks: Calls that are already encoded, as pairs of JSON text and the number of calls in that text.
+        flat: Whether each call is given as a single argument instead of a tuple.
+        common: The JSON of the arguments that are the same for every call.
     """
 
     def __init__(
@@ -419,8 +423,9 @@ class ClusterExecutor(Executor):
             fn: The function to call.
             *iterables: One iterable per argument of `fn`. They are consumed immediately.
             timeout: Seconds from now for all results. When it expires, the iterator raises `TimeoutError`.
-            chunksize: Calls per message, at least 1. Default: the number of calls that run in about 0.1 s. If
-                `chunksize` is 100 or more, chunks that together run for at most 5 ms share a message.
+            chunksize: Calls per message, at least 1. Default: the number of calls that run in about 0.1 s.
+                A value of 100 or more is raised automatically for very fast calls, up to 5 ms of work per
+                message.
         """
         if chunksize is not None and chunksize < 1:
             raise ValueError("chunksize must be >= 1.")

@@ -50,14 +50,15 @@ def read_arguments(text: str) -> tuple[list[Any], dict[str, Any]]:
     try:
         value = json.loads(text)
     except ValueError as error:
-        example = """pass a list or an object, such as '[30]' or '{"n": 30}'"""
+        example = """pass the task's arguments as a JSON list or object, such as '[30]' or '{"n": 30}'"""
         raise BadInputError(f"ARGS is not JSON: {error}", next_step=example) from error
     if isinstance(value, dict):
         return [], value
     if isinstance(value, list):
         return value, {}
     raise BadInputError(
-        f"ARGS is neither a list nor an object: {text}", next_step=f"did you mean '[{text}]'?"
+        f"ARGS is neither a list nor an object: {text}",
+        next_step=f"pass the task's arguments as a JSON list or object; did you mean '[{text}]'?",
     )
 
 

@@ -92,7 +92,8 @@ def _check_module(module: str, folder: Path, wheel: Path) -> None:
     if (folder / f"{module}.py").exists() and not packed & {module, f"{module}.py"}:
         raise ReleaseError(
             f"celery_app: {module}.py is outside the package in {folder}, so it would not be deployed",
-            next_step=f"move it into the package and use its full name, as in celery_app: mycompany.{module}",
+            next_step=f"move {module}.py into the package, and add the package's name in the inventory,"
+            f" as in celery_app: mycompany.{module}",
         )
 
 
@@ -139,8 +140,9 @@ def build(folder: Path, target: Path, python: str = sys.executable) -> Path:
 def _link_repository(folder: Path, copy: Path) -> None:
     """Link ``copy`` to the git repository of ``folder``, because some builds read their version from git.
 
-    ``copy`` is a copy of the project without its Ansible inventories. A separate git index marks those files
-    skip-worktree; otherwise setuptools-scm would see them as deleted and add the date to the version.
+    ``copy`` is a copy of the project without its Ansible inventories. setuptools-scm would treat the missing
+    inventories as uncommitted changes, and add the date to the version. To prevent that, ``copy`` gets its
+    own git index, in which the inventories are marked skip-worktree.
     """
     if "version" in plain_folder.pyproject(folder).get("project", {}) or not (folder / CLUSTERS).is_dir():
         (copy / ".git").symlink_to(folder / ".git")

@@ -1,6 +1,6 @@
-"""Pack the RabbitMQ packages or apt source that the `rabbitmq_packages` setting names into an archive.
+"""Build the archive from which broker hosts install a newer RabbitMQ than Debian provides.
 
-Broker hosts use the archive in addition to their apt sources, to get a newer RabbitMQ than Debian's.
+The archive holds either .deb files or an extra apt source, depending on the `rabbitmq_packages` setting.
 """
 
 from __future__ import annotations

@@ -112,7 +112,10 @@ def _run(command: list[str], output: Path, what: str) -> None:
                 check=False,
             )
     except subprocess.TimeoutExpired as error:
-        raise DeployError(f"building {what} timed out after {_TIMEOUT} s", next_step="try again") from error
+        raise DeployError(
+            f"building {what} timed out after {_TIMEOUT} s",
+            next_step="check that containers can reach Debian's package repositories, then try again",
+        ) from error
     if done.returncode:
         lines = done.stderr.decode(errors="replace").strip().splitlines()[-_TAIL_LINES:]
         raise DeployError(

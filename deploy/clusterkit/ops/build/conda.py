@@ -63,7 +63,9 @@ def pinned(lock: Path) -> dict[str, str]:
             f" in the conda-forge lock file {lock.name}"
         )
     if library != "glibc" or _numbers(version) < _numbers(_GLIBC):
-        raise UnavailableError(f"the conda-forge packages need glibc {_GLIBC} or later")
+        raise UnavailableError(
+            f"the conda-forge packages need glibc {_GLIBC} or later, which this machine does not have"
+        )
     return packages
 
 
@@ -126,7 +128,7 @@ def install(packages: Mapping[str, str], prefix: Path, report: Callable[[str], N
                 shutil.rmtree(work, ignore_errors=True)
             (prefix / _COMPLETE).touch()
     except OSError as error:
-        raise UnavailableError(f"cannot install into {prefix.parent}: {error}") from error
+        raise UnavailableError(f"cannot install conda packages into {prefix.parent}: {error}") from error
 
 
 def _channel() -> str:
@@ -156,7 +158,9 @@ def download(packages: Mapping[str, str], folder: Path) -> dict[Path, str]:
             return dict([fetch(first), *pool.map(fetch, others)])
     # httpx raises the last two for a proxy variable with a scheme that it does not support, such as SOCKS.
     except (httpx.HTTPError, httpx.InvalidURL, ImportError, ValueError) as error:
-        raise UnavailableError(f"the download failed: {str(error) or type(error).__name__}") from error
+        raise UnavailableError(
+            f"a conda package download failed: {str(error) or type(error).__name__}"
+        ) from error
 
 
 def _download(client: httpx.Client, folder: Path, package: tuple[str, str]) -> tuple[Path, str]:
@@ -164,7 +168,9 @@ def _download(client: httpx.Client, folder: Path, package: tuple[str, str]) -> t
     target, digest = folder / Path(path).name, hashlib.sha256()
     with client.stream("GET", path) as response, target.open("wb") as file:
         if not response.is_success:
-            raise UnavailableError(f"the download of {path} failed with HTTP {response.status_code}")
+            raise UnavailableError(
+                f"the download of conda package {path} failed with HTTP {response.status_code}"
+            )
         for chunk in response.iter_bytes():
             digest.update(chunk)
             file.write(chunk)
@@ -194,7 +200,7 @@ async def _link(archives: Mapping[Path, str], prefix: Path, work: Path) -> None:
             records, prefix, cache_dir=work / "unpacked", execute_link_scripts=False, show_progress=False
         )
     except InstallerError as error:
-        raise UnavailableError(f"cannot install into {prefix.parent}: {error}") from error
+        raise UnavailableError(f"cannot install conda packages into {prefix.parent}: {error}") from error
 
 
 async def _solve(specs: list[str], subdir: str, unused: Collection[str]) -> dict[str, str]:

@@ -16,7 +16,10 @@ if TYPE_CHECKING:
 
 
 def is_in(state_dir: Path, release_id: str) -> bool:
-    """Return whether a release has the module `clusterkit.runtime.entry`; True if its archive is missing."""
+    """Return whether a release includes `clusterkit.runtime.entry`, which older clusterkit versions lack.
+
+    This inspects the release's build archive under ``state_dir``. Without an archive, assume True.
+    """
     return _has(state_dir, release_id, "entry.py")
 
 
@@ -46,12 +49,12 @@ def check_keys(cluster: Cluster, release_id: str) -> None:
     if has_pool and not _has(cluster.state_dir, release_id, "base/asyncio_pool.py"):
         raise ReleaseError(
             f"release {release_id} was built by a clusterkit version that has no asyncio pool",
-            next_step=f"run {cluster.make('cluster-release')} with APP_SOURCE= set to that version of the"
-            " app, or change the pool in the inventory",
+            next_step=f"rebuild the release: run {cluster.make('cluster-release')} with APP_SOURCE= set to"
+            " the release's source code; or change the pool in the inventory",
         )
     if keys and not is_in(cluster.state_dir, release_id):
         raise ReleaseError(
             f"release {release_id} was built by a clusterkit version that does not support {keys}",
-            next_step=f"run {cluster.make('cluster-release')} with APP_SOURCE= set to that version of the"
-            f" app, or remove {keys} from the inventory",
+            next_step=f"rebuild the release: run {cluster.make('cluster-release')} with APP_SOURCE= set to"
+            f" the release's source code; or remove {keys} from the inventory",
         )

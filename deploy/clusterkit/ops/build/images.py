@@ -87,7 +87,10 @@ def install(*packages: str, report: Report) -> None:
     """Install ``packages`` on this machine with apt-get, or raise `PreflightError`. Requires root."""
     names = " ".join(packages)
     if not shutil.which("apt-get"):
-        raise PreflightError(f"cannot install {names}: this machine has no apt-get")
+        raise PreflightError(
+            f"cannot install {names}: this machine has no apt-get",
+            next_step="install the equivalent with this system's package manager, then run the command again",
+        )
     report(f"installing {names}")
     environment = {**os.environ, "DEBIAN_FRONTEND": "noninteractive"}
     wait = f"DPkg::Lock::Timeout={APT_LOCK_TIMEOUT}"
@@ -183,7 +186,10 @@ def _import(folder: Path, tag: str) -> None:
             check=False,
         )
     if done.returncode or packed.returncode:
-        raise DeployError(f"docker import of {tag} failed: {done.stderr.strip()}")
+        raise DeployError(
+            f"docker import of {tag} failed: {done.stderr.strip()}",
+            next_step="check that `docker info` works and the disk is not full, then run the command again",
+        )
 
 
 def _start_engine(log: Path) -> None:

@@ -69,7 +69,12 @@ class Interpreter:
         return path
 
     def install(self) -> Path:
-        """Install this Python in the user's cache if needed; return its executable. Raises like `archive`."""
+        """Install this Python in the user's cache if needed, and return the path of its executable.
+
+        Raises:
+            ReleaseError: the download failed, or the cache is not writable.
+            PreflightError: a download does not have its pinned hash.
+        """
         archive, prefix = self.archive(), conda.cache() / self.name
         with conda.locked(prefix):
             if not (prefix / relocate.COMPLETE).exists():

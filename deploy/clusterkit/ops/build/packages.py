@@ -1,7 +1,7 @@
 """Get a wheel for each of the app's resolved dependencies: from the cache, by download, or by a build.
 
-The cache has a folder for each file of an index, named after the file's SHA-256 hash. Packages without a
-hash, such as git URLs, are fetched every time.
+The cache key is the SHA-256 hash of the package's file on the package index (such as PyPI). Dependencies
+without a hash, such as git URLs, are fetched every time.
 """
 
 from __future__ import annotations

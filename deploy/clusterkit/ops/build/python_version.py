@@ -110,7 +110,10 @@ def version_file(folder: Path) -> Path | None:
 
 
 def of_version_file(folder: Path) -> str:
-    """Return a specifier for the first CPython version in ``.python-version``, without its patch level."""
+    """Return the project's ``.python-version`` as a constraint: 3.12.4 gives ``==3.12.*``.
+
+    Return "" if the file is missing or names no CPython version.
+    """
     path = version_file(folder)
     text = path.read_text(errors="replace") if path else ""
     match = re.search(r"^\s*(?:c?python[-@]?)?(3\.\d+)", text, re.MULTILINE)
@@ -118,10 +121,11 @@ def of_version_file(folder: Path) -> str:
 
 
 def of_packages(requirements: tuple[str, ...], cache: Path) -> tuple[str, ...]:
-    """Return the ``requires-python`` specifiers of the packages that limit the app's Python version.
+    """Return the ``requires-python`` specifiers of an app that is installed from a package index.
 
-    Only the first of ``requirements`` and those pinned with ``==`` are looked up. The others set no limit,
-    because uv can pick a version of them that suits the chosen Python. ``cache`` is a folder for the results.
+    ``requirements`` are the packages in `app_source`. The first package and any pinned with ``==`` are looked
+    up. For the rest, uv can pick a version that suits the chosen Python. Lookups are cached in the folder
+    ``cache``.
     """
     requirements = tuple(
         one for one in requirements if canonicalize_name(Requirement(one).name) not in wheels.RUNTIME_NAMES

@@ -155,7 +155,8 @@ def check_pools(cluster: Cluster, built: Release) -> None:
     for archive in built.archives.values():
         if missing := " and ".join(sorted(_pools(cluster) - wheelhouse.versions(archive).keys())):
             raise ReleaseError(
-                f"release {built.id} was built without {missing}, but a worker node now uses that pool",
+                f"release {built.id} was built without {missing}, which the `pool` setting"
+                " of a worker node now requires",
                 next_step=f"change that node's pool back, or run {cluster.make('cluster-release')} to build a"
                 " release with the missing package (APP_SOURCE= selects the app version to build)",
             )
@@ -210,7 +211,8 @@ def _built_before(known: Path, targets: Collection[Target]) -> Release | None:
 def _same_siblings(resolved: Path, app: App) -> bool:
     """Return whether the dependency versions cached in the file ``resolved`` can be reused for ``app``.
 
-    Return False if the app depends on other local projects, as in a monorepo, and its folder has changed.
+    They cannot if they include local projects, as in a monorepo, and the app is now built from a different
+    folder: relative paths to those projects could then lead to other code.
     """
     recorded = json.loads(resolved.read_text()) if resolved.exists() else {}
     return not recorded.get("beside") or recorded.get("app") == str(app.folder)
@@ -257,7 +259,10 @@ def twin(cluster: Cluster, release_id: str) -> str:
     name = release_id.removesuffix(_TWIN) if release_id.endswith(_TWIN) else f"{release_id}{_TWIN}"
     archives = sorted(builds.glob(f"{release_id}-cp*.tar"))
     if not archives:
-        raise ReleaseError(f"there is no archive of release {release_id}", next_step="make cluster-release")
+        raise ReleaseError(
+            f"there is no archive of release {release_id}",
+            next_step=f"run {cluster.make('cluster-release')} to build and deploy a release, then try again",
+        )
     for archive in archives:
         copy = builds / archive.name.replace(release_id, name, 1)
         if not copy.exists():
@@ -336,7 +341,10 @@ def tree_digest(top: Path, without: Collection[Path] = ()) -> str:
 
 
 def _wheel_digest(wheel: Path) -> str:
-    """Return a digest of a wheel's files, without timestamps and empty folders: clones differ in those."""
+    """Return a digest of the names and contents of the files in a wheel.
+
+    Timestamps and empty folders are ignored, so that two git clones of the same code give the same digest.
+    """
     with zipfile.ZipFile(wheel) as archive:
         files = (info for info in archive.infolist() if not info.is_dir())
         return _digest(sorted(f"{info.filename} {info.CRC:08x}" for info in files))

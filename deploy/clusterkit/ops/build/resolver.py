@@ -72,9 +72,10 @@ def _exactly(versions: Mapping[str, str]) -> tuple[str, ...]:
 
 
 class Resolver:
-    """Resolves the dependencies of ``app`` and of clusterkit's ``runtime`` wheel for ``target``, with uv.
+    """Uses uv to choose a version of every package that the app or clusterkit's runtime library needs.
 
-    ``kit`` is a folder of the wheels that clusterkit pins. Their versions are used where the app allows.
+    ``runtime`` is that library's wheel. ``target`` describes the Python and platform of the hosts. ``kit`` is
+    a folder with wheels of clusterkit's own dependencies, whose versions are preferred if the app allows.
     """
 
     def __init__(self, app: App, runtime: Path, kit: Path, target: Target, additions: Additions) -> None:
@@ -105,17 +106,21 @@ class Resolver:
             ) from None
 
     def _app_first(self, request: _Request) -> list[str]:
-        """Resolve the app's dependencies first, then add clusterkit's.
+        """Return pinned requirements, giving the app's dependency versions priority over clusterkit's.
 
-        The app's versions are kept if possible. In a single run, uv would choose clusterkit's redis-py
-        version first, and then downgrade the app's indirect dependencies until they accept that version.
+        uv first resolves the app alone, and then adds clusterkit's dependencies. If it resolved both at once,
+        uv could downgrade the app's indirect dependencies to fit clusterkit's version of redis-py.
         """
         own = pins(self._compile(replace(request, app_only=True)))
         request = replace(request, preferred={**request.preferred, **own})
         return self._if_possible(request, _exactly(own)) or self._compile(request)
 
     def _with_celerys_libraries(self, lines: list[str], request: _Request) -> list[str]:
-        """Try to downgrade kombu, billiard and amqp in ``lines`` to match the Celery version pinned there."""
+        """Return the pinned requirements ``lines``, with kombu, billiard and amqp matched to Celery.
+
+        Where possible, each library gets a version from the series that was released with the pinned Celery
+        version. Libraries in the app's lock file are skipped.
+        """
         celery = Version(pins(lines).get("celery", "0"))
         series = map(Requirement, _RELEASED_WITH.get((celery.major, celery.minor), ()))
         wanted = [one for one in series if one.name not in self.locked]
@@ -137,10 +142,12 @@ class Resolver:
             raise
 
     def files(self, lines: list[str]) -> dict[str, dict[str, Any]]:
-        """Return name -> ``pylock.toml`` table (PEP 751), with URLs and hashes, for the result of `resolve`.
+        """Look up the download URLs and hashes of the packages in the pinned requirements ``lines``.
+
+        Return a dict that maps each package name to its entry in ``pylock.toml`` format (PEP 751).
 
         Raises:
-            ReleaseError: the index cannot be reached.
+            ReleaseError: the package index cannot be reached.
         """
         # The whole request again, so that each package comes from the index that the app assigns to it.
         request = _Request(constraints=_exactly(pins(lines)))
@@ -149,7 +156,11 @@ class Resolver:
         return {package["name"]: package for package in tomllib.loads(text).get("packages", [])}
 
     def remarks(self, lines: list[str]) -> list[str]:
-        """Return warnings if ``lines`` differ from the app's lock file, or a version override is unused."""
+        """Return warnings for the user about the pinned requirements ``lines``.
+
+        The warnings list versions that differ from the app's lock file, and entries of the inventory's
+        `dependency_overrides` that no package requires.
+        """
         remarks = []
         changed = [
             f"{name} {version} (locked: {self.locked[name]})"
@@ -198,7 +209,10 @@ class Resolver:
 
 
 def _locked(lock: Path, target: Target) -> dict[str, str]:
-    """Return name -> version from a lock file. Of several versions, choose the one for ``target``."""
+    """Return the version of each package in a uv, Poetry or PDM lock file, by package name.
+
+    If a package is listed more than once, use the entry whose environment markers match ``target``.
+    """
 
     def applies(package: dict[str, Any]) -> bool:
         # The keys of uv (a list), Poetry (a string, or one for each group) and PDM (a string).

@@ -33,10 +33,10 @@ _PLAIN_PATH: Final = re.compile(r"[\w./+@,=~-]+")
 
 @contextlib.contextmanager
 def prefetched(cluster: Cluster) -> Iterator[None]:
-    """Download RabbitMQ and Valkey in a subprocess during the ``with`` block, to speed up `provide`.
+    """Download RabbitMQ and Valkey in the background while the ``with`` block runs, to save time later.
 
-    Do nothing unless the cluster is new and runs under supervisord. The subprocess is killed when the block
-    ends. A failed or unfinished download is ignored, because `provide` retries it.
+    This applies only to a new cluster that runs under supervisord. The download is stopped when the block
+    ends. Failures are ignored, because the installation step (`provide`) retries the download.
     """
     packages: dict[str, str] = {}
     if cluster.service_backend == "supervisor" and not servers.has_data(cluster):
@@ -127,12 +127,19 @@ def cached(packages: dict[str, str], report: Callable[[str], None]) -> Servers:
         )
     conda.install(packages, installed.prefix, report)
     if not _succeeds(installed.valkey, "--version"):  # a file system mounted noexec, or no standard loader
-        raise conda.UnavailableError(f"{installed.valkey} does not run on this machine")
+        raise conda.UnavailableError(
+            f"{installed.valkey} does not run on this machine; if its file system is mounted noexec,"
+            " set XDG_CACHE_HOME to a folder on another file system"
+        )
     return installed
 
 
 def _check_system(reason: str, alternative: str) -> None:
-    """Raise `PreflightError` unless RabbitMQ and Valkey are installed system-wide or apt can add them."""
+    """Raise `PreflightError` if RabbitMQ or Valkey is not installed system-wide and apt cannot be used.
+
+    ``reason`` starts the error message, and says why system packages are needed. ``alternative`` is another
+    fix to suggest first, or "".
+    """
     missing = " and ".join(name for name, path in servers.system_programs().items() if not path)
     if missing and not (shutil.which("apt-get") and (os.geteuid() == 0 or _succeeds("sudo", "-n", "true"))):
         raise PreflightError(

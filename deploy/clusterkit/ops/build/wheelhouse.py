@@ -36,7 +36,7 @@ _INCLUDE: Final = re.compile(r"^\s*(?:-r|-c|--requirement|--constraint)[\s=]*(\S
 
 @dataclass(frozen=True)
 class Resolved:
-    """Describes the sources of an app's resolved dependencies: local projects, a package index or URLs."""
+    """The result of resolving an app's dependencies: warnings, and which dependencies may change later."""
 
     siblings: frozenset[Path]
     """Folders of other local projects that the app depends on, as in a monorepo."""
@@ -62,7 +62,8 @@ class Inputs:
 def pack(archive: Path, inputs: Inputs, kit: Path, target: Target) -> Resolved:
     """Write a tar ``archive`` of the app's wheel and all its dependencies for the platform ``target``.
 
-    ``kit`` is a folder of the wheels that clusterkit pins. They are reused if the app accepts their versions.
+    ``kit`` is a folder with the wheels of clusterkit's own dependencies, such as Celery. A wheel from that
+    folder is used whenever its version satisfies the app's requirements.
 
     Raises:
         ReleaseError: the requirements conflict, or a dependency is unavailable for ``target``.
@@ -126,7 +127,9 @@ def repack(archive: Path, app: App, earlier: Path) -> None:
 def complete(archive: Path, runtime: Path, kit: Path, target: Target) -> None:
     """Add Flower, the metrics exporter and any bundled Python interpreter to a release's ``archive``.
 
-    ``kit`` is a folder of the wheels that clusterkit pins. Raise `ReleaseError` if Python's download fails.
+    ``runtime`` is the wheel of clusterkit's runtime library, which contains the exporter. ``kit`` is the
+    folder of clusterkit's downloaded dependencies. Raise `ReleaseError` if the interpreter cannot be
+    downloaded.
     """
     files = {f"helpers/{wheel.name}": wheel for wheel in (*helpers.wheels(kit), runtime)}
     if target.shipped:

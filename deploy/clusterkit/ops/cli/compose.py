@@ -34,7 +34,7 @@ compose_commands = command_group("Run the cluster with Docker Compose.")
 @locking
 def up(
     variant: Annotated[
-        str, typer.Option(help="Pool of the worker node io: gevent, eventlet or threads.")
+        str, typer.Option(help="Pool of the worker named 'io': gevent, eventlet or threads.")
     ] = "",
     brokers: Annotated[int, typer.Option(help="Number of brokers: 1, or 3 to tolerate one failure.")] = 1,
     debian: Annotated[
@@ -144,7 +144,7 @@ def _load(name: str) -> Cluster:
         raise BadInputError(
             f"cluster {cluster.name!r} is not a Compose project: its service_backend is"
             f" {cluster.service_backend}",
-            next_step=f"make cluster-up CLUSTER={name}",
+            next_step=f"use the `cluster` commands instead, such as make cluster-up CLUSTER={name}",
         )
     print_warnings(cluster)
     return cluster

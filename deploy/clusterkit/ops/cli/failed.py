@@ -204,8 +204,9 @@ def _load(name: str) -> Cluster:
     cluster = load_deployed(name, containers=True)
     if cluster.stock:
         raise BadInputError(
-            f"cluster {cluster.name!r} has `celery_settings: stock`, so its workers keep no failed tasks",
-            next_step=f"remove that key from the inventory, and run {cluster.make('cluster-up')}",
+            f"cluster {cluster.name!r} has `celery_settings: stock`, so its workers use Celery's defaults"
+            " and keep no failed tasks",
+            next_step=f"remove `celery_settings` from the inventory, and run {cluster.make('cluster-up')}",
         )
     return cluster
 

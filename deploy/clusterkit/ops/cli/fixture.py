@@ -19,8 +19,9 @@ from clusterkit.runtime.errors import BadInputError
 def fixture(kind: Literal["cluster", "images"], cluster: OwnClusterName) -> None:
     """Provide a temporary cluster, or container images, to the pytest plugin.
 
-    Reads one line of JSON with `version` and `settings` from standard input, and prints one line of JSON. The
-    temporary cluster then runs until the plugin sends another line or closes standard input.
+    The plugin writes its own version and the cluster settings to standard input, as one line of JSON. This
+    command replies with a line of JSON that describes the cluster or the images. A temporary cluster then
+    runs until the plugin writes another line or closes standard input.
     """
     from clusterkit.ops.fixtures import containers, local
 

@@ -29,7 +29,7 @@ def init(
     github: Annotated[bool, typer.Option("--github", help="Also write a GitHub Actions workflow.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Add the clusters local and production to an app's repository.
+    """Add local and production inventories to an app's repository.
 
     Finds the Celery app, its queues and its Python version without running any code. Never overwrites a file.
 

@@ -161,7 +161,8 @@ def arguments(target: str, typed: Mapping[str, str]) -> list[str]:
             omitted = omitted or variable.name
         elif omitted:  # this value would take the position of the omitted argument
             raise BadInputError(
-                f"make {target}: {variable.name} needs {omitted}", next_step=f"add {omitted}=..."
+                f"make {target}: {variable.name} needs {omitted} to be set as well",
+                next_step=f"add {omitted}=...",
             )
         else:
             positions += variable.arguments(target, value)

@@ -60,12 +60,10 @@ Yes = Annotated[bool, typer.Option("--yes", "-y", envvar="YES", help="Skip the c
 def load(name: str, *, containers: bool = False, secrets: bool = True) -> Cluster:
     """Load a cluster's inventory, omitting the worker nodes of hosts that `cluster drain` has stopped.
 
-    Raise `BadInputError` for a cluster that runs in Docker Compose, unless ``containers`` is true. If
-    ``secrets`` is true and the inventory keeps the cluster's passwords in vault.yml, also update this
-    machine's connection settings from that file.
+    Raise `BadInputError` for a cluster that runs in Docker Compose, unless ``containers`` is true.
 
-    After `cluster share`, the passwords are in the inventory's vault.yml. If ``secrets`` is true, check that
-    file and rebuild this machine's connection files from it.
+    Some inventories keep the cluster's passwords in vault.yml. If ``secrets`` is true, update this machine's
+    connection settings from that file.
     """
     project_root.check_owns(ROOT, name)
     cluster = loader.load(name, ROOT)
@@ -83,7 +81,10 @@ def load(name: str, *, containers: bool = False, secrets: bool = True) -> Cluste
             next_step="use make compose-up, make compose-status or make compose-down",
         )
     if cluster.service_backend == "supervisor" and platform.system() != "Linux":
-        raise PreflightError("a cluster on this machine needs Linux; on macOS, use `make compose-up`")
+        raise PreflightError(
+            f"cluster {cluster.name!r} runs its services directly on this machine, which requires Linux;"
+            " on macOS, use `make compose-up` to run a cluster in Docker"
+        )
     print_warnings(cluster)
     return cluster
 

@@ -35,9 +35,9 @@ class Column(Generic[Row]):
 
 @dataclass(frozen=True)
 class Table(Generic[Row]):
-    """A table with a name column first and a sparkline last.
+    """The layout of one `cluster-top` table: each row's name, then ``columns``, then a sparkline.
 
-    The ``columns`` of every table have the same total width, so that the sparklines align.
+    Give all tables the same total column width, so that their sparklines line up on the screen.
     """
 
     name: str

@@ -88,7 +88,11 @@ def _print(console: Console, label: str, text: str, style: str = "bold") -> None
 
 
 def leak_lines(found: Iterable[NodeStatus]) -> list[str]:
-    """Return a line for each worker node that lost track of messages or pool slots, then recovered them."""
+    """Return a line for each worker node that has detected and repaired a leak.
+
+    A leak is a message that was never acknowledged or rejected, or pool capacity that stayed reserved
+    although no task was using it.
+    """
     lines = []
     for node in found:
         messages, slots = node.stuck.get("messages", 0), node.stuck.get("slots", 0)

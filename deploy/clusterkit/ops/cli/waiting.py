@@ -18,10 +18,10 @@ _Wait = Annotated[bool, typer.Option("--wait", help="Wait if another command is 
 
 
 def locking(command: Callable[..., None]) -> Callable[..., None]:
-    """Decorate a CLI command that takes the cluster's lock, adding the option `--wait`.
+    """Add the option `--wait` to a CLI command, to wait for the cluster's lock if someone else holds it.
 
-    If another operator changes the cluster before ``command`` gets the lock, ``command`` is called again, so
-    that it does not act on the outdated state that it had already loaded.
+    A command loads the cluster's state before it takes the lock. If another operator changes the state in
+    between, this decorator restarts the command, which then loads the new state.
     """
 
     @functools.wraps(command)

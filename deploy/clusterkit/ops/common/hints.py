@@ -65,7 +65,8 @@ class Syntax:
     def convert(self, text: str) -> str:
         """Rewrite the make commands in ``text`` as `clusterkit` commands. Unknown ones are left unchanged.
 
-        A lone `NAME=value` becomes an option too, if the running command or one earlier in ``text`` takes it.
+        A make variable outside a command is also rewritten (`FORCE=yes` becomes `--force`), if it belongs to
+        the running command or to a command that ``text`` has already mentioned.
         """
         in_scope = dict(self.targets.get(self.running, {}))
 

@@ -1,6 +1,6 @@
-"""Track running steps and decide when to report them as slow.
+"""Track how long each host's current deployment step has run, to tell the user about slow steps.
 
-Not thread-safe: the caller provides locking and the current time.
+This module is not thread-safe. It never reads the clock: callers pass the current time.
 """
 
 from __future__ import annotations
@@ -44,7 +44,10 @@ class Waits:
         return bool(self._steps)
 
     def start(self, host: str, task: str, now: float, hint: str = "") -> None:
-        """Record that ``host`` started a step."""
+        """Record that ``host`` started the deployment step named ``task`` at time ``now``.
+
+        ``hint`` is an explanation to show to the user if the step is slow.
+        """
         self._steps[host] = _Step(task, hint, now)
 
     def finish(self, host: str) -> None:
@@ -83,5 +86,8 @@ class Waits:
 
 
 def _due_at(times: int) -> float:
-    """Return the run time in seconds at which to report a slow step that was reported ``times`` times."""
+    """Return when to next tell the user that a deployment step is still running, in seconds from its start.
+
+    ``times`` is the number of such reminders already shown.
+    """
     return sum(_PAUSES[: times + 1]) + max(0, times + 1 - len(_PAUSES)) * _PAUSES[-1]

@@ -172,7 +172,7 @@ def _check_baseline(plain: _Trial, work: Work) -> None:
     if plain.problem and plain.variant.name == PLAIN:
         raise TaskFailedError(
             f"{work.function} failed in a plain loop: {plain.problem}",
-            next_step="fix the function or ARGS; the plain loop is the baseline",
+            next_step="fix the function or its arguments (ARGS): it must work when called without Celery",
         )
 
 

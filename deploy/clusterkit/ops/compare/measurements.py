@@ -24,12 +24,17 @@ _PACKAGES: Final = ("celery", "kombu", "gevent", "eventlet")
 
 @dataclass(frozen=True)
 class Measurement:
-    """The benchmark result of one variant (such as threads or a Celery pool) on one workload.
+    """The benchmark result of one system (such as threads or a Celery pool) on one workload.
 
-    Times are in seconds, and are medians over the repeated runs. `seconds` is the time for all calls.
-    `processor` is the variant's CPU time per call. `servers` is the CPU time per call of the broker and
-    result store. `queued` is how long the caller waited for a free CPU core. `memory` is the peak in bytes.
-    `problem` describes an error or wrong results, and is otherwise empty.
+    Times are in seconds, and are medians over the repeated runs.
+
+    Attributes:
+        seconds: The elapsed time for all calls.
+        processor: The CPU time that the benchmarked system used per call.
+        servers: The CPU time that the broker and the result store used per call.
+        queued: How long the process that made the calls waited for a free CPU core.
+        memory: The peak memory use, in bytes.
+        problem: A description of an error or of wrong results; otherwise empty.
     """
 
     variant: str

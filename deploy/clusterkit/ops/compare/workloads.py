@@ -83,7 +83,10 @@ def crawl(site: str, count: int | None) -> Work:
 
 
 def own(function: str, arguments: str, count: int | None) -> Work:
-    """Return a workload that calls the user's `function` with JSON `arguments`. `count` is the call count.
+    """Return a benchmark workload for the user's own `function`, which is given as `module:function`.
+
+    `arguments` is a JSON list: `[1, 2]` is one call with two arguments, and `[[1], [2]]` is two calls. If
+    `count` is given, the calls are repeated or cut off to make exactly that many.
 
     Raises:
         BadInputError: The function cannot be imported, or `arguments` is not a JSON list.

@@ -239,7 +239,8 @@ class _Compose:
         )
         if left_out:
             raise PreflightError(
-                f"{' and '.join(left_out)} hold messages of this project, but would not be started",
+                f"cannot start with fewer brokers than before: the volumes of {' and '.join(left_out)}"
+                " hold queue replicas that the cluster needs",
                 next_step="make compose-up BROKERS=3; or make compose-down VOLUMES=1, which removes all data",
             )
 
@@ -262,7 +263,8 @@ class _Compose:
         has = compose_images.release_of(image)
         if requested not in {None, has}:
             raise PreflightError(
-                f"the project's data is from Debian {has}; the servers of {requested} may not read it",
+                f"cannot switch the containers to Debian {requested}: the stored RabbitMQ and result store"
+                f" data is from Debian {has}, and the servers of {requested} may not read it",
                 next_step=f"make compose-up DEBIAN={has}; or make compose-down VOLUMES=1, which removes all"
                 " data",
             )
@@ -363,11 +365,19 @@ def _apply_definitions(cluster: Cluster, secrets: Secrets) -> None:
             problems.append(str(error))
             return False
         if response.is_error:
-            raise DeployError(f"RabbitMQ rejected the definitions: {response.status_code} {response.text}")
+            raise DeployError(
+                "RabbitMQ refused to import the cluster's users, queues and policies:"
+                f" HTTP {response.status_code} {response.text}",
+                next_step="if the reply names a queue or user, correct it in the inventory; otherwise read"
+                " the first broker container's log with `docker logs`",
+            )
         return True
 
     if not images.until(applied, _DEFINITIONS_DEADLINE, pause=0.5):
-        raise DeployError(f"RabbitMQ's HTTP API at {url} is not responding: {problems[-1]}")
+        raise DeployError(
+            f"RabbitMQ's HTTP API at {url} is not responding: {problems[-1]}",
+            next_step="read the first broker container's log with `docker logs`, then run the command again",
+        )
 
 
 def _wait_for_members(cluster: Cluster) -> None:
@@ -380,4 +390,8 @@ def _wait_for_members(cluster: Cluster) -> None:
         return [queue.name for queue in queues if queue.type == "quorum" and len(queue.members) < wanted]
 
     if wanted > 1 and not images.until(lambda: not lacking(), _MEMBERS_DEADLINE, pause=1):
-        raise DeployError(f"these queues are not replicated to all {wanted} brokers: {', '.join(lacking())}")
+        raise DeployError(
+            f"after {_MEMBERS_DEADLINE} s, these queues are still not replicated to all {wanted} brokers:"
+            f" {', '.join(lacking())}",
+            next_step="check with `make compose-status` that all brokers are up, then run the command again",
+        )

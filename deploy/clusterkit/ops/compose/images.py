@@ -139,7 +139,11 @@ def _build(options: list[str], name: str) -> None:
     )
     if done.returncode:
         lines = "\n".join(f"  {line}" for line in end_of(done.stdout, _TAIL))
-        raise DeployError(f"building the image {name} failed:\n{lines}")
+        raise DeployError(
+            f"building the image {name} failed:\n{lines}",
+            next_step="fix the error in the build output; if a download failed, check that containers can"
+            " reach Debian's package repositories",
+        )
 
 
 def manifest(cluster: Cluster, image: str, release: str, environment: AppEnvironment) -> dict[str, Any]:

@@ -122,7 +122,8 @@ def _variant(folder: Path, name: str) -> Path:
     if not file.is_file():
         known = sorted(path.stem for path in folder.glob("*.yaml"))
         raise BadInputError(
-            f"variant {name!r} not found in {folder}. {did_you_mean(name, known, otherwise='Variants')}"
+            f"variant {name!r} not found in {folder}: there is no Compose override file {file.name}."
+            f" {did_you_mean(name, known, otherwise='Variants')}"
         )
     return file
 
@@ -319,7 +320,7 @@ def _by_name(cluster: Cluster) -> Cluster:
 def _with_one_broker(cluster: Cluster) -> Cluster:
     """Return a copy of ``cluster`` with a single broker address: a DNS name that resolves to all brokers.
 
-    A Celery worker that is given a list of broker URLs instead stalls when one of the brokers is down.
+    One URL per broker would not work: with a list of URLs, a Celery worker stalls when one broker is down.
     """
     brokers = Host(name="brokers", groups=("brokers",), address=cluster.internal_name("brokers"))
     return cluster.model_copy(

@@ -198,9 +198,10 @@ def _node_alerts(cluster: Cluster) -> Iterator[Alert]:
 
 
 def _unconsumed(queues: str, workers: str) -> str:
-    """Return PromQL for queues that have messages but no consumers. Both arguments are label selectors.
+    """Return PromQL for queues that have messages but no consumers.
 
-    Nothing matches while the selected workers are fully busy, because a busy worker may pause consuming.
+    ``queues`` and ``workers`` are label selectors for the queues and their workers. The alert is suppressed
+    while all of those workers are at full capacity, because a busy worker may stop consuming on purpose.
     """
     return (
         f"clusterkit_queue_messages_ready{queues} > 0 and clusterkit_queue_consumers{queues} == 0"
@@ -222,7 +223,8 @@ def _stuck(workers: str, longest: str) -> str:
 def _idle(workers: str, queues: str) -> str:
     """Return PromQL for worker nodes that start no tasks despite spare capacity and waiting messages.
 
-    While a deployment runs a node's old and new workers side by side, both must have spare capacity to match.
+    During a deployment, an old and a new worker can run under the same node name. Such a node is reported
+    only if both workers have spare capacity.
     """
     return (
         f"min by (node) (clusterkit_worker_slots{workers} - clusterkit_worker_busy_slots{workers}) > 0"
@@ -319,9 +321,11 @@ def _storage_alerts(cluster: Cluster) -> Iterator[Alert]:
 
 
 def _filling(free: str, of_size: str = "") -> str:
-    """Return PromQL for disks that will be full within 4 hours, judging by the free-space metric ``free``.
+    """Return PromQL for disks that are predicted to be full within 4 hours.
 
-    The trends of the last 2 hours and the last 10 minutes must agree, so one large write fires no alert.
+    Both the 2-hour and the 10-minute trend must predict this, so that a single large write fires no alert.
+    ``free`` is the metric for free bytes. Pass ``of_size=" / <disk size metric>"`` to compute the 2-hour
+    trend from the free fraction of the disk instead.
     """
     return (
         f"predict_linear(({free}{of_size})[2h:5m], {_FULL_IN}) < 0"

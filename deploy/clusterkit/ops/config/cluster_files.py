@@ -89,7 +89,7 @@ def _ca_file(cluster: Cluster, role: str) -> str:
 
 
 def to_json(file: ClusterFile) -> dict[str, Any]:
-    """Return ``file`` as JSON-safe values."""
+    """Return the connection settings in ``file`` as a JSON-serializable dict."""
     return file.to_json()
 
 

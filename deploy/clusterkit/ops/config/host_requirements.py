@@ -48,11 +48,14 @@ class HostFacts:
 
     @classmethod
     def of(cls, result: dict[str, Any]) -> Self:
-        """Build the facts from the result of the preflight task."""
+        """Create an instance from the result of the Ansible task that checks a host before a deployment."""
         return cls(*(result[field.name] for field in fields(cls)))
 
     def to_ansible(self) -> dict[str, Any]:
-        """Return the facts as a dict, without `running` and `operators`, which a deployment changes."""
+        """Return the host's facts as Ansible variables, omitting the two that a deployment itself changes.
+
+        Those are `running` (whether services run) and `operators` (the addresses that the firewall admits).
+        """
         return {name: value for name, value in asdict(self).items() if name not in {"running", "operators"}}
 
 
@@ -74,12 +77,20 @@ def ports(cluster: Cluster) -> dict[str, list[dict[str, Any]]]:
 
 
 def packages(cluster: Cluster) -> dict[str, list[dict[str, list[str]]]]:
-    """Return the packages that must be installed or installable on each host."""
+    """Return the apt packages that each host needs, by host name.
+
+    Each package is a dict. `names` lists alternative package names. `provides` lists paths of programs; if
+    one of these paths exists, the package need not be installed.
+    """
     return {name: [*_servers(cluster, host), *_others(cluster, host)] for name, host in cluster.hosts.items()}
 
 
 def preflight_packages(cluster: Cluster) -> dict[str, list[dict[str, list[str]]]]:
-    """Return the apt packages to check on each host. Omit RabbitMQ and Valkey on a supervisord cluster."""
+    """Return, by host name, the apt packages whose availability is checked before a deployment.
+
+    A single-machine (supervisord) cluster can get RabbitMQ and Valkey from conda-forge, so its list omits
+    those two.
+    """
     if cluster.service_backend != "supervisor":
         return packages(cluster)
     return {name: list(_others(cluster, host)) for name, host in cluster.hosts.items()}

@@ -36,7 +36,10 @@ def job_name(cluster: Cluster) -> str:
 
 
 def job(cluster: Cluster, url: str, password: dict[str, str]) -> dict[str, Any]:
-    """Return Prometheus' scrape config for ``url``. ``password`` is merged into its `basic_auth` section."""
+    """Return the Prometheus scrape config for the cluster's metrics at ``url``.
+
+    ``password`` is the password setting for `basic_auth`, such as ``{"password_file": path}``.
+    """
     place = urlsplit(url)
     return {
         "job_name": job_name(cluster),

@@ -163,11 +163,11 @@ def _lines(cluster: Cluster, host: Host) -> Iterator[dict[str, str]]:
 
 
 def _rotated(host: Host, addresses: list[str]) -> list[str]:
-    """Rotate the list of server ``addresses`` to choose which server ``host`` connects to first.
+    """Return the server ``addresses`` in the order in which ``host`` should try them.
 
-    If ``host`` is one of the servers, its own address comes first. Otherwise the offset is derived from its
-    IP address, which spreads hosts evenly and stays the same when hosts are added. glibc's getaddrinfo may
-    still move addresses that share a longer prefix with the host's address to the front (RFC 3484, rule 9).
+    A host that is itself a server tries its own address first. Any other host starts at a position computed
+    from its own IP address, which spreads the hosts over the servers. glibc's getaddrinfo may still reorder
+    the addresses (RFC 3484, rule 9).
     """
     if host.address in addresses:
         start = addresses.index(host.address)

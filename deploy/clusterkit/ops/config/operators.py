@@ -66,6 +66,6 @@ def remedy(cluster: Cluster, address: str) -> str:
 
 
 def _guarded(cluster: Cluster, hosts: Mapping[str, HostFacts]) -> dict[str, HostFacts]:
-    """Return the ``hosts`` on which the firewall guards a port that operators use."""
+    """Return those ``hosts`` that have a firewall rule for connections from the control machine."""
     rules = network.firewall(cluster)
     return {name: facts for name, facts in hosts.items() if any(one["control"] for one in rules[name])}

@@ -38,7 +38,10 @@ class RoleValues:
         self._files: dict[str, dict[str, Any]] = {}
 
     def container(self, role: str, host: str, **options: Any) -> dict[str, list[dict[str, Any]]]:
-        """Return the `services` and `files` of ``role`` on ``host``. ``options`` override role variables.
+        """Return the services to run and the files to create in a container for the Ansible ``role``.
+
+        The result has the keys `services` and `files`. It is rendered from the role's ``vars/container.yml``
+        for the inventory host ``host``. ``options`` override the role's variables.
 
         Raises:
             DeployError: A variable is undefined or a template is invalid.
@@ -61,7 +64,10 @@ class RoleValues:
                 trust_as_template(f"{{{{ {role}_container }}}}")
             )
         except AnsibleError as error:
-            raise DeployError(f"role {role}: cannot render {role}_container: {error}") from error
+            raise DeployError(
+                f"cannot render the container definition of the Ansible role {role}: {error}",
+                next_step=f"check {folder}/vars/container.yml and the variables that it uses",
+            ) from error
         return {key: list(found[key]) for key in ("services", "files")}
 
     def _read(self, name: str) -> dict[str, Any]:

@@ -207,7 +207,7 @@ def definitions(cluster: Cluster, secrets: Secrets) -> dict[str, Any]:
 
 
 def declared(cluster: Cluster) -> dict[str, list[dict[str, Any]]]:
-    """Return the exchanges, queues, bindings and policies of the definitions document."""
+    """Return the cluster's exchanges, queues, bindings and policies in RabbitMQ's definitions format."""
     return {
         "exchanges": [_exchange(name) for name in (EXCHANGE, DEAD_LETTERS, FAILED, *_delay_exchanges())],
         "queues": [

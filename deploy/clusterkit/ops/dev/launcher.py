@@ -1,13 +1,15 @@
-"""Import Celery, wait for a line on standard input, then run a service of the app.
+"""A process that `make dev` starts in advance, so that the app restarts faster after a source file is saved.
 
     python -P launcher.py celery ARGUMENT...
     python -P launcher.py module NAME ARGUMENT...
     python -P launcher.py check APP SOURCE_FOLDER
 
-Importing Celery takes two thirds of a small app's start-up time. To restart the app faster, `make dev` starts
-launchers in advance, and sends each a line when the developer saves a source file. The line is a suffix for
-the worker's name, such as ``.b``. The launcher runs in the deployed app's virtual environment. That
-environment has no `clusterkit.ops` and may have an older `clusterkit.runtime`.
+The launcher imports Celery, which takes two thirds of a small app's start-up time, and then waits. To start
+the app, `make dev` writes one line to the launcher's standard input. That line holds a suffix to append to
+the worker's name, such as ``.b``.
+
+This file runs in the app's virtual environment, so it must not import `clusterkit.ops`, and must work with
+older versions of `clusterkit.runtime`.
 """
 
 from __future__ import annotations
@@ -38,7 +40,10 @@ _PRELOADED: Final = (
 
 
 def check(name: str, source: str) -> None:
-    """Import the app ``name`` and describe it in JSON on stdout, or print the error and exit with 1."""
+    """Import the Celery app ``name``, and print its task names, queues and settings as JSON.
+
+    On failure, print the error and exit. The traceback shows only frames from the app's folder, ``source``.
+    """
     from celery.app.utils import find_app  # noqa: PLC0415 - not before gevent's patches
 
     from clusterkit.runtime.errors import ClusterkitError, report  # noqa: PLC0415
@@ -71,7 +76,10 @@ def _app_traceback(error: Exception, source: str) -> str:
 
 
 def main() -> None:
-    """Preload Celery, wait for a line on standard input, then run the service named in ``argv``."""
+    """Import Celery in advance, then run the service named on the command line when told to start.
+
+    The parent process gives the signal to start by writing a line to this process's standard input.
+    """
     # If `make dev` is killed, the kernel sends SIGTERM: a warm shutdown.
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, int(signal.SIGTERM))
     kind, *arguments = sys.argv[1:]

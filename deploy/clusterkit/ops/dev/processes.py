@@ -49,7 +49,11 @@ class Process:
         return self._kill_at is not None
 
     def start(self, slot: str = "") -> None:
-        """Run the service. ``slot`` is a suffix for the worker node's name, such as ``.b``."""
+        """Tell the waiting subprocess to import the app and run its service.
+
+        ``slot`` is a suffix such as ``.b``, which gives a new worker a different name from the one it
+        replaces.
+        """
         self.name += slot
         self.started = time.time()
         self._close_stdin(f"{slot}\n")

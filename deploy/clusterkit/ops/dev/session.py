@@ -78,7 +78,11 @@ def run(cluster: Cluster, folder: str, console: Console, progress: Console, *, a
 
 
 def needs_release(cluster: Cluster, source: Source) -> bool:
-    """Return whether `make dev` must first build a release, as the app's dependencies may have changed."""
+    """Return whether `make dev` must deploy a new release to install the app's current dependencies.
+
+    That is the case if no up-to-date release of this app is deployed, or if a file that lists the app's
+    dependencies was modified after the last deployment.
+    """
     current = releases.Record.load(cluster).current
     if not current or current.source != cluster.app_source or release.is_outdated(cluster, current.id):
         return True
@@ -159,9 +163,10 @@ class _Session:
             )
 
     def _restart(self) -> None:
-        """Stop the services, and start a subprocess that checks whether the app can be imported.
+        """Begin a restart: stop the app's services, and try to import the app in a subprocess.
 
-        `_advance` starts the services only if the import works, so that they do not all log the same error.
+        `_advance` starts the services later, if the import succeeds. An import error is therefore logged
+        once, rather than by every service.
         """
         for process in self._running:
             process.stop()
@@ -173,7 +178,10 @@ class _Session:
         self._check.start()
 
     def _advance(self) -> None:
-        """Start the services once the app imports cleanly; then preload processes for the next restart."""
+        """Continue a restart without blocking: start the services if the app's trial import has succeeded.
+
+        Between restarts, launch an idle process for each service in advance, to make the next restart faster.
+        """
         if not self._check:
             if time.monotonic() > self._standby_at:
                 self._launch_standby()
@@ -275,9 +283,10 @@ class _Session:
             self._supervisor.kill_if_stopping(service.program)
 
     def _restore(self, pending: set[str]) -> set[str]:
-        """Restart the supervisord programs that `make dev` stopped (``pending``). Return those not yet up.
+        """Start the supervisord programs in ``pending``, which `make dev` had stopped.
 
-        A program that is still finishing a task cannot be started yet, so call this until none is returned.
+        Return the programs that are not running yet. A program cannot start while its old process is still
+        finishing a task, so call this method repeatedly until it returns an empty set.
         """
         states = self._supervisor.states()
         for program in pending:
@@ -286,7 +295,7 @@ class _Session:
             elif states[program] == "BACKOFF":
                 raise DeployError(
                     f"the deployed service {program} exited during start-up",
-                    next_step=self._cluster.make("cluster-logs", SERVICE=program),
+                    next_step=f"find the error with {self._cluster.make('cluster-logs', SERVICE=program)}",
                 )
         return {program for program in pending if states[program] != "RUNNING"}
 

@@ -88,9 +88,11 @@ class Account:
 
     @property
     def well(self) -> bool:
-        """Whether the drill passed: no task was lost, stayed queued, ran when revoked or had a wrong result.
+        """Whether the drill (a fault-injection test) passed.
 
-        A dead-lettered task also fails the drill, unless the drill sent that task as part of the fault.
+        It fails if a task was lost, stayed queued, ran although revoked, had a wrong result or was
+        dead-lettered. Extra tasks that inject the fault, such as poison tasks, are allowed to be
+        dead-lettered.
         """
         return not (self.lost or self.results_wrong or self.waiting or self.revoked_but_ran) and all(
             number >= SPECIAL for number in self.dead
@@ -117,11 +119,18 @@ def make(  # noqa: PLR0913 - one argument per data source
     waiting: int = 0,
     unkept: Iterable[int] = (),
 ) -> Account:
-    """Return an `Account` that counts the completed, lost and repeated tasks of the drill ``drill``.
+    """Count the completed, lost and repeated tasks of a drill (a fault-injection test).
 
-    ``dead_letters`` are task ids, and ``results`` maps task ids to stored results. ``work`` maps a task's
-    sequence number to its run time in seconds. ``waiting`` counts the messages left in the queues. ``unkept``
-    has the sequence numbers of deliberately failing tasks that are missing from the queue of failed tasks.
+    Args:
+        drill: The drill's id.
+        sent: The outcome of each publish, by task number.
+        executions: The runs that the tasks recorded.
+        dead_letters: The ids of the dead-lettered tasks.
+        results: The stored results, by task id.
+        window: When the fault started and ended.
+        work: Returns the run time in seconds for a task number.
+        waiting: The number of messages left in the queues.
+        unkept: The numbers of failed tasks whose messages should have been kept for replay, but were not.
     """
     runs: dict[int, list[Execution]] = defaultdict(list)
     for execution in executions:

@@ -48,20 +48,24 @@ class FaultContext:
     end: float | None = None
 
     def log(self, what: str) -> None:
-        """Print ``what``, a step that the fault has taken, and save it for the drill's report."""
+        """Print the progress message ``what``, and save it for the drill's report."""
         self.done.append(what)
         self.report(what)
 
     def mark_start(self, run: ScriptRun | None = None) -> None:
-        """Record the fault's start time for the report: ``run.start`` if ``run`` is given, otherwise now.
+        """Record when the injected fault began, for the drill's report. Only the first call has an effect.
 
-        Only the first call has an effect.
+        The default is now. If a script on the hosts caused the fault, pass its result as ``run`` to use the
+        script's start time.
         """
         if self.start is None:
             self.start = run.start if run else time.time()
 
     def mark_end(self, run: ScriptRun | None = None) -> None:
-        """Record the fault's end time for the report: ``run.end`` if ``run`` is given, otherwise now."""
+        """Record when the injected fault ended, for the drill's report.
+
+        The default is now. Pass the result of a script on the hosts as ``run`` to use the script's end time.
+        """
         self.end = run.end if run else time.time()
 
     @cached_property
@@ -119,9 +123,11 @@ def prefork_queue(cluster: Cluster) -> str | None:
 
 
 def pool_queues(cluster: Cluster) -> dict[str, str]:
-    """Map each pool type in the cluster, such as `gevent`, to one queue that such a worker consumes.
+    """Return one queue for each kind of worker pool in the cluster, so that a drill can test each kind.
 
-    Prefork has one key for each tuning preset (`profile`) in use, such as "prefork, throughput".
+    Prefork pools with different `profile` settings count as different kinds.
+
+    Example: ``{"gevent": "io", "prefork, throughput": "default"}``.
     """
     found: dict[str, str] = {}
     for node in cluster.worker_nodes:

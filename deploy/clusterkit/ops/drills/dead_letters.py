@@ -14,9 +14,9 @@ if TYPE_CHECKING:
 
 
 def take(cluster: Cluster, drill: str, *, keep: bool, queue: str = DEAD_LETTERS) -> set[str]:
-    """Return the ids of the drill's tasks in ``queue``. Delete their messages unless ``keep`` is true.
+    """Return the ids of the tasks in ``queue`` that were sent by the fault-injection test ``drill``.
 
-    Other messages keep their place in the queue.
+    Also delete those tasks' messages, unless ``keep`` is true. Other messages keep their place in the queue.
 
     Raises:
         BadInputError: another command is reading the queue.

@@ -157,7 +157,10 @@ def scale_down(context: FaultContext) -> Iterator[None]:
             sizes = ", ".join(f"{one.node}: {one.processes}" for one in found)
             context.log(f"worker node {node.name} scaled to {size}; processes {sizes}")
             if not all(one.done for one in found):
-                raise DeployError(f"worker node {node.name} did not scale to {size} processes: {sizes}")
+                raise DeployError(
+                    f"worker node {node.name} did not scale to {size} processes; actual counts: {sizes}",
+                    next_step=f"check the node's log with {context.cluster.make('cluster-logs')}",
+                )
         yield
     finally:
         scale.write_sizes(context.cluster, node.name)
@@ -282,7 +285,11 @@ def scheduler_host(context: FaultContext) -> Iterator[None]:
         printed = context.hosts.run(dict.fromkeys(hosts, context.hosts.last_lock())).printed
         times = {host: float(text) for host, text in printed.items() if text}
         if not times:
-            raise DeployError("no beat scheduler has logged that it holds the RedBeat lock")
+            raise DeployError(
+                "the drill cannot find the active beat scheduler: none has logged that it holds"
+                " the RedBeat lock",
+                next_step=f"check that a scheduler is running with {context.cluster.make('cluster-status')}",
+            )
         time.sleep(5)  # a baseline before the fault
         with _host_away(context, max(times, key=lambda host: times[host]), politely=True):
             yield

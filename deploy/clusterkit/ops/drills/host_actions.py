@@ -110,9 +110,9 @@ class Hosts:
         return quote(str(self._cluster.home / f"{timer.name}.pid"))
 
     def _serving(self, service: str) -> str:
-        """Return a shell expression for the systemd unit or supervisord program that now runs ``service``.
+        """Return a shell expression that finds the name of ``service`` in systemd or supervisord.
 
-        The name must be looked up on the host, because a release can add a suffix, as in worker-cpu.b.
+        The name varies: a rolling update can replace worker-cpu with a service named worker-cpu.b.
         """
         if self._cluster.tls:
             units = f"clusterkit-{service}.service 'clusterkit-{service}.?.service'"

@@ -75,7 +75,10 @@ def milliseconds(options: Options, number: int) -> int:
 
 
 def seconds(options: Options, number: int) -> float:
-    """Return how many seconds task ``number`` sleeps. Tasks outside the drill's regular load count as 0."""
+    """Return how many seconds the test task ``number`` sleeps.
+
+    Return 0 for the extra tasks that inject a fault, such as poison tasks. Their numbers start at `SPECIAL`.
+    """
     return milliseconds(options, number) / 1_000 if number < SPECIAL else 0.0
 
 
@@ -95,12 +98,14 @@ class Sender:
         self._app = connected(options, connections)
 
     def send(self, number: int, queue: str, kind: Kind = "ok", name: str = DRILL, **options: Any) -> None:
-        """Publish task ``number``. Errors go to the publish log instead of being raised."""
+        """Publish the test task ``number`` to ``queue``. A failed publish is logged, not raised."""
         with self._logged(queue, number):
             self._app.send_task(name, **self._call(number, queue, kind), **options)
 
     def use_id(self, number: int, queue: str) -> str:
-        """Publish a dummy task under the id that task ``number`` will later reuse. Return that id.
+        """Publish a dummy task with the same task id as task ``number``, and return that id.
+
+        The caller sends task ``number`` afterwards, to test that a task with an already used id still runs.
 
         Raises:
             PublishTimeoutError: the broker did not confirm the message.
@@ -121,7 +126,7 @@ class Sender:
             producer.publish(body, exchange="celery", routing_key=queue, mandatory=True, **properties)
 
     def revoked(self, number: int) -> None:
-        """Record in the publish log that task ``number`` was revoked and must not run."""
+        """Log that task ``number`` was revoked, so that the drill fails if the task runs anyway."""
         self._log.revoked(number)
 
     def _call(self, number: int, queue: str, kind: Kind = "ok") -> dict[str, Any]:

@@ -129,7 +129,7 @@ def task_exits(context: FaultContext) -> Iterator[None]:
 
 @contextlib.contextmanager
 def failed_tasks(context: FaultContext) -> Iterator[None]:
-    """Kill a broker node while sending tasks that fail, to test that every failed task is still kept."""
+    """Kill a broker node while tasks fail, to test that each failed task's message is saved for replay."""
     over = threading.Event()
 
     def send() -> None:
@@ -153,7 +153,10 @@ def failed_tasks(context: FaultContext) -> Iterator[None]:
 
 @contextlib.contextmanager
 def notifier(context: FaultContext) -> Iterator[None]:
-    """Dead-letter some tasks, and meanwhile keep killing the processes that report such tasks as failed."""
+    """Repeatedly kill the dead-letter notifier while sending tasks that will be dead-lettered.
+
+    The notifier is the process that marks a dead-lettered task as failed and sends its error callbacks.
+    """
     hosts, over = context.cluster.group("workers"), threading.Event()
 
     def send() -> None:

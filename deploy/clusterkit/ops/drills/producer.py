@@ -75,13 +75,16 @@ class Producer:
             give_up_at = time.monotonic() + _SENDS_WITHIN
             while not publish_log.is_intent(lines.readline()):
                 if time.monotonic() > give_up_at:
-                    raise DeployError(f"the drill's producer sent nothing for {_SENDS_WITHIN:g} s")
+                    raise DeployError(
+                        f"the drill's producer sent nothing for {_SENDS_WITHIN:g} s",
+                        next_step=f"see the producer's output in {self._log}",
+                    )
         self._process.kill()
         self._process.wait()
         return bool(publish_log.unanswered(path) - before)
 
     def start_again(self) -> None:
-        """Start a new producer process, which continues after the last task in the publish log."""
+        """Replace the producer process with a new one, which sends the drill's remaining tasks."""
         self._process.kill()
         self._process.wait()
         sent = [
@@ -100,6 +103,9 @@ class Producer:
         try:
             code = self._process.wait(_END + self._options.tasks / self._options.rate)
         except subprocess.TimeoutExpired as error:
-            raise DeployError(f"the drill's producer did not finish within {error.timeout:.0f} s") from error
+            raise DeployError(
+                f"the drill's producer did not finish within {error.timeout:.0f} s",
+                next_step=f"see the producer's output in {self._log}",
+            ) from error
         if code:
             self.check()

@@ -73,7 +73,11 @@ def parse(document: Document) -> HostGroups:
 def only_ansible_variables(
     document: Document, value: Any, path: KeyPath, place: str, besides: tuple[str, ...] = ()
 ) -> Iterator[Problem]:
-    """Yield an error for each variable in ``value``, except `ansible_*` names and those in ``besides``."""
+    """Yield an error for each variable that is set where only `ansible_*` variables are allowed.
+
+    ``value`` is the mapping of variables at ``path`` in ``document``. ``besides`` lists further allowed
+    names. ``place`` describes the location in the error message, for example "in hosts.yml".
+    """
     if value is None:
         return
     if not isinstance(value, dict):

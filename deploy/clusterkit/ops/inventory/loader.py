@@ -312,7 +312,10 @@ class _Loader:
         return settings
 
     def _keep_scaled(self, written: rules.RawSettings) -> None:
-        """Override each `concurrency` in ``written`` that `clusterkit cluster scale` has since changed."""
+        """Apply the changes made by `clusterkit cluster scale` to the raw inventory settings ``written``.
+
+        If a worker node still has a `concurrency` from before it was scaled, use the newer value and warn.
+        """
         marks = scale_marks(self.root / ".cluster" / self.directory.name)
         for path, node in written.nodes():
             mark = marks.get(str(node.get("name")))

@@ -37,7 +37,8 @@ class Routing(Model):
 def fill(written: RawSettings, state_dir: Path) -> Derivation | None:
     """Add the default `worker_nodes` and `queues` to the raw inventory settings ``written``, in place.
 
-    If `queues` was omitted, return the data that a deployment needs to choose the queues. Else return None.
+    Return None if the inventory sets `queues`. Otherwise return a `Derivation` with the queue names known so
+    far. A deployment later combines those names with the queues in the Celery app's routing.
     """
     raw = written.raw
     raw.setdefault("worker_nodes", _default_nodes(written))

@@ -18,7 +18,10 @@ PROJECT_FILES: Final = ("pyproject.toml", "setup.py", "requirements.txt")
 
 
 def rebase(raw: dict[str, Any], inventory: Path, root: Path) -> None:
-    """Make the paths in the settings ``raw`` relative to ``root``. Leave invalid values for validation."""
+    """Rewrite the paths in `app_source` and `rabbitmq_packages` to be relative to the project ``root``.
+
+    ``raw`` holds the unvalidated settings, and is changed in place. Invalid values are left unchanged.
+    """
     source = joined(raw.get("app_source"))
     found = locations(source) if isinstance(source, str) else []
     if len(found) == 1 and found[0] and ":" not in found[0]:
@@ -32,10 +35,10 @@ def rebase(raw: dict[str, Any], inventory: Path, root: Path) -> None:
 
 
 def _from_root(written: str, inventory: Path, root: Path, contents: tuple[str, ...]) -> str:
-    """Convert ``written``, a path relative to ``inventory`` or to ``root``, into one relative to ``root``.
+    """Return the user's path ``written``, expressed relative to the project ``root``.
 
-    If both interpretations name an existing folder, prefer the folder that contains a file matching one of
-    the glob patterns in ``contents``.
+    The user may have meant ``inventory / written`` or ``root / written``. If both exist, prefer the folder
+    with a file that matches a glob pattern in ``contents``.
     """
     near, far = ((base / Path(written).expanduser()).resolve() for base in (inventory, root))
     if near in {far, inventory} or not near.exists():

@@ -48,7 +48,8 @@ def is_kit(root: Path) -> bool:
 def check_owns(root: Path, cluster: str) -> None:
     """Raise `BadInputError` if ``cluster`` is the path of an inventory in a project other than ``root``.
 
-    The cluster's local state is in that project. Skip the check if ``root`` is clusterkit's own repository.
+    Each project keeps the state of its clusters in its own `.cluster/` folder, so a command run in ``root``
+    would not find that state. Nothing is checked if ``root`` is clusterkit's own repository.
     """
     inventory = Path(cluster).expanduser().resolve()
     other = inventory.parent.parent.parent

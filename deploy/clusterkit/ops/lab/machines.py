@@ -185,7 +185,10 @@ def ensure_network(lab: Lab) -> ipaddress.IPv4Network:
                 raise
         else:
             return network
-    raise DeployError(f"could not create a Docker network for lab {lab.name!r}: every subnet is in use")
+    raise DeployError(
+        f"could not create a Docker network for lab {lab.name!r}: every subnet is in use",
+        next_step="list the networks with `docker network ls`, remove an unused one, and try again",
+    )
 
 
 def create(lab: Lab, host: str, ip: str, image: str, release: str) -> None:

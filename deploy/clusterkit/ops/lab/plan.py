@@ -103,7 +103,10 @@ def groups_of(host: str, count: int) -> list[Group]:
 
 
 def moved(before: int, now: int) -> list[str]:
-    """Return the hosts that change inventory groups if a lab goes from ``before`` to ``now`` hosts."""
+    """Return the hosts whose inventory groups change when a lab (test cluster) is resized.
+
+    ``before`` and ``now`` are the old and new number of hosts. Added and removed hosts are not returned.
+    """
     both = host_names(min(before, now))
     return [host for host in both if groups_of(host, before) != groups_of(host, now)]
 
@@ -182,10 +185,10 @@ def hosts_file(lab: str, addresses: Mapping[str, str]) -> str:
 
 
 def settings_file(lab: str, shared: str = "") -> str:
-    """Return the initial text of group_vars/all.yml for the lab's Ansible inventory.
+    """Return the initial text of group_vars/all.yml for the inventory of the test cluster named ``lab``.
 
-    ``shared`` names a settings file that defines the app, and that the inventory extends. If ``shared`` is
-    empty, the lab runs the example app.
+    ``shared`` is the name of a file with the app's settings, which the text includes through `extends:`. If
+    ``shared`` is empty, the text configures the example app instead.
     """
     if shared:
         return _SETTINGS_FILE.format(lab=lab, app=f"extends: ../{shared}")

@@ -47,7 +47,11 @@ _TAIL_LINES: Final = 40
 
 @dataclass(frozen=True)
 class Decision:
-    """The hosts to add and remove, and why. ``spare`` is a host that is removed if it stays unneeded."""
+    """The hosts that the autoscaler will add and remove, and why.
+
+    ``spare`` names a host that the current load does not need. It is removed once that has lasted long
+    enough.
+    """
 
     why: str
     add: tuple[str, ...] = ()
@@ -315,7 +319,10 @@ class Autoscaler:
             self._result.removed += gone
 
     def _drained(self, host: str) -> bool:
-        """Drain ``host`` if it may have worker nodes. Return whether it is free of running tasks."""
+        """Stop ``host`` from taking tasks, and wait for its running tasks. Return False on a timeout.
+
+        Return True without waiting if the host is not in the cluster, is considered dead, or has no workers.
+        """
         if host not in self._cluster.scaled_hosts or host in self._lost():
             return True
         services = [service for service in session.services(self._cluster) if service.host == host]

@@ -126,7 +126,9 @@ def _encode(files: Files) -> dict[str, str]:
 def _decode(files: Mapping[str, str]) -> Files:
     for name in files:
         if Path(name).is_absolute() or ".." in Path(name).parts:
-            raise ValueError(f"the path {name!r} points outside its directory")
+            raise ValueError(
+                f"the archived file {name!r} points outside its directory: its path is absolute or has '..'"
+            )
     return {name: base64.b64decode(content) for name, content in files.items()}
 
 
@@ -171,7 +173,10 @@ def create(cluster: Cluster, path: Path, vault: Vault, console: Console) -> Back
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             write_private(path, encrypted)
         except OSError as error:
-            raise BadInputError(f"cannot write {path}: {error.strerror}") from error
+            raise BadInputError(
+                f"cannot write {path}: {error.strerror}",
+                next_step="save the backup in a writable directory that has free space",
+            ) from error
     return backup
 
 
@@ -190,14 +195,20 @@ def read(path: Path, vault: Vault) -> Backup:
     try:
         encrypted = path.read_bytes()
     except OSError as error:
-        raise BadInputError(f"cannot read {path}: {error.strerror}") from error
+        raise BadInputError(
+            f"cannot read {path}: {error.strerror}",
+            next_step="check the path and permissions of the backup file",
+        ) from error
     if not encrypted.startswith(ENCRYPTED):
         raise BadInputError(
             f"{path} is not a cluster backup", next_step="use a file created by make cluster-backup"
         )
     backup = Backup.from_bytes(vault.decrypt(encrypted, path), path)
     if not _are_secrets(backup.state.get(_SECRETS) or backup.inventory.get(loader.VAULT_FILE, b"")):
-        raise PreflightError(f"the backup {path} contains no secrets for cluster {backup.cluster!r}")
+        raise PreflightError(
+            f"the backup {path} contains no secrets for cluster {backup.cluster!r}, so it cannot be restored",
+            next_step="use another backup, or create one with make cluster-backup if the cluster still runs",
+        )
     return backup
 
 

@@ -58,7 +58,10 @@ class Unchanged:
 
 @dataclass(frozen=True)
 class Baseline:
-    """A snapshot of the last successful deployment. The field ``order`` holds a digest of its inputs."""
+    """The state of the hosts and the broker after the last successful deployment.
+
+    ``order`` is a hash of the playbooks, variables and inventory that the deployment used.
+    """
 
     order: str
     facts: dict[str, HostFacts]
@@ -106,7 +109,8 @@ def capture(
 ) -> None:
     """Save a snapshot of the hosts and the broker, so that the next deployment can detect changes.
 
-    ``digest`` is the result of `input_digest` from before the deployment, so later edits count as changes.
+    ``digest`` is the hash of the playbooks, variables and inventory (`input_digest`). Compute it before
+    deploying, or a file that is edited during the deployment would be recorded as deployed.
     """
     # The next run must clean up after replaced worker nodes, once their last tasks have finished.
     if any(result.get("retired") for result in outcome.all()) or any(node.retiring for node in nodes):
@@ -145,14 +149,16 @@ def unchanged(
 def _release(
     cluster: Cluster, record: Record, release_id: str, before: Baseline, progress: Progress
 ) -> release.Release:
-    """Find or build the release to deploy, for the Python versions that the last deployment found.
+    """Return the existing release ``release_id``, or build the app if ``release_id`` is empty.
+
+    The hosts' Python versions come from ``before``, the snapshot that the last deployment saved.
 
     Raises:
         ChangedError: the hosts have changed since that deployment, or the release's hooks have not run yet.
         ReleaseError: the release cannot be found or built.
     """
     if before.facts.keys() != cluster.hosts.keys():
-        raise ChangedError("the inventory")
+        raise ChangedError("hosts were added to or removed from the inventory")
     targets = set(extra_vars.targets(cluster, before.facts).values())
     try:
         if release_id:
@@ -165,7 +171,7 @@ def _release(
     progress.notify(*built.remarks)
     # `undrain` deploys a release without running its hooks.
     if record.needs_hooks(built.id, cluster.hooks.steps()):
-        raise ChangedError("the release's hooks have not run yet")
+        raise ChangedError("a full deployment is needed to run the release's hooks")
     return built
 
 
@@ -175,7 +181,7 @@ def _compare(
     keys = Credentials.load(cluster)
     variables = extra_vars.for_release(cluster, keys, environment, built, before.facts)
     if input_digest(cluster, variables) != before.order:
-        raise ChangedError("the inventory, the app, a secret, a certificate or clusterkit")
+        raise ChangedError("the inventory, the app, a secret, a certificate or clusterkit has changed")
     keys.write_cluster_files(cluster, record.current.tasks if record.current else {})
     return Unchanged(built.id, verify(cluster, before))
 
@@ -204,7 +210,10 @@ def verify(cluster: Cluster, before: Baseline) -> tuple[NodeStatus, ...]:
 
 
 def drift(cluster: Cluster) -> State | None:
-    """Return the manual changes on each host since the last deployment, or None if no baseline exists."""
+    """Return, for each host, what was changed by hand since the last successful deployment.
+
+    Return None if there is no saved snapshot of that deployment to compare with.
+    """
     before = Baseline.load(cluster)
     if not before:
         return None

@@ -151,7 +151,11 @@ class _Run:
         }
 
     def close(self) -> None:
-        """Block clients, record queues and messages, and migrate to Khepri. On failure, unblock clients."""
+        """Prepare the brokers for the upgrade. If this fails, let clients connect again.
+
+        Block client connections, save the list of queues and their message counts for a later comparison, and
+        migrate RabbitMQ's metadata store to Khepri.
+        """
         self.state = self.state.at(self._cluster, "close")
         try:
             held = self._holdings(self._play(_CLOSE))
@@ -164,7 +168,10 @@ class _Run:
         self.state = self.state.at(self._cluster, "exchange", held)
 
     def exchange(self, *, force: bool) -> None:
-        """Replace the RabbitMQ package: stop all brokers, upgrade, start them and check for missing data."""
+        """Stop all brokers, upgrade RabbitMQ, start the brokers, and check that no data is missing.
+
+        Missing data raises `ClusterUnhealthyError`. ``force`` accepts a loss that an earlier run reported.
+        """
         outcome = self._play(_UPGRADE, broker_messages=self.state.held.total)
         held = self._holdings(outcome)
         lost = missing(self.state.held, held)

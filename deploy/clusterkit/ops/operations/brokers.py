@@ -48,9 +48,10 @@ class BrokerRestart:
 
 @dataclass(frozen=True)
 class RestartResult:
-    """The result of a rolling restart, including any repairs to queues and feature flags.
+    """The result of restarting the brokers one at a time.
 
-    ``turns`` has one entry per restarted broker.
+    ``turns`` has one entry per restarted broker. ``repairs`` describes the fixes that were made to RabbitMQ's
+    queues and feature flags. ``seconds`` is the total duration.
     """
 
     turns: tuple[BrokerRestart, ...]
@@ -167,9 +168,10 @@ def _check_versions(
         return offers, None
     if variables["broker_bundle"]:
         raise PreflightError(
-            "nothing was changed: this upgrade stops all brokers and does not support BUNDLE= or"
-            " `rabbitmq_packages`",
-            next_step=cluster.make("broker-upgrade", TO="forky"),
+            "nothing was changed: the new RabbitMQ version requires stopping all brokers at once, and such"
+            " an upgrade cannot use packages from BUNDLE= or the inventory's `rabbitmq_packages`",
+            next_step="remove `rabbitmq_packages` if it is set, then upgrade from Debian's repository: "
+            + cluster.make("broker-upgrade", TO="forky"),
         )
     return offers, broker_full_stop.plan(cluster, offers, variables["broker_release"])
 
@@ -273,7 +275,7 @@ def _result(hosts: tuple[str, ...], outcome: playbook.Outcome, seconds: float) -
 
 
 def show(cluster: Cluster, done: RestartResult, console: Console) -> None:
-    """Print a table of the restarted brokers, and any repairs."""
+    """Print each restarted broker's versions and downtime, and any fixes to queues or feature flags."""
     if done.turns:
         title = f"Brokers of cluster {cluster.name}"
         table = new_table(title, "host", "before", "after", "downtime", right=("downtime",))

@@ -38,7 +38,10 @@ class Credentials:
             cluster_files.write(cluster_files.cluster_file(cluster, self.secrets, "operator", tasks), path)
 
     def write_cluster_files(self, cluster: Cluster, tasks: dict[str, str | None]) -> None:
-        """Write the connection settings of clients and clusterkit. ``tasks`` maps task names to queues."""
+        """Write the JSON files that producers and the `clusterkit` command use to connect to the cluster.
+
+        ``tasks`` maps each task's name to its queue.
+        """
         self.write_ca(cluster)
         with keystore.publishing(cluster):
             cluster_files.write_here(cluster, self.secrets, tasks)

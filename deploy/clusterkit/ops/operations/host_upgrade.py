@@ -51,7 +51,11 @@ class HostPlan:
 
 @dataclass(frozen=True)
 class Plan:
-    """The hosts to upgrade, in order (``turns``), and any broker upgrade to run first (``full_stop``)."""
+    """The plan for upgrading a cluster's hosts to the Debian release ``release``.
+
+    ``turns`` has one entry per host, in upgrade order. ``full_stop`` is set if RabbitMQ must be upgraded
+    first, with all brokers stopped at the same time.
+    """
 
     release: str
     turns: tuple[HostPlan, ...]
@@ -161,8 +165,9 @@ def problems(
 def skipped_hosts(cluster: Cluster, release: str) -> list[str]:
     """Return the hosts that cannot be upgraded in place to Debian ``release``.
 
-    A host is skipped if it runs the only broker or the only result store. For Debian 13, all broker and
-    result store hosts are skipped, because RabbitMQ cannot be upgraded directly from Debian 12's version.
+    These are the hosts that run the cluster's only broker or only result store. If ``release`` is Debian 13
+    (trixie), every broker host and result store host is returned: there is no direct upgrade from Debian 12's
+    RabbitMQ to Debian 13's.
     """
     servers = (cluster.group("brokers"), cluster.group("results"))
     return sorted({host for hosts in servers for host in hosts if len(hosts) == 1 or release == "trixie"})

@@ -50,7 +50,7 @@ _MAX_MEMORY_SHARE: Final = 0.9
 
 @dataclass(frozen=True)
 class Moved:
-    """The data that one run moved to the new cluster."""
+    """A summary of the schedule entries, messages and results that `move` transferred to the new cluster."""
 
     schedule: tuple[str, ...]
     """Names of the schedule entries that had been added at run time."""
@@ -255,7 +255,10 @@ def move(old: Cluster, new: Cluster, console: Console, *, schedule_only: bool = 
 
 
 def stop(old: Cluster, console: Console) -> None:
-    """Stop the old cluster after a move, so that its clients do not keep waiting for results."""
+    """Stop the cluster ``old`` after its work has been moved to a new cluster.
+
+    If ``old`` kept running, its clients would wait for results that now arrive only on the new cluster.
+    """
     try:
         down.down(old, console)
     except ClusterkitError as error:
@@ -265,12 +268,14 @@ def stop(old: Cluster, console: Console) -> None:
 
 @contextlib.contextmanager
 def _resumable(old: Cluster, new: Cluster) -> Iterator[None]:
-    """Add "run the command again" advice to any error in the block, because a move must be completed."""
+    """Make Ctrl-C or a `ClusterkitError` in the block tell the user to rerun the command to resume."""
     advice = "nothing is lost; run the same command to resume"
     try:
         yield
     except KeyboardInterrupt:
-        raise InterruptedByUserError("interrupted", next_step=advice) from None
+        raise InterruptedByUserError(
+            f"interrupted while moving cluster {old.name!r} to {new.name!r}", next_step=advice
+        ) from None
     except ClusterkitError as error:
         error.next_step = (
             advice if isinstance(error, InterruptedByUserError) else f"{advice}; {_status_advice(old, new)}"
@@ -324,5 +329,6 @@ def _broadcast_revokes(cluster: Cluster, store: redis.Redis) -> None:
     ):  # nodes handle commands in order, so a reply confirms the revokes
         raise ClusterUnhealthyError(
             f"revoked tasks could run on cluster {cluster.name!r}, because some worker nodes did not"
-            f" confirm the revocations: no reply from {', '.join(unresponsive)}"
+            f" confirm that they received the revoked task ids: no reply from {', '.join(unresponsive)}."
+            " Check that those nodes are running"
         )

@@ -27,7 +27,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Plan:
-    """The release that `up` would deploy, its changes, and notes on what the plan could not determine."""
+    """The result of a dry run of `clusterkit cluster up`.
+
+    ``release`` is the id of the app release that would be deployed, and ``changes`` lists what would change.
+    ``notes`` has caveats, such as checks that the dry run could not make.
+    """
 
     cluster: str
     release: str
@@ -40,10 +44,10 @@ class Plan:
 
 
 def plan(cluster: Cluster, console: Console) -> Plan:
-    """Return what `up` would change. Take no lock, and write only to caches.
+    """Return what `clusterkit cluster up` would change, without changing or locking the cluster.
 
     Raises:
-        PreflightError, ReleaseError, DeployError: `up` would fail too, or a host is unreachable.
+        PreflightError, ReleaseError, DeployError: the deployment would fail too, or a host is unreachable.
     """
     environment = app_environment.load(cluster)
     # Checking `rabbitmq_packages` would upload them to new brokers.
@@ -107,10 +111,11 @@ def _cached_manifest(outcome: playbook.Outcome) -> dict[str, Any] | None:
 def _manifest(
     cluster: Cluster, variables: dict[str, Any], progress: Progress, *, pinned: bool
 ) -> dict[str, Any] | None:
-    """Return the app's manifest (its tasks, queues and settings), or None if it is unavailable.
+    """Return a description of the app's tasks, queues and settings, or None if it is unavailable.
 
-    Use a host's cached copy if there is one. Otherwise import the app on this machine, unless the deployment
-    is ``pinned`` to an existing release.
+    Use the description cached on a host, or else import the app on this machine. ``pinned`` means that the
+    deployment keeps the running release. The local source may differ from that release, so it is not
+    imported.
     """
     variables = {**variables, "cluster_release_sent": True, "cluster_known_queues": []}
     progress.doing("finding the app's queues")
@@ -125,7 +130,7 @@ def _manifest(
 
 
 def _import_here(cluster: Cluster, variables: dict[str, Any], progress: Progress) -> dict[str, Any]:
-    """Install the release into a cache on this machine, as if on a worker host, and return its manifest."""
+    """Install and import the app on this machine; return a description of its tasks, queues and settings."""
     # Its state directory is inside the cluster's: an archive for this machine must not count as a host's.
     here = cluster.model_copy(update={"name": f"{cluster.name}/plan", "service_backend": "supervisor"})
     host, target = cluster.group("workers")[0], release.own_target()

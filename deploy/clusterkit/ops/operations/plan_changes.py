@@ -51,9 +51,9 @@ def merged(changes: Iterable[Change]) -> list[Change]:
 
 
 def compared_definitions(outcome: Outcome) -> bool:
-    """Return whether the check-mode run compared the broker's queues and users with the inventory.
+    """Return whether an Ansible dry run compared RabbitMQ's queues and users with the inventory.
 
-    The comparison requires a running broker.
+    ``outcome`` is the result of that run. The comparison is skipped if the broker is not running.
     """
     return any(step.module == "rabbitmq_definitions" for step in outcome.steps)
 

@@ -77,9 +77,9 @@ def prepare(
 
 
 def derive_queues(cluster: Cluster, ready: Prepared, progress: Progress) -> Cluster:
-    """Import the app on the hosts to find the queues that it uses. Return ``cluster`` with those queues.
+    """Return a copy of ``cluster`` with the queues that the app uses, found by importing it on the hosts.
 
-    The playbook variables in ``ready`` are updated in place with the same queues.
+    Also update the deployment's Ansible variables, ``ready.variables``, to include those queues.
 
     Raises:
         ReleaseError: the app cannot be imported, or its queues cannot be deployed; no service was changed.
@@ -96,7 +96,10 @@ def derive_queues(cluster: Cluster, ready: Prepared, progress: Progress) -> Clus
 def check_and_build(
     cluster: Cluster, progress: Progress, release_id: str, *, app_only: bool
 ) -> tuple[dict[str, HostFacts], release.Release]:
-    """Return the hosts' facts and the release. This is the part of `prepare` that writes only to caches."""
+    """Run the preflight checks and build the app. Return the facts about each host, and the built release.
+
+    If ``release_id`` is given, use that existing release. Nothing is deployed; only caches are written.
+    """
     current = Record.load(cluster).current
     expected = set() if release_id else _expected_targets(cluster, current.id if current else "")
     checked, steps = threading.Event(), [""]
@@ -136,7 +139,10 @@ def _expected_targets(cluster: Cluster, current: str) -> set[release.Target]:
 
 
 def running_release(cluster: Cluster, targets: set[release.Target], progress: Progress) -> release.Release:
-    """Return the release that all hosts run, rebuilding it if ``targets`` includes a new Python version.
+    """Return the build of the app release that is currently deployed on all hosts.
+
+    ``targets`` are the hosts' Python versions and platforms. If there is no build for one of them, the
+    release is rebuilt from the app's source.
 
     Raises:
         ReleaseError: no release has reached all hosts, the build failed, or the app's source has changed.
@@ -164,7 +170,11 @@ def running_release(cluster: Cluster, targets: set[release.Target], progress: Pr
 
 
 def hooks(cluster: Cluster, ready: Prepared, record: Record, how: How, progress: Progress) -> ReleaseHooks:
-    """Return a runner for the inventory's release hooks, which run on the first host with worker nodes."""
+    """Return an object that runs the user's `hooks` commands, such as migrations, during a deployment.
+
+    The commands run on the first host that has workers. ``ready`` holds the release being deployed,
+    ``record`` is the release history, and ``how`` names the operation, such as "up".
+    """
     workers = cluster.group("workers")
     host = next((host for host in workers if cluster.nodes_on(host)), workers[0])
 
@@ -200,10 +210,12 @@ def preflight(cluster: Cluster, console: Console) -> dict[str, HostFacts]:
 def check_hosts(
     cluster: Cluster, progress: Progress, *, app_only: bool = False, taking_over: bool = False
 ) -> dict[str, HostFacts]:
-    """Run the preflight checks and return each host's facts. ``app_only`` checks only the app's hosts.
+    """Check that the hosts are ready for a deployment, and return the facts gathered about each host.
 
-    Set ``taking_over`` when replacing the cluster's CA and passwords (`cluster takeover`). An unfinished
-    replacement is then not an error, and broker alarms are not checked, because that needs a password.
+    ``app_only`` skips hosts that run only a broker or a result store.
+
+    ``taking_over`` is for `cluster takeover`, which replaces the cluster's CA and passwords. It skips two
+    checks: that no earlier takeover was interrupted, and that the broker has no memory or disk alarm.
     """
     broker_upgrade.refuse(cluster)
     if not taking_over:
@@ -276,9 +288,10 @@ def _refuse_alarms(cluster: Cluster) -> None:
 def task_names(
     cluster: Cluster, outcome: playbook.Outcome, progress: Progress, *, new: bool
 ) -> dict[str, str | None]:
-    """Return task name -> queue for the app, as found by the playbook run that installed the release.
+    """Return the queue of each of the app's tasks, by task name, and show warnings about the app.
 
-    If ``new`` is true, also warn about settings in the app's Celery configuration that have no effect.
+    ``outcome`` is the result of the playbook that installed the app. Set ``new`` for a release that is new to
+    the cluster, to also warn about Celery settings of the app that have no effect.
     """
     manifest = outcome.manifest()
     progress.notify(*choices.warnings(cluster))

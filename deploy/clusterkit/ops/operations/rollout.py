@@ -102,7 +102,10 @@ def release(
     try:
         built_from = cluster.model_copy(update={"app_source": checked_source(source)}) if source else cluster
     except ValueError as error:
-        raise BadInputError(f"APP_SOURCE: {error}") from None
+        raise BadInputError(
+            f"APP_SOURCE: {error}",
+            next_step="correct APP_SOURCE, or omit it to build the inventory's app_source",
+        ) from None
     return _roll(built_from, console, options, _Action("release", pinned=bool(source)))
 
 
@@ -123,7 +126,7 @@ def rollback(
         what = f"release {release_id!r} was never deployed" if release_id else "there is no previous release"
         raise BadInputError(
             f"{what} on cluster {cluster.name!r}; known releases: {known}",
-            next_step=cluster.make("cluster-releases"),
+            next_step=f"list the releases with {cluster.make('cluster-releases')}, and pass one as RELEASE",
         )
     built_from = cluster.model_copy(update={"app_source": entry.source})
     return _roll(built_from, console, options, _Action("rollback", entry.id, pinned=True))
@@ -148,7 +151,10 @@ def batches(
     working = [host for host in workers if host not in idle]
     if canary and canary not in working:
         what = "has no active worker nodes" if canary in workers else "is not a worker host of this cluster"
-        raise BadInputError(f"CANARY={canary} {what}", next_step=f"choose one of: {', '.join(working)}")
+        raise BadInputError(
+            f"CANARY={canary} {what}",
+            next_step=f"set CANARY (the host to update first) to one of: {', '.join(working)}",
+        )
     first = canary or next(iter(working), "")
     rest = [host for host in working if host != first]
     size = serial or max(len(working) // _BATCH_DIVISOR, _MIN_BATCH)
@@ -224,10 +230,12 @@ def _roll(cluster: Cluster, console: Console, options: RolloutOptions, action: _
 
 @dataclass(frozen=True)
 class _TaskChanges:
-    """The tasks before and after a rollout, as maps of task name to queue.
+    """The sets of tasks that a rollout compares. Each maps task names to queues.
 
-    ``known`` has the tasks that clients may send before the rollout, ``old`` those of the release being
-    replaced, and ``new`` those of the release being deployed.
+    Attributes:
+        known: The tasks that clients are allowed to send when the rollout starts.
+        old: The tasks that the release being replaced defines.
+        new: The tasks that the release being deployed defines.
     """
 
     known: dict[str, str | None]
@@ -250,7 +258,8 @@ class _TaskChanges:
 def _withdraw_tasks(cluster: Cluster, ready: Prepared, names: _TaskChanges, progress: Progress) -> None:
     """Stop clients from sending the tasks that the new release no longer defines.
 
-    If the release adds no task, also switch Celery beat to it now: the old workers can run all of its tasks.
+    If the new release only removes tasks, also switch Celery beat to the new release before the workers. This
+    is safe because the old workers know every task that the new schedule can send.
     """
     if names.gone:
         ready.keys.write_cluster_files(cluster, names.staying())
@@ -261,7 +270,10 @@ def _withdraw_tasks(cluster: Cluster, ready: Prepared, names: _TaskChanges, prog
 def _restore_tasks(
     cluster: Cluster, ready: Prepared, names: _TaskChanges, before: ReleaseEntry | None, progress: Progress
 ) -> None:
-    """Allow clients and schedulers to send the old release's tasks again, after the canary has failed."""
+    """Allow the tasks that the new release removes to be sent again, because its rollout has failed.
+
+    If Celery beat was already switched to the new release, switch it back to the release ``before``.
+    """
     if names.gone:
         ready.keys.write_cluster_files(cluster, names.known)
     if names.only_gone and before:
@@ -276,7 +288,10 @@ def _for_sending(ready: Prepared) -> dict[str, Any]:
 
 
 def _outdated_monitors(cluster: Cluster, sent: playbook.Outcome) -> list[str]:
-    """Return the hosts on which Flower has yet to switch to the virtualenv that the new release specifies."""
+    """Return the monitor hosts on which Flower does not yet run from the new release's Flower virtualenv.
+
+    ``sent`` is the result of the playbook that installed the release on the hosts.
+    """
     installed = sent.of(playbook.Task.INSTALL_RELEASE)
     return [host for host in cluster.group("monitors") if not installed[host]["helpers_running"]]
 
@@ -377,7 +392,10 @@ def _check_queues(cluster: Cluster, manifest: dict[str, Any]) -> None:
 
 
 def required_tasks(old: dict[str, str | None]) -> list[str]:
-    """Return the app's own task names in ``old``, which the next release must still define."""
+    """Return the names of the tasks that the next release must still define.
+
+    These are all tasks of the current release (``old``), except the built-in `clusterkit.*` tasks.
+    """
     return sorted(name for name in old if not name.startswith("clusterkit."))
 
 

@@ -83,9 +83,10 @@ def scale(cluster: Cluster, node: str, size: int, console: Console, *, timeout: 
 def resize(
     cluster: Cluster, node: str, size: int, *, timeout: int, progress: Progress | None = None
 ) -> tuple[Sized, ...]:
-    """Resize the pool of worker node ``node`` on each of its hosts, and return the result per host.
+    """Apply a changed concurrency to the running workers of ``node``, and return the result per host.
 
-    ``cluster`` must already specify the new concurrency ``size``. Wait up to ``timeout`` seconds.
+    The caller must first set the concurrency to ``size`` in ``cluster``. This function deploys that setting,
+    then waits up to ``timeout`` seconds for the workers to reach it.
     """
     before = {one.name: one.concurrency for one in _statuses(cluster, node)}
     write_sizes(cluster, node, progress)
@@ -103,7 +104,7 @@ def resize(
 
 
 def write_sizes(cluster: Cluster, node: str, progress: Progress | None = None) -> None:
-    """Deploy the concurrency setting of worker node ``node`` to its hosts, without waiting for the pools."""
+    """Deploy the concurrency of worker node ``node`` to its hosts. Do not wait for it to take effect."""
     cluster = addresses.resolved(cluster)
     playbook.run(cluster, "scale", {**base_variables(cluster), "cluster_node": node}, progress)
 
@@ -116,8 +117,10 @@ def _check_resizable(cluster: Cluster, name: str) -> None:
     pool, size = nodes[name].pool, nodes[name].concurrency
     if isinstance(size, Sizes):
         raise BadInputError(
-            f"worker node {name!r} sets its own concurrency, between {size.min} and {size.max}",
-            next_step="change min and max in the inventory, or set a fixed number, then run"
+            f"worker node {name!r} sets its own concurrency, between {size.min} and {size.max},"
+            " so this command cannot give it a fixed size",
+            next_step="change min and max of the node's `concurrency` in the inventory,"
+            " or replace them with one number, then run"
             f" {cluster.make('cluster-up')} to apply it without a restart",
         )
     if pool not in RESIZED_POOLS:
@@ -149,7 +152,7 @@ def _describe(node: Sized) -> str:
 
 
 def show(cluster: Cluster, scaled: Scaled, console: Console) -> None:
-    """Print the nodes as a table."""
+    """Print a table of each worker's concurrency before and after scaling, and its current state."""
     numbers = ("before", "after", "processes", "running")
     table = new_table(f"Cluster {cluster.name}", "node", *numbers, "state", right=numbers)
     for node in scaled.nodes:

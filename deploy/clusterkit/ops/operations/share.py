@@ -77,11 +77,11 @@ def _check(cluster: Cluster) -> None:
 
 @contextlib.contextmanager
 def moved(name: str, source: Path, root: Path) -> Iterator[None]:
-    """Move cluster ``name`` from the git checkout ``source`` to the project directory ``root``.
+    """Move the files of cluster ``name`` from the git checkout ``source`` to the project ``root``.
 
-    The cluster's files are copied on entry, but an existing inventory in ``root`` is kept. The caller must
-    call `share` in the ``with`` block. If the block succeeds, the secrets in ``source`` are deleted, because
-    an older clusterkit there could use them to change the hosts without taking the cluster lock.
+    On entry, copy the cluster's state, and its inventory unless ``root`` has one. Inside the ``with`` block,
+    the caller must call `share`. If the block succeeds, delete the secrets in ``source``, so that nobody can
+    change the hosts from the old checkout.
 
     Raises:
         BadInputError: ``source`` is ``root``, or the cluster runs on a single machine.
@@ -93,8 +93,8 @@ def moved(name: str, source: Path, root: Path) -> Iterator[None]:
     old = source / STATE_DIRECTORY / name
     if "/" in name or source.resolve() == root.resolve():
         raise BadInputError(
-            f"cannot move cluster {name!r} from {source} to {root}: the two directories must differ,"
-            " and the cluster name must not contain a slash",
+            f"cannot move cluster {name!r} from {source} to {root}: "
+            + ("the cluster name contains a slash" if "/" in name else "they are the same directory"),
             next_step=f"in the app's repository, run `mkdir -p {CLUSTERS}`, then repeat the command there"
             " with the cluster's name, not a path",
         )
@@ -191,7 +191,8 @@ def _copy_state(old: Path, cluster: Cluster) -> None:
 def _check_same(old: Path, cluster: Cluster) -> None:
     if secrets.ensure(old / PASSWORDS_FILE).erlang_cookie != secrets.of(cluster).erlang_cookie:
         raise PreflightError(
-            f"{old} was not moved: {secrets.store(cluster).path} holds the secrets of another cluster",
+            f"{old} was not moved: {secrets.store(cluster).path} holds the secrets of another cluster"
+            f" that is also named {cluster.name!r}",
             next_step="move the cluster to a repository that has no cluster of that name",
         )
 

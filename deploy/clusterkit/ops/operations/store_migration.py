@@ -85,7 +85,10 @@ def wait_for_replica(store: redis.Redis) -> None:
         pipeline.set("clusterkit:moved", "", ex=60)
         pipeline.wait(1, _REPLICA_TIMEOUT_MS)
         if not pipeline.execute()[-1]:
-            raise NotConfirmedError("no replica of the result store confirmed the latest write in time")
+            raise NotConfirmedError(
+                "no replica of the result store confirmed the latest write"
+                f" within {_REPLICA_TIMEOUT_MS / 1000:g} s; the replicas may be down or lagging"
+            )
 
 
 def _read(pipeline: Any, key: bytes, kind: bytes) -> None:

@@ -59,7 +59,8 @@ def check(cluster: Cluster) -> None:
             vault = keystore.password(cluster)
         except PreflightError as error:
             raise PreflightError(
-                "nothing was changed: choose a vault password for the new secrets; the old one is not needed",
+                "nothing was changed: choose a vault password to encrypt the cluster's new CA key and"
+                " passwords; it need not be the previous vault password",
                 next_step=error.next_step,
             ) from None
         vault.encrypt(b"test")  # reads the password's file, or runs its command
@@ -80,13 +81,15 @@ If the vault password was stolen, set a new one first: it encrypts the new secre
 
 
 def take_over(cluster: Cluster, console: Console) -> TakeoverResult:
-    """Restart the cluster with new secrets and its current release, or finish an interrupted takeover.
+    """Replace the cluster's CA and all of its passwords, and restart all services.
+
+    The deployed version of the app does not change. If an earlier run was interrupted, finish that run.
 
     Raises:
         PreflightError, ReleaseError: a host failed a check, or the current release is unavailable or cannot
             be imported. No secret or service was changed.
         DeployError, InterruptedByUserError: a step failed. Services may be stopped until a rerun succeeds.
-        ClusterUnhealthyError: the takeover is complete, but a worker node did not respond to its probes.
+        ClusterUnhealthyError: the secrets were replaced, but a worker node then failed the health check.
     """
     environment = app_environment.load(cluster)
     cluster = addresses.resolved(cluster)
@@ -136,14 +139,15 @@ def _releases(cluster: Cluster) -> Record:
     record = Record.load(cluster)
     if not record.current:
         raise PreflightError(
-            f"nothing was changed: the hosts have no release history of cluster {cluster.name!r}",
+            f"cannot tell which version of the app to restart: the hosts of cluster {cluster.name!r} have"
+            " no release history (the list of past deployments); nothing was changed",
             next_step=f"for a new cluster, run {cluster.make('cluster-up')}; otherwise see {takeover.GUIDE}",
         )
     return record
 
 
 def _placeholders(cluster: Cluster) -> Credentials:
-    """Return throwaway credentials for a trial import of the app, which needs no real password."""
+    """Return random passwords that are used only to check that the hosts can import the app."""
     with tempfile.TemporaryDirectory() as folder:
         users = [one.user for one in cluster.producers]
         return Credentials(secrets.ensure(Path(folder, "passwords"), producers=users), None)

@@ -153,7 +153,10 @@ class Watch:
         self.in_flight.discard(event["uuid"])
 
     def durations(self, node: str, host: HostResources) -> Durations:
-        """Return the run times of the tasks that ``node`` finished while ``host`` was being measured."""
+        """Return run time statistics for the tasks that the worker ``node`` completed on ``host``.
+
+        Only tasks that succeeded between ``host.start`` and ``host.end`` are counted.
+        """
         found = Durations()
         for when, seconds in self.finished.get(f"{node}@{host.name}", ()):
             if host.start <= when <= host.end:
@@ -314,7 +317,11 @@ def _slots(measured: list[tuple[Durations, NodeUse, HostResources]]) -> tuple[in
 
 
 def effects(cluster: Cluster, proposals: list[Proposal]) -> Iterator[str]:
-    """Yield a description of each side effect of applying ``proposals``."""
+    """Yield warnings about applying the recommended worker settings in ``proposals``.
+
+    The warnings name each worker node that would be replaced, and any change to RabbitMQ's
+    `consumer_timeout`.
+    """
     for proposal in proposals:
         resized = proposal.pool in scale.RESIZED_POOLS
         if proposal.prefetch != proposal.better_prefetch or (

@@ -174,7 +174,11 @@ def _early_broker(cluster: Cluster, ready: Prepared, progress: Progress) -> Iter
 
 @contextlib.contextmanager
 def _requiring_tasks(cluster: Cluster, ready: Prepared, old_tasks: dict[str, str | None]) -> Iterator[None]:
-    """Make the playbooks refuse a release that lacks one of ``old_tasks``, before any service changes."""
+    """Make the playbooks in the block fail if the new release drops a task that the current one defines.
+
+    ``old_tasks`` maps the current release's task names to their queues. The check runs before any service is
+    changed.
+    """
     ready.variables["cluster_required_tasks"] = rollout.required_tasks(old_tasks)
     try:
         yield

@@ -183,9 +183,10 @@ def replay(
 
 @contextlib.contextmanager
 def _advising_until(selection: Selection, replayed: Replayed) -> Iterator[None]:
-    """If retrying failed tasks stops partway, add an UNTIL= cutoff time to the error's next step.
+    """If an error interrupts a retry of failed tasks, extend its advice: rerun with `UNTIL=<time>`.
 
-    Without the cutoff, a rerun would also select the tasks that were just retried and failed again.
+    That option selects only the tasks that had failed before this run. Without it, a rerun would also select
+    the tasks that this run retried and that failed again.
     """
     now = datetime.now(UTC)
     until = min(selection.until or now, now).astimezone(UTC)
@@ -246,8 +247,8 @@ def drop(cluster: Cluster, selection: Selection, found: Survey, path: Path, repo
         if not dropped:
             raise
         raise type(error)(
-            f"{error}; {path} has up to {dropped} messages. The messages saved last may be both"
-            " in that file and in the queue",
+            f"{error}; {path} has up to {dropped} messages that were backed up before this error."
+            " The last of them may not have been removed from the queue",
             next_step=error.next_step,
         ) from error
     if interrupted() and dropped < found.matched:

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 FORMAT: Final = "clusterkit messages 1"
 _CHECKSUM, _MESSAGES = "sha256", "messages"
+_USE_INTACT: Final = "use an unmodified copy of the file that make queue-dump or make dlq-drop wrote"
 
 
 @contextlib.contextmanager
@@ -33,7 +34,10 @@ def writing(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise BadInputError(f"cannot write {path}: {error.strerror}") from error
+        raise BadInputError(
+            f"cannot write {path}: {error.strerror}",
+            next_step=f"check the free disk space and the permissions of {path.parent}",
+        ) from error
 
 
 class Writer:
@@ -51,7 +55,10 @@ class Writer:
         except FileExistsError:
             raise BadInputError(f"{path} already exists", next_step="choose another file name") from None
         except OSError as error:
-            raise BadInputError(f"cannot create {path}: {error.strerror}") from error
+            raise BadInputError(
+                f"cannot create {path}: {error.strerror}",
+                next_step="choose a path in a directory that you can write to",
+            ) from error
         self._file: IO[str] = os.fdopen(handle, "w", encoding="utf-8")
         self._write(
             {"format": FORMAT, "cluster": cluster, "queue": queue, "made": datetime.now(UTC).isoformat()}
@@ -118,7 +125,10 @@ def check(path: Path) -> Summary:
         elif _MESSAGES in line:
             end = line[_MESSAGES]
         elif end is not None:
-            raise BadInputError(f"{path}, line {number}: unexpected message after the end marker")
+            raise BadInputError(
+                f"{path}, line {number}: the dump is corrupt: a message follows its closing line",
+                next_step=_USE_INTACT,
+            )
         else:
             count += 1
     if head is None or head.get("format") != FORMAT:
@@ -126,7 +136,9 @@ def check(path: Path) -> Summary:
             f"{path} is not a message dump", next_step="use a file from make queue-dump or make dlq-drop"
         )
     if end not in (None, count):
-        raise BadInputError(f"{path} is corrupt: expected {end} messages, found {count}")
+        raise BadInputError(
+            f"{path} is corrupt: expected {end} messages, found {count}", next_step=_USE_INTACT
+        )
     return Summary(head["cluster"], head["queue"], count, complete=end is not None)
 
 
@@ -151,7 +163,9 @@ def _lines(path: Path) -> Iterator[tuple[int, dict[str, Any]]]:
                     return  # the writer was killed mid-line, so this message is still in its queue
                 yield number, _parse(text, f"{path}, line {number}")
     except OSError as error:
-        raise BadInputError(f"cannot read {path}: {error.strerror}") from error
+        raise BadInputError(
+            f"cannot read {path}: {error.strerror}", next_step="check the path and the file's permissions"
+        ) from error
 
 
 def _parse(text: str, where: str) -> dict[str, Any]:
@@ -159,9 +173,9 @@ def _parse(text: str, where: str) -> dict[str, Any]:
         line = json.loads(text)
         checksum = line.pop(_CHECKSUM)
     except (ValueError, KeyError, AttributeError, TypeError):
-        raise BadInputError(f"{where}: not a valid line of a message dump") from None
+        raise BadInputError(f"{where}: not a valid line of a message dump", next_step=_USE_INTACT) from None
     if checksum != _checksum(line):
-        raise BadInputError(f"{where}: checksum mismatch; the file is corrupt")
+        raise BadInputError(f"{where}: checksum mismatch; the file is corrupt", next_step=_USE_INTACT)
     return dict(line)
 
 

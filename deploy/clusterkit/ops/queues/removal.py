@@ -107,8 +107,8 @@ def _check_not_paused(cluster: Cluster, queue: str, to: str) -> None:
     if pause:
         raise BadInputError(
             f"cannot remove a paused queue; {pause}",
-            next_step=f"removal moves the tasks to queue {to}, so pause that queue if they must not run yet."
-            f" Then run {cluster.make('queue-resume', QUEUE=queue)}, and repeat this command",
+            next_step=f"run {cluster.make('queue-resume', QUEUE=queue)}, then repeat this command."
+            f" The tasks will move to queue {to}: if they must not run yet, pause {to} first",
         )
 
 
@@ -153,7 +153,8 @@ def _wait_until_empty(cluster: Cluster, broker: Broker, queue: str) -> None:
         if time.monotonic() > deadline:
             left = found.ready + found.unacknowledged
             raise BadInputError(
-                f"queue {queue} still has {left} messages and {found.held} undeliverable dead letters",
+                f"queue {queue} was not deleted: it still has {left} messages, plus {found.held}"
+                " dead-lettered messages that the dead-letter queue has not accepted yet",
                 next_step=f"run {cluster.make('cluster-status')} to find the cause, then repeat this command",
             )
         time.sleep(1)

@@ -118,7 +118,8 @@ class Shovel:
                 elif time.monotonic() - moved_at > STATS_TIMEOUT:
                     raise WaitTimeoutError(
                         f"cannot read the remaining messages in {', '.join(left)} on the old cluster;"
-                        " another consumer may be holding them unacknowledged"
+                        " another consumer may be holding them unacknowledged. Stop all consumers"
+                        " of those queues"
                     )
 
     def _empty(self, queues: list[str]) -> int:

@@ -100,7 +100,10 @@ class Certificates:
         )
 
     def line(self) -> str:
-        """Return one line with the earliest certificate expiry, the hosts affected and the CA's expiry."""
+        """Return a summary, such as `valid until DATE (h1, h2); CA valid until DATE`.
+
+        It names the hosts whose certificates expire first, and any servers that were unreachable.
+        """
         expiries = self.expiries()
         parts = []
         if expiries:
@@ -177,7 +180,8 @@ def require(cluster: Cluster) -> None:
     """Raise PreflightError if ``cluster`` does not use TLS, and so has no certificates."""
     if not cluster.tls:
         raise PreflightError(
-            f"cluster {cluster.name!r} is private to this machine and has no certificates",
+            f"cluster {cluster.name!r} has no certificates: it does not use TLS, because it is"
+            " private to this machine (other machines cannot connect)",
             next_step="select a cluster that uses TLS with CLUSTER=NAME",
         )
 

@@ -70,7 +70,10 @@ class Demand:
         return min(math.ceil(hosts * min(self.wait / target_wait - 1, 1)), self.waiting)
 
     def can_spare(self, host: str, target_wait: float) -> bool:
-        """Return whether the other hosts have enough free capacity to take over from ``host``."""
+        """Return whether ``host`` can be removed without overloading the other worker hosts.
+
+        The current wait in the queue must also be well below ``target_wait``, the acceptable wait in seconds.
+        """
         others = sum(slots for name, slots in self.slots.items() if name != host)
         return (
             others > 0 and self.busy <= _SPARE_UTILISATION * others and self.wait <= _SPARE_WAIT * target_wait
@@ -97,7 +100,9 @@ def _unreachable(cluster: Cluster, error: RedisError) -> ClusterUnreachableError
 
 
 def watch(cluster: Cluster) -> list[Demand]:
-    """Measure for 30 s, then return the load on each `worker_nodes` entry that all worker hosts run.
+    """Measure the workers' load for 30 s, and return one `Demand` per `worker_nodes` entry of the inventory.
+
+    Entries that run on only some of the worker hosts are left out.
 
     Raises:
         ClusterUnreachableError: the broker or the result store does not answer.

@@ -60,10 +60,11 @@ class Pair:
 
 
 def pairs_of(host: str, joining: str, queues: str) -> list[Pair]:
-    """Pair each new worker node on ``host`` with the old node that it replaces.
+    """Pair each new worker on ``host`` with the old worker that it replaces.
 
-    ``joining`` is a JSON list of ``{"name": new service, "replaces": old service}``. ``queues`` is a JSON
-    object that maps each worker node's name to its queues.
+    ``joining`` is JSON with their service names: ``[{"name": "worker-cpu.b", "replaces": "worker-cpu"}]``.
+
+    ``queues`` is JSON with the queues of each worker node in the inventory: ``{"cpu": ["cpu", "default"]}``.
     """
     consumed: dict[str, list[str]] = json.loads(queues)
     pairs = []
@@ -76,9 +77,11 @@ def pairs_of(host: str, joining: str, queues: str) -> list[Pair]:
 def wait(app: Celery, pairs: Iterable[Pair], deadline: float = DEADLINE) -> dict[str, str]:
     """Wait up to ``deadline`` seconds for new workers. Return ``{worker: reason}`` for those not ready.
 
-    A worker is ready once it consumes from its queues and has started a task; idle workers are sent test
-    tasks for this purpose. If all of a worker's queues are paused, no task is required. Consuming from a
-    paused queue is an error: the function then returns at once, with only the offending workers.
+    A worker is ready once it consumes its queues and has started a task. Idle workers are sent test tasks. A
+    worker whose queues are all paused need not start a task.
+
+    If a worker does not support pausing but one of its queues is paused, waiting cannot help. The function
+    then returns at once, and lists only such workers.
     """
     pending = {pair.new: pair for pair in pairs}
     reasons = dict.fromkeys(pending, "does not answer")
@@ -151,7 +154,11 @@ def _has_pause(app: Celery, pair: Pair) -> bool:
 
 
 def main(arguments: list[str]) -> int:
-    """Wait for the new worker nodes and return the exit code. The module docstring shows the arguments."""
+    """Wait for a host's new workers. Return the exit code: 0 if all become ready, otherwise 1.
+
+    ``arguments`` are the path of the connection settings file, the host's name, a JSON list of the new and
+    old services, and a JSON object with each worker node's queues.
+    """
     path, *described = arguments
     try:
         app = client.connect(path=Path(path))

@@ -39,8 +39,11 @@ _NOTIFY_TIMEOUT: Final = 30
 class ReleaseHooks:
     """Runs the user's commands from the inventory's `hooks` setting before and after deploying a release.
 
-    ``run`` is a callback that executes the commands (a serialized ``HookOrder``) on a host and returns their
-    output. ``cluster_file`` has the settings with which the commands connect to the broker and result store.
+    Attributes:
+        record: The cluster's release history, which also records the hooks that succeeded.
+        how: The kind of deployment, such as `up` or `rollback`.
+        cluster_file: The settings with which the commands connect to the broker and the result store.
+        run: A function that takes the serialized commands, runs them on a host and returns their output.
     """
 
     cluster: Cluster
@@ -54,18 +57,20 @@ class ReleaseHooks:
 
     @property
     def due(self) -> bool:
-        """Whether to run the release hooks.
+        """Whether this deployment must run the user's hook commands, such as database migrations.
 
-        This is false only during `make cluster-up`, and only if the hooks already ran for this release.
+        `make cluster-up` skips hooks that have already succeeded for this release. For other commands, this
+        property is always true.
         """
         return self.how != "up" or self.record.needs_hooks(self.release, self.cluster.hooks.steps())
 
     @contextlib.contextmanager
     def around(self) -> Iterator[None]:
-        """Run the `before_release` and `after_release` hooks around the block, and record that they ran.
+        """Run the user's `before_release` commands, then the block, then the `after_release` commands.
 
-        A rollback runs only the `notify` hook. The other hooks of an old release could fail on a newer
-        database, and such a failure must not block the rollback.
+        Finally, run the user's `notify` hook to report success or failure. A rollback runs only `notify`,
+        because an old release's commands, such as migrations, could fail and block the rollback. If `due` is
+        false, only the block runs.
 
         Raises:
             ReleaseError: a hook command failed.

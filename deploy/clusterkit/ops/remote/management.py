@@ -131,10 +131,10 @@ class Broker:
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Close the HTTP connections as soon as no background request is still running.
+        """Close the HTTP connections now or, if requests are still running in threads, when the last ends.
 
-        If a socket were closed earlier, a newly opened file could reuse its descriptor, and the request's
-        thread would then read from that file.
+        Closing a socket that a thread still uses is unsafe: the thread could read from an unrelated file that
+        reuses the socket's file descriptor.
         """
         self._close_if_idle()
         for future in self._requests:

@@ -31,7 +31,10 @@ DASHBOARD: Final = "clusterkit-dashboard.json"
 
 
 def expect(cluster: Cluster, store: redis.Redis) -> None:
-    """Save the list of expected workers and TLS servers to the result store, for the metrics exporter."""
+    """Tell the metrics exporter which workers should be running, and which TLS endpoints to check.
+
+    Both lists are written to the result store, where the exporter reads them. Redis errors are ignored.
+    """
     cluster = addresses.resolved(cluster)
     servers = certificates.servers(cluster) if cluster.tls else []
     expected = {

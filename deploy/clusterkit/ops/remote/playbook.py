@@ -85,7 +85,10 @@ class Task(StrEnum):
 
 
 class MissingTasksError(ReleaseError):
-    """The app lacks a required Celery task. ``tasks`` maps the app's task names to their queues."""
+    """A new release was refused because it lacks a Celery task that the deployed release has.
+
+    ``tasks`` maps the new release's task names to their queues.
+    """
 
     def __init__(self, message: str, tasks: dict[str, str | None]) -> None:
         super().__init__(message)
@@ -93,7 +96,10 @@ class MissingTasksError(ReleaseError):
 
 
 class PlaybookError(DeployError):
-    """A playbook failed; ``plays`` is the number of plays or `serial` batches that had started."""
+    """An Ansible playbook failed.
+
+    ``plays`` is the number of plays that had started. A play with `serial` counts once per batch of hosts.
+    """
 
     def __init__(self, message: str, plays: int, *, next_step: str = "") -> None:
         super().__init__(message, next_step=next_step)

@@ -239,10 +239,10 @@ def _obsolete(cluster: Cluster, queues: dict[str, Queue]) -> list[tuple[Problem,
 def _deleted(
     cluster: Cluster, queues: dict[str, Queue], bindings: list[dict[str, Any]]
 ) -> list[tuple[Problem, bool]]:
-    """Return a (problem, stuck) pair for each deleted queue that delayed tasks are still routed to.
+    """Report each deleted queue that delayed tasks are still routed to.
 
-    ``stuck`` is true if a `celery_delayed_*` queue already holds messages that it cannot forward. On RabbitMQ
-    3.10, 32 such messages block all other delayed tasks.
+    Each problem is paired with a flag: whether undeliverable messages are already stuck in a
+    `celery_delayed_*` queue. On RabbitMQ 3.10, 32 stuck messages block all other delayed tasks.
     """
     has_messages = any(queue.held for name, queue in queues.items() if name.startswith("celery_delayed_"))
     return [

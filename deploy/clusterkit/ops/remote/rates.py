@@ -281,8 +281,9 @@ def _sums(samples: Samples, metric: str, label: str) -> dict[str, float]:
 def _increase(now: Samples, before: Samples) -> Samples:
     """Return how much each metric sample changed between two scrapes, leaving out unchanged samples.
 
-    A new counter of a worker counts from 0. However, a worker that is entirely missing from ``before`` is
-    skipped: it may only have missed that scrape, and its lifetime totals would look like a sudden increase.
+    A sample that is missing from ``before`` is taken to have been 0, provided that its worker appears in
+    ``before``. Other new samples are left out: if a worker just missed one scrape, its lifetime totals would
+    look like a sudden increase.
     """
     known = _sums(before, "clusterkit_worker_slots", "worker").keys()
     grown: Samples = defaultdict(dict)

@@ -22,8 +22,8 @@ _OVERDUE: Final = timedelta(minutes=5)
 def check(cluster: Cluster, store: Any) -> list[Problem]:
     """Return problems for periodic tasks that are overdue, or whose last run time is in the future.
 
-    Times are compared with this machine's clock. Overdue tasks are reported only if no scheduler is active.
-    An active scheduler skips a task only on purpose: the task is disabled or past its starting deadline.
+    Times are compared with this machine's clock. While a scheduler is active, overdue tasks are not reported,
+    because the scheduler has skipped them on purpose: they are disabled, or too late to be started.
 
     Raises:
         redis.exceptions.RedisError: ``store`` does not answer.

@@ -51,7 +51,10 @@ _EXITED: Final = {"STOPPED", "EXITED", "FATAL", "UNKNOWN"}
 
 @dataclass(frozen=True)
 class _Service:
-    """A service on a host. ``mark`` is "retired" if the service was replaced by a newer instance."""
+    """The state of one service on a host, such as a worker node.
+
+    ``mark`` is "retired" if this instance of the service is being shut down or has been replaced.
+    """
 
     set_name: str
     name: str

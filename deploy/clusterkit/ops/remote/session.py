@@ -52,7 +52,10 @@ def query(cluster: Cluster, name: str, variables: dict[str, Any]) -> playbook.Ou
 
 
 def services(cluster: Cluster) -> tuple[ServiceStatus, ...]:
-    """Return the services of all hosts. An unreachable host is listed as a single service named "host"."""
+    """Return the status of every service on every host.
+
+    The services of an unreachable host are unknown, so it gets one placeholder entry with the name "host".
+    """
     return _hosts(cluster, _HOST_TIMEOUT).services
 
 

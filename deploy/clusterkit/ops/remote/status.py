@@ -238,7 +238,9 @@ def _query_contents(broker: Broker, brokers: Future[Any]) -> Contents:
 
 
 def _query_store(cluster: Cluster, store: Redis) -> _Store:
-    """Query the result store and test a write: a full store still replies, but tasks cannot finish.
+    """Return the result store's status, including whether the store accepts writes.
+
+    A store that is out of memory still answers reads, but tasks cannot save their results.
 
     Raises:
         ClusterUnreachableError: the result store does not answer.
@@ -298,7 +300,10 @@ def nodes(
             active = (alive.active() or {}) if stats else {}
             connection.release()
     except (OperationalError, *connection.connection_errors, *connection.channel_errors) as error:
-        raise ClusterUnreachableError(f"cannot query the worker nodes: {error}") from error
+        raise ClusterUnreachableError(
+            f"cannot query the worker nodes: {error}",
+            next_step="check that the broker is running and reachable from this machine",
+        ) from error
     finally:
         connection.collect()  # closes it in any state, without blocking
     replies = [

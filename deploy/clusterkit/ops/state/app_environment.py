@@ -42,7 +42,7 @@ class AppEnvironment:
     """Values of the secrets under `alerts` in the inventory, by key. The app's services do not get them."""
 
     def to_ansible(self) -> dict[str, str]:
-        """Return each service's variables packed into one string, as the Ansible roles expect."""
+        """Return service name -> its environment variables as Base64-encoded JSON, for the Ansible roles."""
         return {service: packed(variables) for service, variables in self.services.items()}
 
 

@@ -61,9 +61,10 @@ class Store:
         return _digest(index)
 
     def replicate(self, indexes: Collection[str]) -> dict[str, str]:
-        """Upload the chunks that each host lacks. Return host -> error message for the hosts that failed.
+        """Copy release archives to every host, uploading only the parts that the host does not have yet.
 
-        ``indexes`` identifies the release archives, by the digests that `add` returns.
+        ``indexes`` has one digest per archive, as returned by `add`. Return the error message of each host
+        whose upload failed, by host name.
         """
         pool = ThreadPoolExecutor()
         try:
@@ -75,8 +76,10 @@ class Store:
     def download(self, index: str, archive: Path) -> None:
         """Download a release archive from the hosts, and write it atomically to the path ``archive``.
 
-        ``index`` is the digest that `add` returned. Raise `LinkError` if no host has an intact copy of a
-        chunk.
+        ``index`` is the digest that identifies the archive, as returned by `add`.
+
+        Raises:
+            LinkError: part of the archive is missing or corrupt on every reachable host.
         """
         archive.parent.mkdir(parents=True, exist_ok=True)
         members = TypeAdapter(dict[str, list[Digest]]).validate_json(self._get(index))
@@ -110,7 +113,7 @@ class Store:
                 chunk = base64.b64decode(link.request("get", digest).result())
                 if _digest(chunk) == digest:
                     return chunk
-        raise LinkError("no reachable host has an intact copy")
+        raise LinkError("no reachable host has an intact copy of the release archive")
 
 
 def _digest(content: bytes) -> str:

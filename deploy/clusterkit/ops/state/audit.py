@@ -201,9 +201,9 @@ def merge(cluster: Cluster, others: Iterable[str]) -> None:
 
 
 def record_killed(cluster: Cluster, earlier: AuditEntry | None) -> None:
-    """Add a "killed" entry to the audit log for a command that ended without logging its outcome.
+    """Add a "killed" entry to the audit log if the previous command died without writing its own entry.
 
-    ``earlier`` describes the previous holder of the cluster lock. Do nothing if the log has its outcome.
+    ``earlier`` describes the last command that held the cluster lock, if any.
     """
     if earlier:
         logged = (AuditEntry.from_json(line) for line in lines(cluster) if earlier.since in line)

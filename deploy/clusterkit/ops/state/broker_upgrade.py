@@ -1,6 +1,7 @@
-"""The saved progress of a RabbitMQ upgrade in which all brokers stop at once.
+"""Save the progress of a RabbitMQ upgrade that stops all brokers at once, so that it can be resumed.
 
-Until the upgrade finishes, clients may be blocked and no other command may start a broker.
+While the upgrade is unfinished, clients may be unable to connect, and only the upgrade command may start a
+broker.
 """
 
 from __future__ import annotations
@@ -69,7 +70,8 @@ class BrokerUpgrade:
         except (ValueError, TypeError, KeyError) as error:
             raise PreflightError(
                 f"cannot read the progress of the broker upgrade from {_path(cluster)}: {error}",
-                next_step="repair the file; docs/howto/brokers.md describes the stages",
+                next_step="correct the JSON in that file, then run"
+                f" `{cluster.make('broker-upgrade')}` to resume the upgrade",
             ) from error
 
     def at(self, cluster: Cluster, stage: Stage, held: Holdings | None = None) -> Self:

@@ -29,7 +29,10 @@ class DevProcess:
 
 @dataclass(frozen=True)
 class DevSession:
-    """A run of `make dev`: the app's source folder, and the processes that replace the deployed services."""
+    """A running `make dev`, which runs the app directly from the folder ``source``.
+
+    ``processes`` run in place of the deployed services named in ``replaced``. ``owner`` is the command's PID.
+    """
 
     source: str
     replaced: list[str]
@@ -57,5 +60,5 @@ def load(cluster: Cluster) -> DevSession | None:
 
 
 def remove(cluster: Cluster) -> None:
-    """Delete the record of the session."""
+    """Delete the state file that lists the processes of a running `make dev`."""
     (cluster.state_dir / _FILE).unlink(missing_ok=True)

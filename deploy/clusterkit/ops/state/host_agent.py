@@ -29,7 +29,10 @@ def line_key(line: str) -> str:
 
 
 class Agent:
-    """Handles the control machine's requests for this host's cluster lock, state and release archives.
+    """Runs on a host and gives the control machine access to the deployment data stored there.
+
+    That data is the deployment state (such as the release history), the release archives, the audit log, and
+    the lock that keeps two commands from changing the cluster at once.
 
     ``root`` is the file system's root, ``name`` the cluster's name, and ``home`` its installation directory.
     """
@@ -57,10 +60,11 @@ class Agent:
         }
 
     def lock(self, holder: str, epoch: int) -> bool:
-        """Acquire or keep this host's cluster lock, without blocking; return whether this session has it.
+        """Try to acquire the cluster lock on this host, without blocking. Return whether the caller has it.
 
-        ``holder`` describes the calling command, in JSON. ``epoch`` is 0 at first, and later the command's
-        sequence number among lock holders. The lock is refused if a later holder has written to this host.
+        ``holder`` is a JSON description of the calling command. Commands are numbered in the order in which
+        they get the lock, and ``epoch`` is the caller's number, or 0 if it has none yet. A caller that has a
+        number is refused if a command with a higher number has since written to this host.
         """
         if self._lock is not None:
             return True
@@ -100,10 +104,11 @@ class Agent:
             os.fsync(file.fileno())
 
     def missing(self, indexes: list[str]) -> list[str]:
-        """Return the digests of the release archive chunks that this host lacks.
+        """Return the digests of the chunks that this host needs to complete the given release archives.
 
-        ``indexes`` has the digest of each archive's index, a chunk that lists the archive's other chunks. If
-        an index is missing, upload it and call this method again.
+        An archive is stored as data chunks plus an index chunk that lists them. ``indexes`` identifies the
+        archives by the digests of their index chunks. The host cannot name an archive's data chunks until it
+        has the index, so upload any missing index and call this method again.
         """
         return sorted(one for one in self._needed(indexes) if not (self._chunks / one).exists())
 
@@ -111,7 +116,10 @@ class Agent:
         """Store a base64 chunk of a release archive under its SHA-256 digest. Needs the cluster lock."""
         disk = os.statvfs(self._folder)
         if disk.f_bavail * disk.f_frsize < _RESERVE:
-            raise OSError(f"less than 1 GiB is free in {self._folder}")
+            raise OSError(
+                f"cannot store the release: less than 1 GiB is free in {self._folder};"
+                " free some disk space on this host"
+            )
         chunk = base64.b64decode(content)
         self._replace(self._chunks / hashlib.sha256(chunk).hexdigest(), chunk)
 
@@ -151,7 +159,7 @@ class Agent:
 
     def _require_lock(self) -> None:
         if self._lock is None:
-            raise OSError("this command does not hold the host's lock")
+            raise OSError("write refused: this command does not hold the cluster lock on this host")
 
     def _replace(self, path: Path, content: bytes) -> None:
         self._require_lock()

@@ -86,7 +86,10 @@ class Link:
             try:
                 self._session, self._used = _Session(self._command), now()
             except OSError as error:
-                raise LinkError(f"cannot run {self._command[0]}: {error.strerror}") from None
+                raise LinkError(
+                    f"cannot run {self._command[0]}: {error.strerror}; check that it is installed"
+                    " on this machine"
+                ) from None
             with contextlib.suppress(OSError):  # the first call reports why
                 self._session.send(program)
 
@@ -144,7 +147,7 @@ class _Session:
         while line := self._replies.readline(_MAX_REPLY_BYTES):
             if line.startswith(host_agent.REPLY):
                 return json.loads(line.removeprefix(host_agent.REPLY))
-        raise ConnectionError("the connection was closed")
+        raise ConnectionError("the SSH connection was closed before the host replied")
 
     def close(self) -> str:
         """Stop the SSH process, and return its error output."""

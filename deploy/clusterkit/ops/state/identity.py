@@ -3,8 +3,8 @@
 Comparing cluster names is not enough, because another checkout or inventory can use the same name.
 
 - The state records the folder of its inventory.
-- Hosts are identified by their certificate authority (CA), which is installed on every host.
-- A single-machine cluster has no CA. The broker's Erlang cookie identifies its data directory.
+- Each cluster has its own certificate authority (CA). A host with another CA belongs to another cluster.
+- A single-machine cluster has no CA. The Erlang cookie in its data directory must match the state's cookie.
 """
 
 from __future__ import annotations
@@ -45,15 +45,17 @@ def check_inventory(cluster: Cluster) -> None:
         raise PreflightError(
             f"cluster {cluster.name!r} was deployed from the inventory {cluster.root / owner},"
             f" not from {cluster.directory}; nothing was changed",
-            next_step="for a second cluster, use another inventory folder name; if the inventory was moved:"
+            next_step="to deploy a second cluster, give its inventory folder another name."
+            " If you only moved the inventory, delete the record of its old location:"
             f" rm {quote(str(record))}",
         )
 
 
 def claim(cluster: Cluster, *, state_only: bool = False) -> None:
-    """Record that the cluster's state directory belongs to this inventory. Needs the cluster lock.
+    """Record that the cluster's state directory belongs to this inventory. The caller must hold the lock.
 
-    Unless ``state_only`` is set, also check that this checkout created a single-machine cluster's data.
+    For a single-machine cluster, first check that the data directory (`home`) does not hold another
+    checkout's cluster. ``state_only`` skips that check.
 
     Raises:
         PreflightError: the state directory or the data directory belongs to another inventory or checkout.
@@ -106,9 +108,9 @@ def check_hosts(cluster: Cluster, host_cas: Mapping[str, str]) -> None:
 
 
 def accepts(cluster: Cluster, host_ca: str) -> bool:
-    """Return whether a host with the CA certificate ``host_ca`` (PEM) may be treated as part of ``cluster``.
+    """Return whether a host's CA certificate ``host_ca`` (PEM) is a current or former CA of ``cluster``.
 
-    Return False only if the hosts are not yet verified and this host has a CA that is unknown locally.
+    Also return True if the host has no CA yet, or if no check is needed (see `needs_host_check`).
     """
     pki, found = cluster.state_dir / "pki", _digests(host_ca)
     known = {*_read(pki / _CA_DIGESTS_FILE).split(), *_digests(_read(pki / "ca.pem"))}

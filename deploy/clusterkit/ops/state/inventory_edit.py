@@ -87,5 +87,7 @@ def _reloaded(cluster: Cluster, node: str, key: str, value: int) -> Cluster:
     changed = loader.load(cluster.directory, cluster.root)
     actual = next(getattr(one, key) for one in changed.worker_nodes if one.name == node)
     if actual != value:
-        raise InventoryError(f"after the edit, {key} is {actual}, not {value}")
+        raise InventoryError(
+            f"`{key}: {value}` was written, but the reloaded inventory has `{key}: {actual}`"
+        )
     return drain_marks.without(changed)

@@ -75,9 +75,9 @@ class _Sealed:
 
 @dataclass(frozen=True)
 class Section:
-    """The passwords or the certificates of a cluster that keeps its secrets in `vault.yml`.
+    """One part of a cluster's encrypted `vault.yml`: either the passwords or the certificates.
 
-    It has the same interface as `SecretFile`.
+    Call `opened` to read or change that part.
     """
 
     cluster: Cluster
@@ -180,10 +180,11 @@ def last_change(cluster: Cluster) -> float:
 
 
 def refresh(cluster: Cluster) -> bool:
-    """Update the local connection settings and CA certificates from the hosts' encrypted copy.
+    """Update this clone's connection files and CA certificates with other operators' changes.
 
-    Call `shared.pull` first to download that copy. Return whether any file changed. Do nothing unless the
-    cluster keeps its secrets in `vault.yml`.
+    The hosts store the newest versions in an encrypted file, which the caller must first download with
+    `shared.pull`. Return whether any local file changed. Do nothing unless the cluster keeps its secrets in
+    `vault.yml`.
 
     Raises:
         PreflightError: the vault file is missing, outdated or damaged, or its password is missing or wrong.
@@ -196,9 +197,10 @@ def refresh(cluster: Cluster) -> bool:
 
 @contextlib.contextmanager
 def publishing(cluster: Cluster) -> Iterator[None]:
-    """After the block, upload the clients' connection settings to the hosts, encrypted, for other operators.
+    """Upload the client connection files that the ``with`` block writes, so that other operators get them.
 
-    Do nothing unless the cluster keeps its secrets in `vault.yml` and this command holds the cluster lock.
+    The files are stored on the hosts, encrypted. Nothing is uploaded unless the cluster keeps its secrets in
+    `vault.yml` and this command holds the cluster lock.
     """
     if not (cluster.state_dir in _pushers and is_shared(cluster) and has_secrets(cluster)):
         yield
@@ -210,9 +212,10 @@ def publishing(cluster: Cluster) -> Iterator[None]:
 
 @contextlib.contextmanager
 def writable(cluster: Cluster, push: Callable[[], None]) -> Iterator[None]:
-    """Allow writes to `vault.yml` during the block; then remind the operator to commit any change.
+    """Allow changes to the secrets file `vault.yml` inside the ``with`` block.
 
-    The caller must hold the cluster lock. ``push`` uploads the deployment state to the hosts, or raises.
+    On exit, print a reminder to commit the file if it changed. The caller must hold the cluster lock.
+    ``push`` is the function that uploads changed secrets to the hosts. It must raise if the upload fails.
     """
     path = path_of(cluster)
     before = _bytes_of(path)
@@ -264,9 +267,10 @@ def share(cluster: Cluster) -> None:
 
 
 def reset(cluster: Cluster) -> None:
-    """Discard the passwords and the CA without reading them. The caller must hold the cluster lock.
+    """Delete the cluster's passwords and CA, even if they are unreadable, so that new ones can be generated.
 
-    If a vault password is set, write a new, empty `vault.yml`. Older copies of that file then stop working.
+    If a vault password is set, also write a new, empty `vault.yml`. Other clones then need the new file to
+    operate the cluster. The caller must hold the cluster lock.
 
     Raises:
         PreflightError: the password for `vault.yml` is missing or unusable; nothing was changed.
@@ -311,8 +315,9 @@ def refuse_new_password_in_ci(cluster: Cluster) -> None:
         raise PreflightError(
             f"a CI job cannot write a new password to {path_of(cluster)}: the change would be lost with the"
             " runner, and every clone would be out of date",
-            next_step=f"run {cluster.make('cluster-share')} (or the rotation) on your machine with this"
-            f" version of clusterkit, then commit {VAULT_FILE}",
+            next_step=f"run {cluster.make('cluster-share')} on your machine with the same clusterkit"
+            f" version as the job, then commit {VAULT_FILE}. If the job was rotating a password,"
+            " run its command on your machine instead",
         )
 
 
@@ -352,8 +357,9 @@ def _migrate(cluster: Cluster) -> None:
         if earlier["passwords"].get("erlang_cookie") != passwords.get("erlang_cookie"):
             raise PreflightError(
                 f"{path} and {cluster.state_dir / PASSWORDS_FILE} hold the secrets of different clusters",
-                next_step=f"keep the file whose erlang_cookie matches {cluster.home}/rabbitmq/.erlang.cookie"
-                " on a broker, and move the other file away. `ansible-vault view` shows an encrypted file",
+                next_step=f"read {cluster.home}/rabbitmq/.erlang.cookie on a broker host, and compare it"
+                " with erlang_cookie in both files (use `ansible-vault view` if a file is encrypted)."
+                " Move the file that does not match out of the project, then run the command again",
             )
         # A host may have received the interrupted run's `sealed`, which only this key can read.
         content |= {"key": earlier["key"], "revision": earlier["revision"] + 1}
@@ -365,7 +371,7 @@ def _read_private(path: Path) -> dict[str, Any]:
     store = SecretFile(path, "a cluster's secrets")
     with store.opened() as file:
         if not file.content:
-            raise store.damaged("it does not exist")
+            raise store.damaged("the file is missing or empty")
         return dict(file.content)
 
 
@@ -411,7 +417,8 @@ def _read_vault(cluster: Cluster) -> dict[str, Any]:
     if b"<<<<<<<" in stored:
         raise PreflightError(
             f"{path} has a merge conflict",
-            next_step=f"keep either version, then get the current one with {cluster.make('cluster-share')}",
+            next_step=f"resolve the conflict with either side, then run {cluster.make('cluster-share')}"
+            " to restore the newest version from the hosts",
         )
     if not stored.startswith(vault.ENCRYPTED):
         raise PreflightError(

@@ -1,9 +1,11 @@
 """The cluster lock: only one command at a time may change a cluster. Each such command is audit-logged.
 
-An flock in the state directory excludes other commands of this checkout. A cluster on remote hosts is also
-locked on those hosts (`shared.locked`). Both locks are released when their holder exits; if the holder is
-killed during a playbook, they are held until the playbook stops. The lock file contains the holder's audit
-entry.
+A file lock (flock) in the project's state directory keeps out other commands on this machine. The file also
+records which command holds it. A cluster on remote hosts is locked on those hosts too, which keeps out
+commands from other machines.
+
+Both locks are released when the command exits. If the command is killed while a playbook runs, they are
+released once the playbook has stopped.
 """
 
 from __future__ import annotations
@@ -64,9 +66,11 @@ def cluster_lock(
 ) -> Iterator[AuditEntry]:
     """Hold the cluster's lock during the block, and append the command to the audit log afterwards.
 
-    Yield the audit entry, so that the command can add to it. The lock is re-entrant: nested calls share one
-    entry. ``state_only`` skips the checks that the cluster's data and vault file belong to this checkout.
-    ``local_only`` does not lock the hosts, for a step that changes only this checkout.
+    Yield the audit log entry, so that the command can add to it. Nested calls share the lock and the entry.
+
+    ``state_only`` skips the checks that the cluster's data directory and encrypted secrets belong to this
+    copy of the project. ``local_only`` takes the lock only on this machine, not on the cluster's hosts; use
+    it for a step that changes only local files.
 
     Raises:
         LockedError: another command holds the lock.
@@ -156,17 +160,20 @@ def _is_running(pid: int) -> bool:
 
 @contextlib.contextmanager
 def descriptors() -> Iterator[tuple[int, ...]]:
-    """Yield the cluster lock's file descriptors, if it is held. A child that inherits them shares it."""
+    """Yield the file descriptors that hold the cluster lock, or () if this command does not hold the lock.
+
+    Pass them to a child process to keep the cluster locked even if this process dies.
+    """
     with shared.descriptors() as sessions:
         yield (*_descriptors.get(), *sessions)
 
 
 @contextlib.contextmanager
 def audited(cluster: Cluster) -> Iterator[None]:
-    """Append the command to the audit log without taking the lock; for commands that only move messages.
+    """Append the command to the audit log after the block, without taking the cluster lock.
 
-    A release or a drain can hold the lock for hours. Moving messages must not wait for that lock or
-    block other commands. If the command is killed, no audit entry is written.
+    Use this for commands such as pausing a queue or replaying dead letters. They must not wait for a release
+    or a drain, which can hold the lock for hours. If the command is killed, no audit entry is written.
     """
     try:
         with _audited(cluster, _this_command()):

@@ -98,7 +98,9 @@ class Certificate:
         """Return the parsed private key."""
         key = serialization.load_pem_private_key(self.key.encode(), password=None)
         if not isinstance(key, ec.EllipticCurvePrivateKey):
-            raise TypeError("the private key is not an elliptic curve key")
+            raise TypeError(
+                "the certificate's private key has an unsupported type: expected an elliptic curve key"
+            )
         return key
 
 
@@ -184,10 +186,10 @@ def stored(directory: Location) -> Pki:
 def rotate(
     directory: Location, identities: Mapping[str, Identity], *, ca: bool = False, now: datetime | None = None
 ) -> Pki:
-    """Reissue every host's certificate with a new key or, with ``ca``, start a CA rotation.
+    """Give every host a new certificate and key. If ``ca`` is true, start or resume replacing the CA.
 
-    An unfinished CA rotation is resumed. If the old CA has expired, the new CA issues certificates at once,
-    without first being distributed to the hosts. Raises the same errors as ``ensure``.
+    Normally, a new CA signs certificates only after all hosts trust it (see `advance`). If the old CA has
+    expired, the new CA signs them immediately. Raises the same errors as `ensure`.
     """
     return _change(_ca_rotated if ca else _certificates_rotated, directory, identities, now)
 
@@ -226,7 +228,10 @@ def advance(
 
 @dataclass(frozen=True)
 class _State:
-    """The content of `pki.yml`; ``ca`` is the issuing CA."""
+    """A cluster's saved CAs and host certificates, and the current ``step`` of any CA rotation.
+
+    ``ca`` is the CA that signs new certificates.
+    """
 
     step: Step
     ca: Certificate
@@ -239,7 +244,11 @@ class _State:
         return self.ca.certificate + (self.other.certificate if self.other else "")
 
     def next(self) -> _State:
-        """Return the state at the next step of a CA rotation. The old CA's key is dropped once unused."""
+        """Return the state after one more step of a CA rotation.
+
+        The steps are "trust" (hosts trust both CAs), "issue" (the new CA signs all certificates), "drop"
+        (hosts stop trusting the old CA) and "settled" (the rotation is complete).
+        """
         if self.step == "trust" and self.other:
             return _State("issue", self.other, Certificate(self.ca.certificate))
         return replace(self, step="drop" if self.step == "issue" else "settled", other=None)
@@ -263,7 +272,10 @@ def _change(
     identities: Mapping[str, Identity],
     now: datetime | None,
 ) -> Pki:
-    """Apply ``change`` to the stored state, issue missing certificates and save, atomically under a lock."""
+    """Load the CA and the host certificates, apply ``change`` to them, and save the result.
+
+    Missing host certificates are issued before saving. The whole update is atomic and holds a lock.
+    """
     now = (now or datetime.now(UTC)).replace(microsecond=0)
     storage = store(directory)
     ca_path = _ca_path(directory)
@@ -305,9 +317,9 @@ def _read(content: Mapping[str, Any], store: SecretFile | keystore.Section) -> _
     step: Any = content.get("step")
     other, hosts = content.get("other"), content.get("hosts")
     if step not in get_args(Step) or (other is not None) != (step in {"trust", "issue"}):
-        raise store.damaged("`step` is invalid, or does not match the stored CAs")
+        raise store.damaged("the CA rotation's saved `step` is invalid, or does not match the stored CAs")
     if not isinstance(hosts, dict):
-        raise store.damaged("hosts is not a mapping")
+        raise store.damaged("the value of hosts is not a mapping of host names to certificates")
     return _State(
         step,
         _certificate(content.get(_CA_FIELD), "the CA", store),
@@ -325,7 +337,9 @@ def _certificate(
         matches = not key or certificate.private_key().public_key() == public
     except (LookupError, TypeError, AttributeError, ValueError, UnsupportedAlgorithm):
         # Drop the library's error, which may quote the file.
-        raise store.damaged(f"certificate or key of {name} cannot be read") from None
+        raise store.damaged(
+            f"the TLS certificate or key of {name} cannot be read: it is missing or invalid"
+        ) from None
     if not matches:
         raise store.damaged(f"the key of {name} does not match its certificate")
     return certificate

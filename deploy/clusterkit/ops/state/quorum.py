@@ -262,9 +262,9 @@ class Heartbeat:
 
     @contextlib.contextmanager
     def outage(self) -> Iterator[None]:
-        """Keep the cluster lock during the block even if hosts become unreachable.
+        """Tolerate failed renewals of the cluster lock during a block that takes hosts down on purpose.
 
-        The lock then counts as lost only if another command takes it.
+        The command is then interrupted only if another command takes the lock.
         """
         self._outage = True
         try:

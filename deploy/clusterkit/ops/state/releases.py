@@ -27,11 +27,15 @@ _MAX_ENTRIES: Final = 100
 
 @dataclass(frozen=True)
 class ReleaseEntry:
-    """One deployed release. ``source`` is what it was built from; ``tasks`` maps task names to queues.
+    """One deployment of a release, as recorded in the release history.
 
-    ``complete`` means that the release reached every host. ``pinned`` means that `cluster-up` keeps the
-    release instead of rebuilding the app. Rollbacks are pinned, and so are releases built from a source
-    other than the inventory's `app_source`. ``hooks`` is None until all hook commands have succeeded.
+    Attributes:
+        source: The location of the code that the release was built from.
+        tasks: The queue of each task, by task name.
+        pinned: Whether `cluster-up` keeps this release instead of rebuilding the app. True after a rollback,
+            or if ``source`` is not the inventory's `app_source`.
+        complete: Whether the release reached every host.
+        hooks: The `before_release` and `after_release` commands that ran, or None until all have succeeded.
     """
 
     id: str
@@ -100,7 +104,10 @@ class Record:
         return None if current.how == "release" and current.source == cluster.app_source else current
 
     def previous(self) -> ReleaseEntry | None:
-        """Return the rollback target: the latest fully deployed release other than the newest release."""
+        """Return the release that a rollback would restore, or None if there is none.
+
+        Search the history backwards for a release that reached all hosts, skipping the one deployed last.
+        """
         newest = self.entries[-1].id if self.entries else ""
         return next(
             (entry for entry in reversed(self.entries) if entry.complete and entry.id != newest), None
@@ -125,7 +132,10 @@ class Record:
         return all(entry.id != release_id for entry in self.entries if entry.complete)
 
     def needs_hooks(self, release_id: str, hooks: list[str]) -> bool:
-        """Return whether ``hooks`` must run: the release or hook list is new, or the last hook run failed."""
+        """Return whether deploying ``release_id`` must run ``hooks``, the pre- and post-release commands.
+
+        They are skipped only if ``release_id`` is the current release and the same commands succeeded for it.
+        """
         return not self.current or (self.current.id, self.current.hooks) != (release_id, hooks)
 
     def record_hooks(self, hooks: list[str]) -> None:
@@ -133,7 +143,7 @@ class Record:
         self._write([*self.entries[:-1], replace(self.entries[-1], hooks=hooks)])
 
     def restore(self) -> None:
-        """Overwrite the history file with this object's entries, undoing changes made since `load`."""
+        """Write the in-memory history to disk, discarding changes that other code has made to the file."""
         self._write(self.entries)
 
     def abandon(self) -> None:
@@ -141,9 +151,9 @@ class Record:
         self._write(self._before)
 
     def deployed(self, release_id: str, how: How, source: str, tasks: dict[str, str | None]) -> None:
-        """Record that all hosts run this release.
+        """Record that all hosts run release ``release_id``.
 
-        If a rollback had pinned the release, unpin it, so that later deployments build the app again.
+        After a rollback, `cluster-up` stops rebuilding the app from source. This call makes it rebuild again.
         """
         known = self.current if not self.unfinished else None
         if known and (known.id, known.pinned) == (release_id, False):
@@ -152,13 +162,16 @@ class Record:
         self._write([*self.entries, new_entry(release_id, how, source, tasks)])
 
     def discard_unfinished(self) -> None:
-        """Discard an unfinished rollout, after all hosts have returned to the current release."""
+        """Remove the newest release from the history if it reached only some hosts.
+
+        Call this once all hosts are running the last fully deployed release again.
+        """
         if self.unfinished:
             self._drop_unfinished()
             self._write(self.entries)
 
     def update_tasks(self, tasks: dict[str, str | None]) -> None:
-        """Update the newest release's task names, which can change with the inventory's settings."""
+        """Replace the task name -> queue mapping of the newest history entry with ``tasks``."""
         if self.entries and self.entries[-1].tasks != tasks:
             self._write([*self.entries[:-1], replace(self.entries[-1], tasks=tasks)])
 

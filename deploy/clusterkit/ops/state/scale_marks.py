@@ -1,7 +1,7 @@
 """Record the concurrency that `cluster scale` set, so that deploying an older inventory does not undo it.
 
-For each worker node, `scale.json` has the new concurrency and the earlier values. If an inventory still has
-an earlier value, the new concurrency is used instead. Callers must hold the cluster lock.
+For example, after a worker node is scaled from 4 to 8, `scale.json` records that 8 replaces 4. An inventory
+that still says 4 is then loaded as if it said 8. Callers must hold the cluster lock.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ if TYPE_CHECKING:
 def set_concurrency(cluster: Cluster, node: str, size: int) -> Cluster:
     """Set the concurrency of worker node ``node`` in the inventory, and return the reloaded cluster.
 
-    The value is also stored on the hosts, so that an operator with an older inventory does not undo it.
+    The change is also recorded on the hosts. If a colleague later deploys a copy of the inventory that still
+    has the old concurrency, the node keeps the new concurrency.
 
     Raises:
         InventoryError: the inventory could not be edited; nothing was changed.
@@ -40,7 +41,11 @@ def set_concurrency(cluster: Cluster, node: str, size: int) -> Cluster:
 
 
 def forget_replaced(cluster: Cluster) -> None:
-    """Forget each concurrency saved by `cluster scale` that differs from the value now in ``cluster``."""
+    """Delete the concurrency overrides of `cluster scale` that no longer apply.
+
+    An override no longer applies once the inventory gives its worker node a new concurrency, or no longer has
+    that node.
+    """
     sizes = {node.name: node.concurrency for node in cluster.worker_nodes}
     marks = loader.scale_marks(cluster.state_dir)
     kept = {node: mark for node, mark in marks.items() if sizes.get(node) == mark["concurrency"]}

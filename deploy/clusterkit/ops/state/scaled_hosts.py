@@ -35,7 +35,7 @@ def addresses(cluster: Cluster) -> dict[str, str]:
 
 
 def write(cluster: Cluster, hosts: Mapping[str, str]) -> None:
-    """Write ``hosts`` (name -> address) to the inventory as the complete list of added hosts."""
+    """Replace the inventory's list of autoscaled hosts with ``hosts`` (name -> address)."""
     file = cluster.directory / SCALED_FILE
     group = {"workers": {"hosts": {host: {"ansible_host": address} for host, address in hosts.items()}}}
     if hosts:
@@ -56,7 +56,8 @@ def unfinished(cluster: Cluster) -> list[str]:
 def start(cluster: Cluster, hosts: Iterable[str]) -> None:
     """Record that the autoscaler has started to add or remove ``hosts``.
 
-    If `finish` is never called for them, a later autoscaler run destroys their machines.
+    Call `finish` afterwards. Otherwise the next autoscaler run treats these hosts as leftovers of an
+    interrupted run, and destroys them.
     """
     write_private(_unfinished(cluster), "\n".join(dict.fromkeys([*unfinished(cluster), *hosts])).encode())
     shared.push(cluster)

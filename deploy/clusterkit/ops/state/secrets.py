@@ -78,9 +78,10 @@ def store(cluster: Cluster) -> SecretFile | keystore.Section:
 
 
 def forget(cluster: Cluster, *users: str) -> None:
-    """Delete the passwords of the producers named in ``users``, and of producers not in the inventory.
+    """Delete the stored broker and result store passwords of ``users``, so that new ones are generated.
 
-    A producer that is added again gets a new password, so copies of its old password do not work.
+    Every call also deletes the passwords of producers that were removed from the inventory. If such a
+    producer is added again, its old password therefore does not work.
     """
     if users:  # a rotation must fail before it deletes the old password
         keystore.refuse_new_password_in_ci(cluster)
@@ -127,9 +128,10 @@ def _ensure(store: SecretFile | keystore.Section, producers: Collection[str]) ->
 
 
 def _migrated(content: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert stored passwords from the old format (one per service) to the current one (one per user).
+    """Convert the ``content`` of an old secrets file, in which Flower and Redis each had a single password.
 
-    Flower's old password goes to its `admin` user. The result store's old password is discarded.
+    Both now have a password per user. Flower's old password becomes that of its `admin` user. The old Redis
+    password is discarded.
     """
     upgraded = dict(content)
     if isinstance(content.get("flower"), str):

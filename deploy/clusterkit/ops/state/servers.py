@@ -52,10 +52,10 @@ class Servers:
 
     @classmethod
     def load(cls, cluster: Cluster) -> Self | None:
-        """Return the cluster's conda-forge servers, or None if it uses the operating system's packages.
+        """Return the conda environment that provides the cluster's RabbitMQ and Valkey, if there is one.
 
         Raises:
-            PreflightError: the record cannot be read.
+            PreflightError: `servers.json` in the cluster's data directory cannot be read.
         """
         if cluster.service_backend != "supervisor":
             return None
@@ -72,7 +72,7 @@ class Servers:
             ) from error
 
     def save(self, cluster: Cluster) -> None:
-        """Record that ``cluster`` runs these servers.
+        """Record in `servers.json` that ``cluster`` runs RabbitMQ and Valkey from this conda environment.
 
         Raises:
             PreflightError: the cluster's data directory is not writable.
@@ -107,7 +107,10 @@ def system_programs() -> dict[str, str]:
 
 
 def programs(cluster: Cluster) -> dict[str, str]:
-    """Return a single-machine cluster's RabbitMQ and Valkey executables by package name; otherwise {}."""
+    """Return the paths of the RabbitMQ and Valkey executables that ``cluster`` runs, by package name.
+
+    Return {} for a cluster on remote hosts or in Docker Compose.
+    """
     if servers := Servers.load(cluster):
         return {"rabbitmq-server": str(servers.rabbitmq), "valkey-server": str(servers.valkey)}
     private = cluster.service_backend == "supervisor"

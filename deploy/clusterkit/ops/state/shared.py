@@ -133,7 +133,10 @@ def push_audit(cluster: Cluster) -> None:
 
 
 def archive_names(cluster: Cluster, release_id: str) -> dict[str, str]:
-    """Return file name -> identifying digest for each archive of ``release_id`` that the hosts store."""
+    """Return the archives of release ``release_id`` that are stored on the hosts.
+
+    Each key is an archive's file name. The value is the digest by which the hosts look that archive up.
+    """
     stored = (snapshot.stamp(cluster) or Snapshot()).archives
     return {name: index for name, index in stored.items() if name.startswith(f"{release_id}-cp")}
 
@@ -195,8 +198,9 @@ def disconnect() -> None:
 def locked(cluster: Cluster, entry: AuditEntry, owns: Callable[[str], bool]) -> Iterator[None]:
     """Hold the cluster lock on the hosts. Download the deployment state first, and upload it at the end.
 
-    ``entry`` is this command's audit log entry. ``owns`` takes a host's CA certificate and returns whether
-    the host belongs to this cluster. It is checked before the first upload to hosts that have no state yet.
+    The lock keeps other commands from changing the cluster during the block. ``entry`` is this command's
+    audit log entry. If the hosts have no state yet, ``owns(ca_certificate)`` is called before the first
+    upload. It must return whether a host with that CA certificate belongs to this cluster.
 
     Raises:
         BusyError: another command has the lock.
@@ -242,7 +246,8 @@ def _check_view(quorum: Quorum, view: View) -> None:
     name, voters, newest = quorum.cluster.name, ", ".join(quorum.voters), view.newest
     if newest and not quorum.suffices(quorum.voters, newest):
         raise PreflightError(
-            f"cluster {name!r} has the brokers {', '.join(newest.brokers)}, but this inventory has {voters}",
+            "the inventory's broker hosts differ from the deployed ones:"
+            f" cluster {name!r} has the brokers {', '.join(newest.brokers)}, but this inventory has {voters}",
             next_step="update the inventory (git pull). If you removed or renamed those brokers, run the"
             f" command once with the environment variable {OVERRIDE}={','.join(quorum.voters)}",
         )
@@ -292,7 +297,10 @@ class _Holder:
         self.heartbeat = Heartbeat(quorum, running, epoch, view.locked)
 
     def start(self) -> None:
-        """Record on the hosts that the lock has a new holder, so that an earlier holder cannot regain it."""
+        """Record in the hosts' deployment state that this command now holds the cluster lock.
+
+        The hosts then refuse the lock to an earlier command that lost its connection and reconnects.
+        """
         if self._is_stored:
             self.quorum.broadcast(_audit_upload(self._cluster))  # it may have a killed command's entry
             self._write()
@@ -353,7 +361,8 @@ class _Holder:
         except ValidationError as error:
             raise DeployError(
                 f"{summary} {error.errors()[0]['msg']}",
-                next_step="check that file; task names and `app_source` must not contain `{{` or `{%`",
+                next_step=f"check the named file in {self._cluster.state_dir} or in the inventory;"
+                " task names and `app_source` must not contain `{{` or `{%`",
             ) from None
         text = state.model_dump_json()
 

@@ -67,7 +67,9 @@ class Snapshot(Model):
             except (ValueError, LookupError, TypeError, AttributeError, yaml.YAMLError):
                 valid = False
             if not valid:
-                raise ValueError(f"{name!r} has unexpected content")
+                raise ValueError(
+                    f"the deployment state file {name!r} has an unknown name, or malformed or unsafe content"
+                )
         return self
 
     def releases(self) -> list[str]:
@@ -119,9 +121,10 @@ def texts(files: Files) -> dict[str, str]:
 
 
 def apply(cluster: Cluster, snapshot: Snapshot) -> None:
-    """Overwrite or delete the local deployment state files, so that they match the hosts' ``snapshot``.
+    """Make the control machine's deployment state files match ``snapshot``, the copy stored on the hosts.
 
-    The first call in a checkout backs up the replaced files to `.cluster/<name>/unshared/`.
+    Local files are overwritten or deleted. If this machine has never synchronized with the hosts, its files
+    are first backed up to `.cluster/<name>/unshared/`.
     """
     present, is_cache = collect(cluster), bool(stamp(cluster))
     for name, path in paths(cluster).items():
@@ -153,5 +156,5 @@ def stamp(cluster: Cluster) -> Snapshot | None:
 
 
 def save_stamp(cluster: Cluster, snapshot: Snapshot) -> None:
-    """Save the metadata of ``snapshot``, to record which version of the deployment state is cached here."""
+    """Record that the control machine is in sync with ``snapshot``, by saving its metadata in a file."""
     write_private(cluster.state_dir / _STAMP, snapshot.model_dump_json(exclude={"files"}).encode())

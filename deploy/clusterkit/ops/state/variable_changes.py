@@ -26,7 +26,10 @@ Digests = dict[str, dict[str, tuple[str, str]]]
 
 @dataclass(frozen=True)
 class VariableChanges:
-    """The digests of the app's variables before and after a deployment."""
+    """Compares the app's environment variables at the last deployment (``before``) and ``now``.
+
+    Both fields hold hashes instead of the values. ``path`` is the file that stores the hashes.
+    """
 
     path: Path
     before: Digests
@@ -46,7 +49,7 @@ class VariableChanges:
         return dict(sorted(changes.items()))
 
     def remarks(self) -> list[str]:
-        """Return a message that names the changed variables and the services that use them.
+        """Return a message that names the changed environment variables and the services to restart.
 
         The result is a list of one message, or an empty list if nothing changed.
         """
@@ -55,7 +58,7 @@ class VariableChanges:
         return [f"the app's variables: {listed}; restarting: {', '.join(services)}"] if services else []
 
     def save(self) -> None:
-        """Save the new digests as the deployed state."""
+        """Save hashes of the app's environment variables, so that the next deployment can detect changes."""
         partial = self.path.with_suffix(".part")
         partial.touch(mode=0o600)
         partial.write_text(json.dumps(self.now, indent=1) + "\n", encoding="utf-8")
@@ -63,7 +66,7 @@ class VariableChanges:
 
 
 def compare(cluster: Cluster, found: AppEnvironment, secrets: Secrets) -> VariableChanges:
-    """Compare the app's current variables (``found``) with the variables of the last deployment."""
+    """Return how the app's environment variables, ``found``, differ from those last deployed."""
     before = _read(_path(cluster))
     times = {
         (name, digest): since for variables in before.values() for name, (digest, since) in variables.items()

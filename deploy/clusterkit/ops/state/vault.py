@@ -75,8 +75,8 @@ class SecretFile:
                 if mode & _READABLE_BY_OTHERS:
                     raise PreflightError(
                         f"{self.path} has mode {mode:04o}: other users may have read {self.description}",
-                        next_step=f"chmod 600 {self.path}  "
-                        "(or remove the file before the first `make cluster-up`)",
+                        next_step=f"chmod 600 {self.path} ; if the cluster has never been deployed,"
+                        " you can instead delete the file to get new secrets",
                     )
                 return file.read()
         except FileNotFoundError:

@@ -1,1 +1,4 @@
-"""The tasks that clusterkit adds to every app, and a mode that restores Celery's defaults for testing."""
+"""The Celery tasks that clusterkit adds to the user's app, such as the health check task.
+
+The module `stock` restores Celery's default settings, so that fault tests can show how those lose tasks.
+"""

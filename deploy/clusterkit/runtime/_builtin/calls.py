@@ -89,9 +89,10 @@ def allowed(app: Celery) -> tuple[str, ...]:
 
 
 def knows(app: Celery) -> bool:
-    """Return whether `app` is configured enough to tell which functions workers allow to be called remotely.
+    """Return whether a producer can use `app` to check locally which functions workers agree to call.
 
-    That is assumed if the app sets `clusterkit_callables`, `include` or `imports`.
+    A producer's app may lack the workers' settings. It is assumed to have them if it sets
+    `clusterkit_callables`, `include` or `imports`.
     """
     return app.conf.get(SETTING) is not None or bool(app.conf.include or app.conf.imports)
 
@@ -111,11 +112,13 @@ def check(app: Celery, function: str) -> None:
         )
     if name.startswith("_"):
         raise NotCallableError(
-            f"workers do not call {function}: a name that starts with an underscore is private"
+            f"workers do not call {function}: a name that starts with an underscore is private."
+            " Rename the function, or call it through a public function"
         )
     if not name.isidentifier():
         raise NotCallableError(
-            f"workers do not call {function}: only functions at the top level of a module can be called"
+            f"workers do not call {function}: only functions at the top level of a module can be called."
+            " Move the function out of its enclosing class or function, and deploy the app"
         )
 
 
@@ -138,8 +141,8 @@ def resolve(app: Celery, function: str) -> Callable[..., Any]:
         name,
     ):
         raise NotCallableError(
-            f"workers do not call {function}: it is not defined in {module} as a function."
-            " Names that a module imports from elsewhere cannot be called"
+            f"workers do not call {function}: it is not a function, or is not defined in {module} itself."
+            " For an imported function, name the module that defines it"
         )
     call: Callable[..., Any] = maybe_evaluate(found)
     return call
@@ -161,12 +164,17 @@ def register(app: Celery) -> None:
         flat: bool = False,  # noqa: FBT001, FBT002
         common: str = "",
     ) -> None:
-        """Call `function` once per item of `calls`, and publish the outcomes on the Redis pub/sub `channel`.
+        """Run a batch of calls to one function, and publish the return values and errors through Redis.
 
-        `calls` is a list, or a list as JSON. An item is an argument list or `{"a": args, "k": kwargs}`. If
-        `flat` is true, each item is a single argument. `common` is JSON with args and kwargs added to every
-        call. If `stop` is true, the first failure skips the rest. If `claim` is true, the task first checks
-        that the sender has not cancelled the task.
+        Args:
+            task: This Celery task.
+            function: The function's name, as `package.module:name`.
+            calls: A list, or its JSON, with one item per call: `[arg, ...]` or `{"a": args, "k": kwargs}`.
+            channel: The Redis pub/sub channel on which the caller waits.
+            stop: Skip the remaining calls after one fails.
+            claim: Check first whether the caller has cancelled the batch, and if so run nothing.
+            flat: Treat each item of `calls` as the call's only argument.
+            common: `[args, kwargs]` as JSON, to add to every call.
         """
         backend, request = task.backend, task.request
         deliveries = request.get("x-delivery-count") or 0
@@ -262,7 +270,10 @@ def _description(error: BaseException, text: str) -> dict[str, Any]:
 
 
 def _encoded(outcome: dict[str, Any]) -> str:
-    """Return the outcome as JSON. A value that is unserializable or too large fails only its own call."""
+    """Serialize `outcome`, the return values and errors of a batch of calls, to JSON.
+
+    A return value that is too large or not serializable is replaced with an error. The others are kept.
+    """
     try:
         text = str(kombu_json.dumps(outcome))
         if len(text) <= size_limits.LARGEST_MESSAGE:

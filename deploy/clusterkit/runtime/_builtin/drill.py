@@ -83,11 +83,13 @@ class ExecutionLog:
                 commands.wait(1, _CONFIRM_TIMEOUT)
             replies = commands.execute()
         if confirmed and not replies[-1]:
-            raise NotConfirmedError("no replica of the result store confirmed the execution record")
+            raise NotConfirmedError(
+                "no replica of the result store confirmed the write that logs this task run"
+            )
 
 
 def _sleep(seconds: float) -> None:
-    """Block for ``seconds``. If this process runs an asyncio event loop, sleep on it like an async task."""
+    """Block for ``seconds`` with ``asyncio.sleep`` if the worker runs an event loop, else ``time.sleep``."""
     if not event_loop.running():
         time.sleep(seconds)
         return
@@ -97,7 +99,10 @@ def _sleep(seconds: float) -> None:
 
 
 def register(app: Celery) -> None:
-    """Register the task `clusterkit.drill` and its variants with `app`."""
+    """Register the test tasks that drills (fault-injection tests) send with `app`.
+
+    They are `clusterkit.drill`, a task with a `concurrency_limit`, and a task with a `unique_key`.
+    """
     log = ExecutionLog(app)
 
     def drill(

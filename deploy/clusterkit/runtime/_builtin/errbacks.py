@@ -36,11 +36,11 @@ def register(app: Celery) -> None:
         error: dict[str, Any],
         message: dict[str, Any] | None = None,
     ) -> None:
-        """Call the errbacks of `request`, whose task failed with `error`.
+        """Call the errbacks of a dead-lettered task. `request` is its context and `error` its exception.
 
-        The optional `message` has the task's final `state`, and the dead letter's `body` (Base64),
-        `content_type`, `content_encoding` and `headers`. With `message`, also record the failure in the app's
-        result backend, and fail the task's chain and chord.
+        If `message` is given, also store the failure in the app's result backend, and fail the task's chain
+        and chord. `message` describes the dead-lettered message, with the keys `body` (Base64),
+        `content_type`, `content_encoding`, `headers` and `state` (the task state to store).
         """
         store, backend = task.backend, app.backend
         failure = store.exception_to_python(error)

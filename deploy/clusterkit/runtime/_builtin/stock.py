@@ -1,7 +1,7 @@
 """Restore Celery's default behaviour (`celery_settings: stock`), so that fault tests can show task loss.
 
 The defaults are early acknowledgements, no publisher confirms, no `mandatory` flag, and Celery's own classes.
-The cluster's addresses, passwords and queue names still apply, and test tasks still record their runs.
+The app still uses the cluster's addresses, passwords and queue names.
 """
 
 from __future__ import annotations

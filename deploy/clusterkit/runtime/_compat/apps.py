@@ -59,7 +59,11 @@ class _SettingsWithoutEnvironment(Settings):
 
 
 def with_own(own: str | type, required: type) -> type:
-    """Return a class that inherits from both the app's class ``own`` and clusterkit's class ``required``."""
+    """Return a class that combines an app's custom Celery class with the class that clusterkit needs.
+
+    ``own`` is the custom class or its import path. Its methods take precedence over those of ``required``,
+    unless ``required`` already inherits from it.
+    """
     own_class: type = symbol_by_name(own)
     if issubclass(required, own_class):
         return required
@@ -121,7 +125,10 @@ class _Overrides:
             self._override_namespaced()
 
     def _override_namespaced(self) -> None:
-        """Copy each override to its prefixed name (CELERY_BROKER_URL), which Celery before 5.7 prefers."""
+        """Set clusterkit's settings under their namespaced names too, such as CELERY_BROKER_URL.
+
+        Celery before 5.7 reads the namespaced name first, so it would otherwise use the app's value.
+        """
         conf = self._app.conf
         for name in self._written.keys() & conf.changes.keys():
             if conf[name] is not conf.changes[name]:
@@ -151,9 +158,10 @@ def hold(app: Celery, **settings: Any) -> None:
 
 
 def derive(app: Celery, settings: Callable[[], Mapping[str, Any]]) -> None:
-    """Assign the result of ``settings()`` to ``app.conf`` each time Celery loads the app's configuration.
+    """Register a function that computes setting overrides from the app's own configuration.
 
-    Use this for overrides that depend on the app's own settings. They outrank the values passed to `hold`.
+    Each time Celery loads the configuration, ``settings()`` is called and its result is assigned to
+    ``app.conf``. If a setting also has a fixed override (see `hold`), the computed value is used.
     """
     overrides = _Overrides.of(app)
     overrides.derive = settings
@@ -187,7 +195,7 @@ def ignore_environment(app: Celery) -> None:
 
 
 def forget_connections(app: Celery) -> None:
-    """Discard the connection pool and the result backend that ``app`` created from its earlier settings."""
+    """Discard the app's cached broker pool and result backend, so that Celery recreates them on next use."""
     app._pool = app._backend_cache = None
     app._local = threading.local()
 
@@ -211,9 +219,10 @@ def existing() -> list[Celery]:
 
 
 class _ChosenAfterLoading(AMQP):
-    """A placeholder for ``app.amqp_cls`` that loads the configuration before ``app.amqp`` is created.
+    """A temporary ``app.amqp_cls`` that delays the choice of the real class until the app is configured.
 
-    Loading sends ``on_after_configure``, whose receivers can thus still choose the class of ``app.amqp``.
+    Instantiating it loads the app's configuration, which lets an ``on_after_configure`` handler set
+    ``app.amqp_cls``. It then returns an instance of that class.
     """
 
     def __new__(cls, app: Celery) -> Any:

@@ -1,4 +1,7 @@
-"""Private access that `async def` tasks need: Celery's task wrappers, and its per-thread request stacks."""
+"""Patches and helpers that use Celery's private APIs to support `async def` tasks.
+
+They replace the function inside a task, and make ``current_task`` and ``task.request`` work in coroutines.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,11 @@ _RUNS_COROUTINES: Final = re.compile(r"async|await|corou|anyio|trio|event_loop|r
 
 
 class _InheritingStack(LocalStack):
-    """A thread-local stack of tasks or requests that also includes entries inherited through contextvars."""
+    """Celery's per-thread stack of current tasks or requests, extended to work in coroutines.
+
+    A coroutine also sees the entries of the thread that started it, which `inherit` saves in a context
+    variable.
+    """
 
     @property
     def stack(self) -> list[Any]:
@@ -43,9 +50,11 @@ class _InheritingStack(LocalStack):
 
 
 def patch_task_stack() -> None:
-    """Make ``current_task`` work in the threads and asyncio tasks that run an async task's code.
+    """Patch Celery so that ``current_task`` also works inside an `async def` task.
 
-    The thread that starts the task must call `inherit`, which passes the task on in a context variable.
+    Celery keeps the current task per thread, but the coroutine runs in another thread. With this patch,
+    Celery also finds the task in a context variable. Call `inherit` to set that variable before starting the
+    coroutine.
     """
     _state._task_stack.__class__ = _InheritingStack
 
@@ -69,9 +78,10 @@ def _function_attribute(task: Any) -> str:
 
 
 def patch_pydantic_wrapper() -> None:
-    """Patch Celery so that the function inside a task's Pydantic wrapper can be replaced.
+    """Patch Celery so that `replace_function` also works for tasks that set ``pydantic=True``.
 
-    Each wrapper gets a method ``around(function)``, which wraps ``function`` with the same options.
+    Celery wraps such a task's function in a validator. The patch adds ``around(function)`` to the validator,
+    which returns an equally configured validator for another function.
     """
     build = base.pydantic_wrapper
 
@@ -114,10 +124,10 @@ def replace_function(task: Any, function: Callable[..., Any]) -> None:
 
 
 def is_async(task: Any, *, decorated: bool = False) -> bool:
-    """Return whether ``task`` is an `async def` task whose coroutine clusterkit must run.
+    """Return whether calling ``task`` would return a coroutine that still has to be awaited.
 
-    Return False if a custom ``__call__`` already runs the coroutine. With ``decorated``, also look for an
-    `async def` function beneath the task's decorators.
+    That is true of an `async def` task, unless its class has a ``__call__`` that runs the coroutine itself.
+    With ``decorated``, an `async def` function also counts if a synchronous decorator wraps it.
     """
     function = function_of(task)
     if decorated:
@@ -126,10 +136,10 @@ def is_async(task: Any, *, decorated: bool = False) -> bool:
 
 
 def _runs_coroutines(task: Any) -> bool:
-    """Return whether ``task`` has a ``__call__`` that seems to run coroutines, e.g. with ``asyncio.run``.
+    """Guess whether the class of ``task`` has a custom ``__call__`` that runs the task's coroutine itself.
 
-    Such a method expects ``task.run`` to return a coroutine. Any other ``__call__``, such as one that enters
-    Flask's app context, expects the result. The task has not run yet, so guess from the names in the code.
+    The guess is true if the method's bytecode mentions a name that suggests so, such as ``asyncio.run``. A
+    ``__call__`` that only enters Flask's app context, for example, does not count.
     """
     if not task_has_custom(task, "__call__"):
         return False

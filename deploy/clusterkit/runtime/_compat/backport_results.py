@@ -114,7 +114,7 @@ class ResultConsumer(celery_redis.ResultConsumer):
         self._lock, self._users = threading.RLock(), 0
 
     def on_after_fork(self) -> None:
-        """Drop the parent's connection, and a lock that one of the parent's threads may hold."""
+        """Reset the pub/sub connection and its lock in a forked child, which may inherit the lock as held."""
         self._lock, self._users = threading.RLock(), 0
         super().on_after_fork()
 

@@ -30,7 +30,7 @@ _CLOSE_TIMEOUT: Final = 5.0
 
 
 class Request(celery.worker.request.Request):
-    """Adds ``acks_on_timeout`` and ``acks_on_failure``, which older versions silently ignore."""
+    """A task request that backports the options ``acks_on_timeout`` and ``acks_on_failure`` of Celery 5.7."""
 
     @property
     def store_errors(self) -> bool:
@@ -96,18 +96,25 @@ class Consumer(celery.worker.consumer.Consumer):
             del self.timer.clear
 
     def connect(self) -> Any:
-        """Open and return the connection for tasks. Record whether its prefetch count (QoS) is global."""
+        """Connect to the broker, and return the connection on which the worker consumes tasks.
+
+        Also set ``qos_global``: whether the prefetch count applies per channel instead of per consumer.
+        """
         self.connection = super().connect()
         self.qos_global = next(step for step in self.steps if isinstance(step, Tasks)).qos_global(self)
         return self.connection
 
     def loop_args(self) -> Any:
-        """Return the event loop's arguments. Record the existing timers, which must survive a reconnect."""
+        """Return the arguments for Celery's event loop.
+
+        Celery calls this just before the loop starts, so also note which timers exist at that point. Those
+        timers must not be cancelled when the broker connection closes.
+        """
         self._lasting_timers = self._timers()
         return super().loop_args()
 
     def register_with_event_loop(self, hub: Any) -> None:
-        """Register with the event loop. Record this connection's timers, which `on_close` cancels."""
+        """Register with the event loop. Note the timers that this adds, to cancel them on disconnect."""
         super().register_with_event_loop(hub)
         self._connection_timers = self._timers() - self._lasting_timers
         if self._waker:
@@ -117,9 +124,10 @@ class Consumer(celery.worker.consumer.Consumer):
         return {scheduled.entry for scheduled in self.timer.queue} if self.hub else set()
 
     def call_soon(self, p: Any, *args: Any, **kwargs: Any) -> Any:
-        """Schedule a call in the event loop. On gevent and eventlet, run an ack or a reject immediately.
+        """Schedule the callable ``p`` to run in the consumer's event loop.
 
-        The loop of those pools blocks for up to 2 s, and does not run during a warm shutdown.
+        On gevent and eventlet, a call that acknowledges or rejects a message runs immediately instead. There,
+        the loop could delay the call by 2 s, and would not run it at all during a warm shutdown.
         """
         if self.hub:
             return super().call_soon(p, *args, **kwargs)
@@ -130,10 +138,10 @@ class Consumer(celery.worker.consumer.Consumer):
         return call
 
     def on_connection_error_after_connected(self, exc: Exception) -> None:
-        """Close a lost connection and cancel the tasks that the broker redelivers.
+        """Close a lost broker connection. If so configured, cancel the running, unacknowledged tasks.
 
-        Celery would exit if the pool cannot cancel tasks. It would also lower the prefetch count, which it
-        cannot raise again on a quorum queue.
+        This replaces Celery's handler, which has two faults. It makes the worker exit if the pool cannot
+        cancel tasks. It also lowers the prefetch count, which Celery cannot raise again on a quorum queue.
         """
         logger.warning("%s (%r)", celery.worker.consumer.consumer.CONNECTION_RETRY, exc)
         lost, self.connection = self.connection, None

@@ -44,9 +44,10 @@ class UnboundKeyError(UnroutableError):
 
 
 class Bindings:
-    """Resolves a task's exchange and routing key to a queue, using the ``task_queues`` of an app.
+    """Finds the queue that a task's exchange and routing key lead to, according to ``task_queues``.
 
-    ``conf`` is the app's settings without clusterkit's overrides. ``known`` has the cluster's queue names.
+    ``conf`` is the Celery configuration as the app wrote it, before clusterkit changes any setting. ``known``
+    contains the names of the queues that exist on the cluster.
     """
 
     def __init__(self, conf: Any, known: Container[str]) -> None:
@@ -69,12 +70,14 @@ class Bindings:
         ]
 
     def resolve(self, options: Mapping[str, Any], route: Mapping[str, Any] | str | None = None) -> str | None:
-        """Return the queue for a call's ``options`` and the task's ``route``, or None for the default queue.
+        """Return the name of the queue to send a task to, or None for the default queue.
 
-        If no binding matches, the routing key or the exchange's name may be used as the queue's name.
+        ``options`` are the call's ``apply_async`` options, which override ``route``, the task's configured
+        route. If neither names a queue and no binding matches, the routing key is taken as the queue's name.
+        Without a routing key, the exchange's name is taken.
 
         Raises:
-            UnroutableError: the destination is a Broadcast queue, or has no or several bound queues.
+            UnroutableError: the destination is a Broadcast queue, matches no queue, or matches several.
         """
         call = _destination(options)
         given = call if call.keys() == {"queue"} else {**_destination(route or {}), **call}
@@ -116,7 +119,10 @@ class Bindings:
         return fallback
 
     def _bound(self, exchange: str, key: str) -> list[str]:
-        """Return the queues whose binding to ``exchange`` ("": any non-fanout exchange) matches ``key``."""
+        """Return the names of the queues to which ``exchange`` routes the routing key ``key``.
+
+        If ``exchange`` is empty, search the bindings of all exchanges except fanout exchanges.
+        """
         return sorted(
             {
                 queue

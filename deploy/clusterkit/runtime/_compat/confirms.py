@@ -1,7 +1,7 @@
-"""A faster replacement for py-amqp's ``basic_publish_confirm``. The original takes a third of a send's time.
+"""A faster version of py-amqp's ``basic_publish_confirm``, which takes a third of the time to send a task.
 
-This module handles only the usual case: the connection is idle, `connecting.until` has set a deadline, and
-the broker replies with a confirm. py-amqp handles all other cases, such as returns, nacks and alarms.
+It handles only the usual case: the publish has a deadline, the connection has no unread data, and the broker
+confirms the message. Returned messages, nacks, alarms and all other cases are left to py-amqp.
 """
 
 from __future__ import annotations
@@ -65,7 +65,9 @@ def _publish(  # noqa: PLR0913, PLR0917 - py-amqp's signature
     try:
         connection.frame_writer(_METHOD, channel.channel_id, spec.Basic.Publish, arguments, _Content(msg))
     except TimeoutError as error:
-        raise RecoverableConnectionError("basic_publish: timed out") from error
+        raise RecoverableConnectionError(
+            "basic_publish: timed out sending a message to the broker"
+        ) from error
     else:
         reply = _receive(transport) if left - seconds_left() < _QUICK_WRITE else b""
     finally:

@@ -40,7 +40,7 @@ class BaseConsumer(_Consumer):
         self._flush_events()
 
     def on_rate_limited(self, request: Any, bucket: Any) -> None:
-        """Handle a request whose task has a rate limit."""
+        """Start or delay the task ``request`` as its rate limiter, ``bucket``, allows. Subclasses do this."""
         raise NotImplementedError
 
     def _limit_task(self, request: Any, bucket: Any, _tokens: int) -> None:
@@ -56,7 +56,7 @@ class GreenPidbox(celery.worker.pidbox.gPidbox):
 
     @property
     def stop_event(self) -> Any:
-        """The event that stops the running ``loop``. Each call of ``loop`` creates a new event."""
+        """The event to set to stop listening for control commands. It is replaced when listening restarts."""
         return self._node_shutdown
 
 
@@ -83,11 +83,13 @@ def run_timers(hub: Any) -> None:
 
 
 def delegate_timers(pool: Any) -> bool:
-    """Return whether ``pool`` fires timers and sends acks while it stops. If not, call `run_timers`.
+    """Return True if ``pool`` will fire the worker's timers and send its acks while the pool shuts down.
 
-    The result is True only for Celery 5.7's prefork pool, and only if the worker has not reconnected. On
-    older versions, this function also unsets kombu's current event loop, so that the pool leaves the timers
-    to the caller. Celery 5.6's pool would fire them, but send no acks until its last task has finished.
+    If the result is False, the caller must do both by calling `run_timers`. The result is True only for
+    Celery 5.7's prefork pool, in a worker that has not reconnected.
+
+    Celery 5.6's pool would fire the timers but delay all acks until its last task finished. To keep that pool
+    from firing them, this function unsets kombu's current event loop on versions before 5.7.
     """
     if versions.NEEDS_BACKPORTS:
         set_event_loop(None)

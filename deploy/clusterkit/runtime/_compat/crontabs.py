@@ -29,8 +29,9 @@ def patch_crontab_dst() -> None:
 def next_time(pattern: crontab, last: datetime, zone: tzinfo) -> datetime:
     """Return the first UTC time after ``last`` at which the crontab ``pattern`` is due in ``zone``.
 
-    When clocks go back, a repeated time is due only once, unless the pattern matches every hour or several
-    minutes. When clocks go forward by an hour, a skipped time such as 02:30 is due at 03:30.
+    When clocks go back, one hour occurs twice. A pattern such as ``30 2 * * *`` is due only the first time. A
+    pattern that runs hourly, or more than once within that hour, is due both times. When clocks go forward by
+    an hour, a skipped time such as 02:30 is due at 03:30.
     """
     times = _times if isinstance(zone, Hashable) else _times.__wrapped__  # dateutil's are unhashable
     hours, minutes = frozenset(pattern.hour), frozenset(pattern.minute)

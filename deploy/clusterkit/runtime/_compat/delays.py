@@ -1,8 +1,8 @@
-"""Makes task delays fit the delay queues of Celery's native delayed delivery.
+"""Works around three limitations of Celery's native delayed delivery (Celery and kombu 5.7).
 
-kombu 5.7 encodes a delay as 28 bits of whole seconds, and raises an error for a delay below one second. A
-delay that needs more than 28 bits (8.5 years) is encoded wrongly, so the task runs far too early. Celery 5.7
-rounds delays down, so a worker has to hold the task for the remaining fraction of a second.
+- kombu raises an error for a delay below one second. This module uses one second instead.
+- kombu runs a task far too early if its delay exceeds 28 bits (8.5 years). This module rejects the delay.
+- Celery rounds a delay down to whole seconds, so the task reaches a worker early. This module rounds up.
 """
 
 from __future__ import annotations
@@ -35,7 +35,11 @@ def broker_can_delay(app: Celery) -> bool:
 
 
 def round_up(app: Celery, message: Any, options: dict[str, Any]) -> None:
-    """Add a second to the delay in the publish ``options`` if ``message`` would arrive before its ETA."""
+    """Round the broker's delay of ``message`` up, so that the task is not delivered before its ETA.
+
+    Celery rounds the delay down to whole seconds and encodes it in ``options["routing_key"]``. If that delay
+    is too short, this function adds one second to it, in place.
+    """
     if getattr(options.get("exchange"), "name", None) != DELAY_EXCHANGE:
         return
     eta = (message.headers or message.body).get("eta")  # protocol 1 has no headers
@@ -46,9 +50,10 @@ def round_up(app: Celery, message: Any, options: dict[str, Any]) -> None:
 
 
 def delayed_key(countdown: int, routing_key: str) -> str:
-    """Return ``routing_key`` with a delay of ``countdown`` seconds (at least 1) in place of any earlier one.
+    """Return ``routing_key`` with a prefix that delays the message by ``countdown`` seconds (at least 1).
 
-    kombu 5.5 keeps the earlier delay, so the key grows until it exceeds AMQP's limit of 255 bytes.
+    An existing delay prefix is replaced. kombu 5.5 adds another prefix each time a message is delayed, until
+    the key exceeds AMQP's limit of 255 bytes.
 
     Raises:
         BadInputError: ``countdown`` exceeds `MAX_DELAY`.

@@ -41,11 +41,10 @@ _owner: Final[ContextVar[str]] = ContextVar("clusterkit_owner")
 
 
 class _Relay:
-    """Wakes the threads whose coroutines have finished, a few at a time.
+    """Wakes the threads that are waiting for finished coroutines, a few threads at a time.
 
-    Each woken thread wakes the next as soon as it has the GIL, so a thread that blocks later delays no
-    others. Waking 1,000 threads at once cost 100 context switches per task, and opened up to 300 connections
-    to the result store.
+    Waking all at once is expensive: with 1,000 threads, it caused 100 context switches per task and up to 300
+    connections to the result store. Instead, each thread wakes the next one before it continues its own work.
     """
 
     def __init__(self) -> None:
@@ -75,9 +74,9 @@ class _Relay:
                         self._due[_AWAKE - 1].put(None)
 
     def wake(self, wakeups: queue.SimpleQueue[Any]) -> None:
-        """Wake the thread that sleeps on ``wakeups``. Threads wake in the order of these calls.
+        """Wake the thread that is blocked in ``sleep(wakeups)``, after any threads already due to wake.
 
-        If the thread is not sleeping, its next `sleep` returns at once.
+        If no thread is blocked there, the next ``sleep(wakeups)`` returns at once.
         """
         with self._lock:
             if wakeups in self._sleeping and wakeups not in self._due:
@@ -153,7 +152,11 @@ class EventLoop:
             time.sleep(_CHECK_INTERVAL)
 
     def _sample(self) -> tuple[FrameType | None, FrameType | None]:
-        """Return the loop thread's ``asyncio.Handle._run`` frame and innermost frame. Either may be None."""
+        """Return two stack frames that show what the event loop's thread is running now.
+
+        The first is the ``asyncio.Handle._run`` frame of the current callback, or None between callbacks. The
+        second is the innermost frame, or None if the thread is not running.
+        """
         collects = gc.isenabled()
         gc.disable()  # a collection inside the next call can deadlock (cpython #106883)
         try:
@@ -202,9 +205,10 @@ def is_in_coroutine() -> bool:
 
 
 class Waiter:
-    """Runs ``coroutine`` on the event loop, with the caller's context variables, while a thread waits.
+    """Runs ``coroutine`` on the event loop's thread, so that the calling thread can wait for its result.
 
-    ``owner`` is the task's name for log messages. Any item put into the queue ``wakeups`` interrupts `wait`.
+    The coroutine gets a copy of the caller's context variables. ``owner`` is the Celery task's name, for log
+    messages. To make `wait` return early, pass a queue as ``wakeups`` and put any item into it.
     """
 
     def __init__(

@@ -1,9 +1,13 @@
-"""Event dispatchers that send many events per message and never block a gevent or eventlet worker.
+"""Dispatchers that send Celery's monitoring events in batches, without blocking a gevent or eventlet worker.
 
-They avoid two defects of Celery 5.7. First, each greenlet sends its own events under a shared lock. If the
-lock's holder is killed or gets no reply, the other greenlets wait forever and the worker takes no more tasks.
-Second, the worker's main loop also reads from the connection for events. That read can consume a reply that a
-greenlet is waiting for, and takes 0.1 s per message, which limits the worker to ten tasks per second.
+They avoid two defects of Celery 5.7:
+
+- All greenlets share one lock for sending events. If a greenlet is killed or hangs while it holds the lock,
+  the worker takes no more tasks.
+
+- The worker's main loop reads from the connection on which greenlets send events. The loop can thus take a
+  broker reply that a greenlet is waiting for. Each read also lasts 0.1 s, which limits the worker to ten
+  tasks per second.
 """
 
 from __future__ import annotations
@@ -55,8 +59,8 @@ def without_confirms(connection: kombu.Connection) -> kombu.Connection:
 class BufferedDispatcher(celery.events.dispatcher.EventDispatcher):
     """An event dispatcher that saves CPU time by sending up to 300 task events per message (Celery: 24).
 
-    In Celery 5.7, the pool thread that fills the buffer also sends it, while the worker's loop reads the same
-    connection. py-amqp is not thread-safe, so the worker can hang. Here, pool threads only add to the buffer.
+    It also avoids a hang in Celery 5.7, where a pool thread can send events while the main thread reads the
+    same connection, although py-amqp is not thread-safe. This class lets pool threads only buffer events.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:

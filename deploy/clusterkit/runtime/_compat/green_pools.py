@@ -78,10 +78,11 @@ def wait_for_eventlet(sender: BasePool, **_: Any) -> None:
 
 
 def mark_terminated_greenlets(pool: BasePool) -> None:
-    """Make ``pool.terminate_job`` set a flag on the greenlet that it kills, which `is_terminated` reads.
+    """Patch ``pool.terminate_job`` so that `is_terminated` returns True in a greenlet that it kills.
 
-    In Celery 5.7 a killed greenlet reports success. After a lost connection the worker would then acknowledge
-    the redelivered message without running its task.
+    Celery 5.7 reports a killed greenlet's task as successful, and the worker must ignore that report.
+    Otherwise a task that was killed after a lost connection would count as done, and be skipped when the
+    broker redelivers it.
     """
     terminate = pool.terminate_job
 
@@ -126,4 +127,4 @@ def patch_subprocess_fork() -> None:
 def _raise_in_child(parent: int) -> None:
     if os.getpid() != parent:
         sys.unraisablehook = lambda _: None  # Python would print the error, which is expected
-        raise RuntimeError("cannot switch greenlets between fork and exec")
+        raise RuntimeError("a forked subprocess must not switch greenlets: it would run the worker's tasks")

@@ -1,4 +1,4 @@
-"""Wraps the names of Celery and its libraries that are private, or that differ between versions."""
+"""Wrappers for the APIs of Celery and its libraries that are private or differ between versions."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def cached_value(result: AsyncResult) -> Any:
 
 
 def converts_arguments(task: Any) -> bool:
-    """Return whether ``apply_async`` converts the Pydantic arguments of ``task``."""
+    """Return whether Celery converts Pydantic models in the arguments to plain data when sending ``task``."""
     return getattr(task, "_dump_pydantic_arguments", None) is not None
 
 
@@ -117,7 +117,10 @@ def exception_of(exc_info: ExceptionInfo) -> BaseException:
 
 
 def cancel_task(request: Any, pool: Any) -> None:
-    """Terminate a task whose message the broker has requeued. A task in a thread cannot be terminated."""
+    """Terminate a running task, because the broker has requeued its message and will deliver it again.
+
+    If ``pool`` cannot terminate tasks, as with the thread pool, the task keeps running.
+    """
     logger.warning("cancelling task %s[%s]: the broker has requeued its message", request.name, request.id)
     try:
         request.cancel(pool)

@@ -50,7 +50,11 @@ class Loader(AppLoader):
 
     @property
     def conf(self) -> Any:
-        """The app's own configuration. Reading it also schedules the cluster's settings to be applied."""
+        """The app's own Celery configuration.
+
+        Reading this property connects an ``on_after_configure`` receiver, which overrides the app's settings
+        with the cluster's settings.
+        """
         # Not in `__init__`: Celery's Django fixup creates the loader before the app has signals.
         self.app.on_after_configure.connect(self._override, weak=False)
         return super().conf
@@ -74,7 +78,10 @@ class Loader(AppLoader):
 def _route(  # noqa: PLR0913, PLR0917 - Celery's signature
     router: Any, options: Any, name: str, args: Any = (), kwargs: Any = None, task_type: Any = None
 ) -> Any:
-    """Return the publish options of task ``name``. Raise `QueueNotFound` if it has no queue."""
+    """Replace Celery's ``Router.route``: return the publish options for a call of the task ``name``.
+
+    Raise `QueueNotFound` if the route does not lead to one of the cluster's known queues.
+    """
     if not isinstance(router.app.loader, Loader):  # the app names its own loader
         return _stock_route(router, options, name, args, kwargs, task_type)
     route = router.lookup_route(name, args, kwargs or {}, options, task_type)
@@ -83,7 +90,8 @@ def _route(  # noqa: PLR0913, PLR0917 - Celery's signature
     if queue not in router.queues:
         raise UnroutableError(
             f"queue {queue!r} is not among the exported queues ({', '.join(router.queues)})",
-            "add the queue to the cluster's inventory, then export this producer again",
+            "add the queue to the cluster's inventory, then regenerate this program's settings"
+            " with `make producer-export`",
         )
     merged = lpmerge({} if isinstance(route, str) else route, options)
     return {
@@ -128,9 +136,10 @@ def _declare(channel: Any, user: str, queues: list[Any], queue: str = "", *args:
 
 
 def _result_serializer(own: str) -> str:
-    """Register a serializer that reads the cluster's stored results, and return its name.
+    """Register a kombu serializer that decodes the cluster's task results, and return its name.
 
-    ``own`` names the app's result serializer. A stored result is JSON that may wrap a value in that format.
+    Workers store results as JSON. If the JSON has the key `clusterkit-exact`, that key holds the result as
+    encoded by the app's result serializer, such as pickle. ``own`` is the name of the app's serializer.
     """
 
     def decode(payload: Any) -> Any:

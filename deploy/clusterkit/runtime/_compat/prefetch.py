@@ -1,12 +1,13 @@
 """A task consumer that can change its prefetch count while consuming from quorum queues.
 
-On a quorum queue, each AMQP consumer has a fixed prefetch count. To raise the total, `TaskConsumer` adds an
-AMQP consumer. To lower the total, `TaskConsumer` cancels AMQP consumers. Their unacknowledged messages still
-count towards the total. `TaskConsumer` never reuses a consumer tag: RabbitMQ 3.10 closes the connection if
-that tag has unacknowledged messages.
+On a quorum queue, an AMQP consumer's prefetch count cannot change. `TaskConsumer` therefore runs several AMQP
+consumers per queue, and adds or cancels some to change the sum of their counts. That sum includes the
+unacknowledged messages of cancelled consumers. Each new consumer gets a new tag, because RabbitMQ 3.10 closes
+the connection if a tag with unacknowledged messages is reused.
 
-RabbitMQ 4.3 cancels a consumer that exceeds the consumer timeout, and requeues only the overdue message.
-`TaskConsumer` then starts a replacement consumer. Celery 5.7 would reconnect and rerun all running tasks.
+`TaskConsumer` also replaces a consumer that RabbitMQ 4.3 has cancelled because one message exceeded the
+consumer timeout. Only that message is requeued, whereas Celery 5.7 would reconnect and rerun all running
+tasks.
 """
 
 from __future__ import annotations
@@ -32,7 +33,11 @@ _SETTLE_TIME: Final = 0.5
 
 
 class TaskConsumer(kombu.Consumer):
-    """A kombu consumer that changes its prefetch count by adding or cancelling AMQP consumers."""
+    """A kombu consumer whose prefetch count can change while it consumes from quorum queues.
+
+    RabbitMQ fixes an AMQP consumer's prefetch count when that consumer starts. This class therefore runs
+    several AMQP consumers per queue, and adds or cancels some to change the sum of their counts.
+    """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         #: The prefetch count of each queue's first consumer.
@@ -68,10 +73,11 @@ class TaskConsumer(kombu.Consumer):
         getattr(self.channel, "cancel_callbacks", {})[tag] = self._stopped
 
     def _stopped(self, tag: str) -> None:
-        """Record that the broker has cancelled the AMQP consumer ``tag``, so that `fit` replaces it.
+        """Handle the broker's cancellation of the AMQP consumer ``tag``: mark the consumer for replacement.
 
-        The broker cancels a consumer when a message exceeds the consumer timeout, which can happen repeatedly
-        for one tag. It also does so when the queue is deleted; `fit` then fails and the worker reconnects.
+        The usual cause is a message that stayed unacknowledged beyond RabbitMQ's consumer timeout. This may
+        be reported several times for one consumer. If the cause is a deleted queue, starting the replacement
+        fails and the worker reconnects.
         """
         self._watch(tag)
         self.channel.callbacks[tag] = functools.partial(self._resumed, tag)
@@ -86,16 +92,21 @@ class TaskConsumer(kombu.Consumer):
         self.on_stopped(tag)
 
     def _resumed(self, tag: str, message: Message) -> None:
-        """Process a message for a consumer that the broker had cancelled. Send basic.cancel for ``tag``."""
+        """Handle a ``message`` that arrives after the broker announced that it cancelled consumer ``tag``.
+
+        The message is processed as usual. The consumer is evidently active again, so cancel it explicitly.
+        """
         self.channel.callbacks[tag] = self._receive_callback
         self.channel.basic_cancel(tag, nowait=True)
         self._receive_callback(message)
 
     def fit(self, prefetch: int, held: Mapping[str, int]) -> None:
-        """Set each queue's prefetch count to ``prefetch``. Call this only from the connection's loop.
+        """Set each queue's prefetch count to ``prefetch``, or to zero if the queue is paused.
 
-        ``held`` is the number of unacknowledged messages per consumer tag. If those messages prevent the
-        change, ``self.fits`` is False afterwards, and the caller should try again later.
+        ``held`` is the number of unacknowledged messages per consumer tag. The change may have to wait until
+        some of them are acknowledged. In that case ``self.fits`` is False, and the caller should retry later.
+
+        Call this only from the thread or greenlet that reads the broker connection.
         """
         stopped = self.paused | self.suspended
         wanted = {queue: 0 if queue in stopped else prefetch for queue in self._active_tags}
@@ -104,25 +115,29 @@ class TaskConsumer(kombu.Consumer):
         self.first_prefetch, self._fitted = prefetch, True
 
     def suspend(self, queues: set[str]) -> None:
-        """Mark ``queues`` as paused by an operator, and all other queues as resumed.
+        """Set which queues an operator has paused. Any queue that is not in ``queues`` counts as resumed.
 
-        Call this only from the connection's loop. Then call `fit`, which applies the change to the consumers.
+        Deliveries from the paused queues stop only at the next call of `fit`. Call both methods only from the
+        thread or greenlet that reads the broker connection.
         """
         self.suspended, self.fits = queues, False
         self.consume()  # the queues that were suspended from the start
 
     def queue_of(self, tag: str | None) -> str | None:
-        """Return the queue of the AMQP consumer ``tag``, or None if that consumer was cancelled long ago."""
+        """Return the name of the queue that the AMQP consumer ``tag`` reads, or None for an unknown tag.
+
+        A cancelled consumer's tag stays known at least while the consumer has unacknowledged messages.
+        """
         for queue, first in self._active_tags.items():
             if tag == first or tag in self._live.get(queue, ()) or tag in self._cancelled.get(queue, ()):
                 return str(queue)
         return None
 
     def consumers_of(self, queue: str, held: Mapping[str, int]) -> int:
-        """Return at most how many of the consumers that RabbitMQ reports for ``queue`` are this worker's.
+        """Return an upper bound on the number of AMQP consumers that this worker has on ``queue``.
 
-        RabbitMQ (3.10 and 4.2) counts a cancelled consumer as long as it has unacknowledged messages.
-        ``held`` is the number of unacknowledged messages per consumer tag.
+        The number includes cancelled consumers that may still have unacknowledged messages, because RabbitMQ
+        (3.10 and 4.2) counts those too. ``held`` is the number of unacknowledged messages per consumer tag.
         """
         live = len(self._live[queue]) if queue in self._live else int(queue in self._active_tags)
         return live + len(self._prune(queue, held)) + len(self._drained[queue])

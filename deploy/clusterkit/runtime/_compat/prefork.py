@@ -131,7 +131,7 @@ class Pool(_Pool):
 
 
 def use_recycling(pool: BasePool) -> None:
-    """Make Celery's prefork ``pool`` use this module's `Pool`, which replaces processes at their limits."""
+    """Make the main process of the prefork ``pool`` replace children that reach a task or memory limit."""
     pool.Pool = Pool
 
 
@@ -146,10 +146,10 @@ def jobs(pool: BasePool) -> dict[int, Any]:
 
 
 def track_job(job: Any, conclude: Callable[[], int]) -> int:
-    """Return the id of the pool's ``job``, and register ``conclude`` to be called when the job finishes.
+    """Register the callback ``conclude`` for when the pool finishes ``job``, and return the job's id.
 
-    A job can be a batch of tasks, and ``conclude`` must return how many of them ran. It is called before the
-    pool process gets its next job, so the batch's unstarted tasks can keep their place in line.
+    A job can be a batch of tasks, and ``conclude`` must return how many of them ran. The callback runs before
+    the process gets its next job, so it can resubmit the batch's unstarted tasks ahead of newer tasks.
     """
     job.conclude = conclude
     return int(job._job)

@@ -21,7 +21,10 @@ if TYPE_CHECKING:
 
 
 class BaseProducer(kombu.Producer):
-    """A producer whose subclasses can override `send`, and that avoids needless copies of kombu entities."""
+    """A kombu producer whose subclasses can intercept each publish by overriding `send`.
+
+    It also saves the time that kombu spends on copying ``Exchange`` and ``Queue`` objects for each publish.
+    """
 
     #: The copy of ``exchange`` that kombu has made for this producer.
     _own_exchange: Any = None
@@ -85,7 +88,7 @@ class BaseAMQP(celery.app.amqp.AMQP):
         self._rtable = [*self._rtable, route]
 
     def wrap_task_sender(self, send: Callable[..., Any]) -> Callable[..., Any]:
-        """Return ``send``, Celery's function that sends a task message. Subclasses return a wrapper."""
+        """Return ``send`` unchanged. Override this to wrap Celery's function that sends task messages."""
         return send
 
     def _create_task_sender(self) -> Callable[..., Any]:

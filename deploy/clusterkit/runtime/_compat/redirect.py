@@ -100,9 +100,11 @@ def _forget_producers(app: Celery) -> None:
 
 @contextlib.contextmanager
 def joined(app: Celery, join: Callable[[Celery], object], settings: Container[str]) -> Iterator[None]:
-    """Connect ``app`` to a cluster with ``join(app)`` once its configuration loads; undo that on exit.
+    """Connect ``app`` to a cluster for the duration of the block, then restore its configuration.
 
-    ``settings`` names the settings that ``join`` copies into task classes, so that they are restored too.
+    ``join(app)`` makes the connection, and is called as soon as the app's configuration is loaded.
+    ``settings`` names the Celery settings that ``join`` changes. Celery caches settings on task classes, so
+    the cached values are restored as well.
     """
     with contextlib.ExitStack() as stack:
 

@@ -32,7 +32,10 @@ def short_message(error: Exception) -> str:
 
 
 class Client(redis.Redis):
-    """A Redis client that always applies its retry policy. redis-py 5 raises without consulting it."""
+    """A Redis client that lets its retry policy decide whether a failed command is retried.
+
+    The standard client of redis-py 5 can raise a connection error at once, even if it has a retry policy.
+    """
 
     def _disconnect_raise(self, connection: Any, _error: Exception) -> None:
         connection.disconnect()
@@ -42,10 +45,12 @@ class Client(redis.Redis):
         return _Pipeline(self.connection_pool, self.response_callbacks, transaction, shard_hint)
 
     def try_once(self, commands: list[list[bytes]]) -> list[bytes] | None:
-        """Send idempotent ``commands`` on an idle connection, at a fraction of a pipeline's CPU time.
+        """Send Redis ``commands`` once, without retries. This uses much less CPU time than a pipeline.
 
-        Return the raw replies, such as ``+OK`` and ``:1``; each must be a status or an integer. Return None
-        if no connection is open or anything fails. The commands may have run nevertheless.
+        Return the raw replies. Only status replies (``+OK``) and integer replies (``:1``) are supported.
+
+        Return None if there is no idle open connection, or if the attempt fails. A failed attempt may still
+        have run the commands, so they must be safe to repeat.
         """
         pool: Any = self.connection_pool
         if pool.pid != os.getpid():  # the connections belong to the parent process
@@ -97,9 +102,9 @@ class _Pipeline(redis.client.Pipeline):
 
 
 class _RetriesLogin:
-    """Mixin that retries all steps of connecting together: finding the master, connecting and logging in.
+    """Mixin that starts each connection retry from the beginning: find the master, connect, and log in.
 
-    redis-py 5 retries only the TCP connection, so it would never leave a failed master.
+    redis-py 5 retries only the TCP connection, so after a failover it would keep trying the old master.
     """
 
     retry: Any

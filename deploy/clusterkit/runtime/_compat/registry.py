@@ -17,7 +17,10 @@ from clusterkit.runtime.errors import ClusterkitError
 
 
 class Role(enum.Flag):
-    """The kinds of process that need a patch. A process can have several roles."""
+    """The kinds of process, such as producer or worker, that decide which library patches are applied.
+
+    Each patch to Celery or its libraries names the roles that need it. A process can have several roles.
+    """
 
     PRODUCER = enum.auto()  # every process that joins a cluster
     SCHEDULER = enum.auto()

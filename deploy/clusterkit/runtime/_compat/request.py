@@ -37,10 +37,11 @@ class BaseRequest(_Request):
         send_failed_event: bool = True,  # noqa: FBT001, FBT002 - Celery's signature
         return_ok: bool = False,  # noqa: FBT001, FBT002
     ) -> Any:
-        """Handle a failed task.
+        """Handle a failed task. Treat an unintended ``Terminated`` error as a lost worker process.
 
-        If a pool process dies after the worker sent it a signal, Celery 5.7 acknowledges the task as revoked,
-        even if the signal was for an earlier task. This method reports a lost worker, so the task reruns.
+        Celery 5.7 reports ``Terminated`` when a pool process dies after any signal from the worker, even a
+        signal meant for an earlier task. Celery would then discard the task as revoked. If the process is
+        reported as lost instead, the task runs again.
         """
         intended = return_ok or self._already_revoked or self._already_cancelled  # return_ok: it raised this
         if isinstance(exception_of(exc_info), Terminated) and not intended:

@@ -19,9 +19,10 @@ _Backend: Any = versions.base_class(celery_redis.SentinelBackend, backport_resul
 
 
 def backend_setting(backend_class: str, addresses: str) -> str:
-    """Return the ``result_backend`` setting that selects ``backend_class`` (``module:name``).
+    """Return the value of ``result_backend`` that makes Celery use ``backend_class`` (``module:name``).
 
-    ``addresses`` is appended for display only. It is omitted before Celery 5.7: ``inspect conf`` would fail.
+    From Celery 5.7, the value ends with ``+addresses``, only to show readers where results are stored. Older
+    versions get no such suffix, because it would make ``celery inspect conf`` fail.
     """
     return backend_class if versions.NEEDS_BACKPORTS else f"{backend_class}+{addresses}"
 

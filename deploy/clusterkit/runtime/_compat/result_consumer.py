@@ -111,7 +111,8 @@ class ResultConsumer(_Consumer):
                 if not is_shared and limit is not None and outage >= limit:
                     self._lost_since = time.monotonic()  # the next wait gets the full timeout
                     raise redis.exceptions.ConnectionError(
-                        f"the result store has been unreachable for {outage:.0f} s: {short_message(error)}"
+                        "stopped waiting for the task's result (the task is not cancelled):"
+                        f" the result store has been unreachable for {outage:.0f} s: {short_message(error)}"
                     ) from error
                 return False
             self._lost_since = None

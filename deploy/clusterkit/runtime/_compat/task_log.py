@@ -1,8 +1,10 @@
-"""Makes Celery's "received" and "succeeded" log lines faster, adds the task's sender and shortens its result.
+"""Speeds up Celery's "Task received" and "Task succeeded" log lines.
 
-Writing the two lines takes a third of a worker's time for a short task. To save that time, this module lets
-``logging`` format only one line per second, and uses that line as a template for the other lines. A
-customized log format turns this shortcut off.
+For a short task, writing these lines takes a third of a worker's time. This module therefore formats only one
+line per second with ``logging``, and reuses that line's prefix for the others. A customized log format turns
+this optimization off.
+
+The module also logs who sent each task, and shortens logged results to 200 characters.
 """
 
 from __future__ import annotations
@@ -60,7 +62,10 @@ class _LineWriter:
         type(self.logger)._log(self.logger, level, line, args, **options)
 
     def _write(self, text: str, *, may_hold: bool) -> bool:
-        """Write ``text`` directly to the log stream. Return False if ``logging`` must write it instead."""
+        """Log ``text`` without going through ``logging``. Return False if the caller must use ``logging``.
+
+        If ``may_hold`` is true, the line may be buffered in ``self.held`` and written later.
+        """
         now = time.time()
         key = int(now), os.getpid()
         if key != self._second_and_pid:
@@ -153,9 +158,10 @@ def _queue_name(routing_key: str | None, exchange: str | None) -> str | None:
 
 
 def _template(logger: logging.Logger, second: int) -> _Template | None:
-    """Return the log handler, and a line's prefix before and after the milliseconds, at Unix time ``second``.
+    """Precompute the prefix of the lines that ``logger`` writes during the Unix time ``second``.
 
-    Return None if logging is customized.
+    Return ``(handler, before, after)``. A complete line is ``before``, the timestamp's milliseconds,
+    ``after``, and the message. Return None if the app has customized logging.
     """
     handlers: list[logging.Handler] = []
     current: logging.Logger | None = logger

@@ -1,7 +1,9 @@
-"""Builds Celery tracers that call a task's body and handlers through wrappers.
+"""Lets the worker wrap a task's function and handlers, such as ``on_success``, to catch their exceptions.
 
-A tracer is the function that Celery's ``build_tracer`` creates to execute a task. The wrappers are set on the
-task only while the tracer is built, so task code, direct calls and eager calls never see them.
+Celery executes each task through a "tracer", a function that ``build_tracer`` creates from the task's
+methods. This module swaps in wrapped methods, builds the tracer, then restores the originals, so calling the
+task directly is unaffected. Only ``on_failure`` and ``on_retry`` stay wrapped, because Celery looks them up
+on each call.
 """
 
 from __future__ import annotations
@@ -26,7 +28,10 @@ _built: Final[dict[Any, Callable[..., Any]]] = {}
 
 
 def patch_tracer_builder() -> None:
-    """Make Celery's tracer call ``task.run``, which this module wraps, even if the task has ``__call__``."""
+    """Patch Celery so that a task class with its own ``__call__`` cannot bypass the worker's error handling.
+
+    `replace` installs the error handling as ``task.run``. Unpatched, Celery would call ``__call__`` instead.
+    """
 
     def task_has_custom(task: Any, attr: str) -> Any:
         return not (attr == "__call__" and task in _building) and _task_has_custom(task, attr)
@@ -49,7 +54,8 @@ def replace(  # noqa: PLR0913
     if original.__module__ != trace.__name__:
         raise BadInputError(
             f"task {task.name} is not run by Celery but by {original.__module__}:{original.__qualname__},"
-            " so the task's exceptions could crash the worker",
+            " which has replaced Celery's function for executing tasks. clusterkit cannot add its error"
+            " handling to that replacement, so the task's exceptions could crash the worker",
             next_step="remove the code that replaces celery.app.trace.build_tracer",
         )
     # Celery rebuilds tracers after a reconnect, when a running thread could see the wrappers. So build once.

@@ -1,4 +1,7 @@
-"""The installed Celery version, and what clusterkit supports with it. Only this package compares versions."""
+"""Detects the installed Celery version, and reports whether clusterkit supports it.
+
+Code that compares Celery versions belongs in the `_compat` package only.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,11 @@ SUSPENDED: Final = (
 
 
 def base_class(original: type, backport: type) -> type:
-    """Return ``backport`` if the installed Celery needs fixes from 5.7, or else ``original``."""
+    """Choose the class to inherit from, depending on the installed Celery version.
+
+    Return ``backport``, a variant of ``original`` with bug fixes from Celery 5.7, if the installed version
+    lacks those fixes. Otherwise return ``original``.
+    """
     return backport if NEEDS_BACKPORTS else original
 
 
@@ -60,7 +67,7 @@ def require_quorum_queues() -> None:
     if not (_DETECTS_QUORUM_QUEUES or hasattr(kombu.Connection, "qos_semantics_matches_spec")):
         raise BadInputError(
             f"Celery {celery.__version__} with kombu {kombu.__version__} cannot use quorum queues: they"
-            " reject a global prefetch count, and there is no known way to turn it off",
+            " reject a global prefetch count, and clusterkit cannot stop this version from setting one",
             next_step=f"use {describe_tested()}, if necessary with `dependency_overrides` in the inventory",
         )
 

@@ -169,9 +169,10 @@ def buffer_reads(connection: Connection) -> None:
 
 
 def read_messages(connection: Any, loop: Any) -> None:
-    """Dispatch the messages that have arrived on a py-amqp connection, without blocking.
+    """Pass the messages that have arrived on a py-amqp ``connection`` to their consumers, without blocking.
 
-    Also call this after waiting for a broker reply: messages read along with the reply do not wake the loop.
+    Call this when the socket is readable, and after a synchronous request to the broker. Reading the reply
+    can also move messages into the read buffer, where the event loop ``loop`` would not notice them.
     """
     if not connection.connected:
         raise RecoverableConnectionError("the connection was closed")
@@ -229,7 +230,10 @@ def decode(header: bytes, body: bytes) -> tuple[dict[str, Any], bytes | str]:
 
 @dataclass(eq=False, slots=True)
 class Delivery:
-    """A received task message whose properties (``header``) and body are unparsed. Never a redelivery."""
+    """A received task message whose AMQP properties (``header``) and ``body`` are still raw bytes.
+
+    This class is not used for redelivered messages, which py-amqp parses as usual.
+    """
 
     splitter: Splitter
     channel: Any
@@ -262,12 +266,12 @@ class Delivery:
         return message
 
     def replace_with(self, message: Message) -> None:
-        """Register the parsed ``message`` in place of this object among the unacknowledged messages."""
+        """Track ``message``, the parsed form of this delivery, as the message that awaits acknowledgement."""
         if self.channel is self.splitter.acks._channel:
             self.splitter.acks.track(message)
 
     def dispatch(self) -> None:
-        """Pass the message to the consumer's usual callback, unless its connection was lost."""
+        """Parse this message and pass it to the kombu consumer. Do nothing if its connection was lost."""
         if self.channel is self.splitter.acks._channel and self.channel.connection:
             self.splitter.consumer._receive_callback(self._amqp_message())
 
@@ -280,7 +284,7 @@ class Delivery:
 
 
 def dispatch(*deliveries: Delivery) -> None:
-    """Parse each of the raw task messages in ``deliveries``, and pass it to the consumer's usual callback."""
+    """Parse the raw task messages ``deliveries`` and pass them to Celery through the kombu consumer."""
     for delivery in deliveries:
         delivery.dispatch()
 
@@ -290,11 +294,15 @@ _Kind = tuple[str, dict[str, str], Any, str]
 
 
 class Splitter:
-    """Takes task messages from the socket buffer of ``consumer``, and passes them to ``submit`` unparsed.
+    """Reads task messages directly from the socket buffer of ``consumer``, to save py-amqp's parsing time.
 
-    Other frames are left to py-amqp. So is a message that is large, redelivered or in ``revoked``, or that
-    has a header such as an ETA (`_is_special`). ``task_named(name)`` returns the task object for a task name,
-    or None to leave all messages of that task to py-amqp.
+    The unparsed messages are passed to the callback ``submit``. py-amqp still handles:
+
+    - frames that are not task messages;
+    - large messages and redelivered messages;
+    - messages whose task id is in ``revoked``;
+    - messages with a header that the main process must handle, such as an ETA (see `_is_special`);
+    - messages for which ``task_named(task_name)`` returns None instead of a Celery task.
     """
 
     def __init__(
@@ -311,9 +319,10 @@ class Splitter:
         self._connection.splitter = self
 
     def split(self) -> bool:
-        """Remove the leading task messages from the read buffer, and pass them to the ``submit`` callback.
+        """Pass the task messages at the start of the socket's read buffer to the ``submit`` callback.
 
-        Return True if more data must be read from the socket, or False if py-amqp must read the next frame.
+        The messages are removed from the buffer. Return True on running out of data: the caller should then
+        read from the socket. Return False if py-amqp must handle the next frame.
         """
         transport, channel = self._connection.transport, self._channel
         if not transport or channel.is_closing or not channel.is_open:
@@ -356,10 +365,10 @@ class Splitter:
 
 
 def _delivery_at(buffer: bytes, at: int, channel: int) -> tuple[bytes, bytes, bytes, int] | tuple[()] | None:
-    """Read one delivery on ``channel`` (method, header and body frames) from ``buffer`` at offset ``at``.
+    """Extract the AMQP message that starts at offset ``at`` of ``buffer``.
 
-    Return ``(method arguments, properties, body, end offset)``. Return () if something else starts there, and
-    None if ``buffer`` is too short to tell.
+    Return ``(Basic.Deliver arguments, properties, body, end offset)``, or None if ``buffer`` is incomplete.
+    Return () if the frames there are not a delivery on ``channel`` with a small, single-frame body.
     """
     try:
         kind, on, size = _FRAME.unpack_from(buffer, at)
@@ -386,9 +395,10 @@ def _delivery_at(buffer: bytes, at: int, channel: int) -> tuple[bytes, bytes, by
 
 
 def _value_of(key: bytes, header: bytes) -> bytes:
-    """Return the string value after the first occurrence of the encoded field name ``key``, or b"".
+    """Return the value of a string field in the raw AMQP properties ``header``, or b"" if it is absent.
 
-    ``header`` is searched as raw bytes, so the match may be a field of a nested table.
+    ``key`` is the field's name and type in AMQP encoding. The first match in the bytes is used, even if that
+    field is nested inside another header's value.
     """
     at = header.find(key) + len(key) + _LENGTH.size
     found = len(key) + _LENGTH.size <= at <= len(header)
@@ -400,9 +410,10 @@ def _is_revoked(header: bytes, revoked: Container[str]) -> bool:
 
 
 def _is_special(data: bytes) -> bool:
-    """Return whether the raw AMQP bytes ``data`` seem to have a header such as an ETA, expiry or time limit.
+    """Return whether the raw AMQP bytes ``data`` have a header that the worker's main process must handle.
 
-    The worker's main process must parse such a message, instead of passing it on unparsed.
+    These headers set an ETA, an expiry, a time limit or compression, or mark a redelivery. The check is a
+    substring search, so false positives are possible.
     """
     return (
         b"\x03etaS" in data
@@ -462,8 +473,8 @@ class Acks:
     def add(self, *messages: Message | Delivery) -> bool:
         """Schedule acknowledgements for all ``messages``, and return True.
 
-        Schedule none and return False if any message is already acknowledged or rejected, or arrived on an
-        earlier channel.
+        Return False and schedule nothing if any of them cannot be acknowledged: it was already acknowledged
+        or rejected, or its channel has since been replaced, for example by a reconnect.
         """
         for message in messages:
             if message.channel is not self._channel or message.acknowledged:

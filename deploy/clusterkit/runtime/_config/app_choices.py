@@ -24,9 +24,10 @@ _BACKEND_SETTINGS: Final = ("result_expires", "result_extended", "redis_backend_
 
 
 def kept(own: Any, cluster: ClusterFile) -> dict[str, Any]:
-    """Return the serializer and result backend settings that ``cluster`` allows the app to keep.
+    """Return the serializer and result backend settings to apply to an app that runs on ``cluster``.
 
-    ``own`` is the app's Celery settings without clusterkit's overrides.
+    ``own`` is the Celery configuration that the app itself set. The result includes the app's serializers if
+    the inventory enables them, and the app's backend if the inventory has `result_backend: app`.
     """
     enabled = ["json", *cluster.serializers]
     settings: dict[str, Any] = {name: own[name] for name in SERIALIZER_SETTINGS if own[name] in enabled}
@@ -39,9 +40,10 @@ def kept(own: Any, cluster: ClusterFile) -> dict[str, Any]:
 
 
 def check(choices: Mapping[str, Any], serializers: Collection[str], *, app_backend: bool) -> None:
-    """Check that an app's serializers and result backend (``choices``) agree with the inventory.
+    """Check that the inventory permits the serializers and the result backend that an app uses.
 
-    ``serializers`` are those that the inventory enables. ``app_backend`` is true for `result_backend: app`.
+    ``choices`` describes the app, with the keys `serializers`, `installed` and `result_backend`. The other
+    arguments come from the inventory: its `serializers` list, and whether it has `result_backend: app`.
 
     Raises:
         BadInputError: the app needs a serializer that is not enabled, an enabled serializer is not

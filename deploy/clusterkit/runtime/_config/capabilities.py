@@ -1,8 +1,9 @@
-"""The features of each RabbitMQ version. Other modules use this module instead of comparing versions.
+"""Describes what each RabbitMQ version supports, so that other modules need not compare versions.
 
-Callers should pass the version that the broker node reports, because the inventory's version can differ
-during an upgrade. This file must not import clusterkit, because Ansible modules import the file through the
-link ``module_utils/clusterkit_capabilities``.
+Pass the version that the broker reports: during an upgrade, it can differ from the inventory's version.
+
+This file must not import clusterkit, because Ansible modules also use it on its own, through a symlink in
+``module_utils``.
 """
 
 from __future__ import annotations

@@ -40,17 +40,23 @@ def user_of(producer: str) -> str:
 
 @dataclass(frozen=True)
 class ClusterFile:
-    """One role's connection settings for a cluster.
+    """The settings with which one kind of process (``role``), such as a worker, connects to a cluster.
 
-    ``broker_url`` and ``result_url`` are lists of URLs separated by ``;``. A replicated result store has the
-    scheme ``sentinel``, and ``result_master`` is its Sentinel master name. ``ca_file`` is the CA certificate;
-    if it is empty, TLS is off. ``broker_name`` is the name in the brokers' certificates; the result store's
-    certificates must match its addresses. ``tasks`` maps task names to queues (None: the default queue).
-    ``result_expires`` is in seconds, ``log_format`` is ``text`` or ``json``, and ``traces`` is the URL of the
-    trace collector. If ``stock`` is true, the app keeps Celery's default settings (for comparison tests only:
-    tasks can be lost). If ``drills`` is true, the app registers the task that clusterkit's fault injection
-    tests send. ``serializers`` names the serializers that the app may use besides JSON. If ``app_backend`` or
-    ``app_scheduler`` is true, the app keeps its own result backend or beat scheduler.
+    Attributes:
+        broker_url: The brokers' URLs, separated by ``;``.
+        result_url: The result store's URLs, separated by ``;``. A replicated store uses ``sentinel://``.
+        ca_file: The path of the CA certificate, or "" if TLS is off.
+        broker_name: The host name to expect in the brokers' TLS certificates.
+        result_master: The Sentinel master name of a replicated result store.
+        result_expires: How long results are kept, in seconds.
+        log_format: ``text`` or ``json``.
+        traces: The URL of the trace collector.
+        stock: Whether the app keeps Celery's defaults, which can lose tasks. For comparison tests only.
+        drills: Whether the app registers the task that fault-injection tests send.
+        serializers: The serializers that the app may use besides JSON.
+        app_backend: Whether the app keeps its own result backend.
+        app_scheduler: Whether the app keeps its own beat scheduler.
+        tasks: The queue of each task, by task name. None means the default queue.
     """
 
     cluster: str
@@ -102,9 +108,10 @@ class ClusterFile:
             ) from error
 
     def to_json(self) -> dict[str, Any]:
-        """Return the file's content as JSON-safe values, in a form that every clusterkit version can read.
+        """Return the file's content as a JSON-serializable dict that every clusterkit version can read.
 
-        A field outside ``_TOP_LEVEL`` is omitted when it has its default value.
+        Old versions reject unknown keys. Newer fields are therefore encoded in the URL fragment of
+        ``result_url``, and only if they differ from their defaults.
         """
         values = asdict(self)
         newer = {
@@ -131,15 +138,16 @@ class ClusterFile:
 
     @property
     def renewal(self) -> str:
-        """The next step to show if this file's passwords are rejected: how to get an up-to-date file."""
+        """Instructions for getting new credentials, shown if the cluster rejects this file's passwords."""
         if self.producer in {"", *OWN_PRODUCERS}:
             return "run make cluster-up to rewrite the cluster file; if this is a copy, copy it again"
         return f"run make producer-export NAME={self.producer}, and copy the exported files to this machine"
 
     @property
     def may_wait_for_broker(self) -> bool:
-        """Whether this process waits for an unavailable broker forever, instead of failing at a deadline.
+        """Whether this process waits for an unavailable broker forever, instead of timing out.
 
-        Workers and schedulers wait, because a failed publish would lose a chord's body, retry or beat task.
+        True for workers and schedulers. If they gave up, the message being published (a retry, a chord
+        callback or a periodic task) would be lost.
         """
         return self.role in {"worker", "scheduler"}

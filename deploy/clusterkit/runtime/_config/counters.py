@@ -105,9 +105,9 @@ class Counters:
         self.blocked: float | None = None
 
     def expect(self, tasks: Iterable[str]) -> None:
-        """Create a zero counter for each task name in ``tasks``, unless there are over `MAX_NAMES` names.
+        """Create counters at 0 for the task names ``tasks``, so that Prometheus sees their first increase.
 
-        Prometheus misses the first increase of a counter that it has not seen at 0.
+        Celery's built-in tasks are skipped. If more than `MAX_NAMES` (100) names remain, do nothing.
         """
         own = [task for task in tasks if not task.startswith("celery.")]
         with self._lock:

@@ -21,13 +21,19 @@ _RETRY_ARGUMENTS: Final = re.compile(
 
 
 def without_arguments(text: str) -> str:
-    """Remove the task arguments that Celery puts in an error or a traceback regardless of `argsrepr`."""
+    """Return the error or traceback ``text`` without the task arguments in Celery's "Can't retry" message.
+
+    The arguments may be sensitive, and that message shows them even if the caller hid them with `argsrepr`.
+    """
     return _RETRY_ARGUMENTS.sub(r"\1", text)
 
 
 @dataclass(frozen=True)
 class Failure:
-    """How a task failed. The field names are keys of the header: do not rename them."""
+    """The details of a task's failure, which a worker attaches to the message's copy in `celery.failed`.
+
+    Do not rename the fields: stored messages use their names as keys in the `clusterkit-failure` header.
+    """
 
     kind: str
     """The exception's class name. Contains no message data."""
@@ -40,14 +46,17 @@ class Failure:
     """In ISO 8601, by the worker's clock."""
 
     def to_header(self) -> dict[str, str]:
-        """Return the value of `HEADER`. Characters that UTF-8 cannot encode are escaped."""
+        """Return the fields as a dict for the `clusterkit-failure` message header.
+
+        Characters that UTF-8 cannot encode are escaped.
+        """
         return {name: text.encode(errors="backslashreplace").decode() for name, text in asdict(self).items()}
 
     @classmethod
     def of(cls, headers: dict[str, Any]) -> Self | None:
-        """Return the task failure that a worker recorded in a message's ``headers``.
+        """Return the failure described by the `clusterkit-failure` entry of ``headers``, or None if absent.
 
-        Return None if no failure is recorded, or if the broker has dead-lettered the message.
+        Also return None if there is an `x-death` header, which means that RabbitMQ dead-lettered the message.
         """
         found = headers.get(HEADER)
         if not isinstance(found, dict) or "x-death" in headers:

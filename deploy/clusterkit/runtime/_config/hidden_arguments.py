@@ -1,7 +1,7 @@
-"""Detects whether a caller masked a task's arguments by passing ``argsrepr`` or ``kwargsrepr``.
+"""Detects whether a task's sender hid the arguments from logs by passing ``argsrepr`` or ``kwargsrepr``.
 
-Celery generates these headers if the caller omits them, and no flag records their origin. Arguments therefore
-count as masked if a header differs from what Celery would generate. This also covers plain Celery producers.
+A message does not say whether the sender or Celery wrote these two headers. The arguments therefore count as
+hidden if a header differs from what Celery would generate. The sender does not need to use clusterkit.
 """
 
 from __future__ import annotations
@@ -24,9 +24,11 @@ def text(app: Celery, request: Any, field: str) -> str | None:
 
 
 def mask(value: Any, shown: Any, limit: int = 1_024, settings: Any = None) -> str | None:
-    """Return ``shown``, an ``argsrepr`` or ``kwargsrepr`` header, if the caller customized it, or else None.
+    """Return the text with which a task's sender hid its arguments, or None if they are not hidden.
 
-    ``value`` is the real arguments, ``limit`` is Celery's maximum repr length, and ``settings`` is app.conf.
+    ``shown`` is the message's ``argsrepr`` or ``kwargsrepr`` header. It is returned if it differs from the
+    text that Celery would generate for the real arguments, ``value``. ``limit`` is the maximum length of
+    Celery's text, and ``settings`` is ``app.conf``.
     """
     if not value or not isinstance(shown, str):
         return None

@@ -64,7 +64,10 @@ NO_LOSS: Final[dict[str, Any]] = {
 
 
 def weakened(app: Celery) -> dict[str, tuple[Any, Any]]:
-    """Return the settings against task loss that ``app`` has overridden, as name -> (actual, expected)."""
+    """Return the settings that ``app`` changed from the values that clusterkit sets to avoid losing tasks.
+
+    The result maps each setting's name to (the app's value, the safe value).
+    """
     transport_options = "broker_transport_options"
     changed = {
         name: (app.conf.get(name), value)

@@ -14,7 +14,10 @@ SLOT_PATTERN: Final = r"(\.[b-z])?"
 
 
 def logical(name: str) -> str:
-    """Return a Celery node name without the suffix that a release adds: `cpu.b@h4` becomes `cpu@h4`."""
+    """Return a worker's name as the inventory knows it: `cpu.b@h4` becomes `cpu@h4`.
+
+    The suffix `.b` only distinguishes the old and the new worker, which run side by side during a deployment.
+    """
     node, at, host = name.partition("@")
     return f"{node.partition('.')[0]}{at}{host}"
 

@@ -47,9 +47,10 @@ class Profile:
 
 
 def may_requeue_prefetched(prefetch_multiplier: int) -> bool:
-    """Return whether this worker may return prefetched messages to the broker for other workers to run.
+    """Return whether this worker may requeue prefetched messages, so that other workers can run them.
 
-    That requires a ``prefetch_multiplier`` of 1, and a worker that is not set to a fixed prefetch count.
+    It may not if the user has chosen how much to prefetch, with a fixed prefetch count or with a
+    ``prefetch_multiplier`` other than 1.
     """
     return prefetch_multiplier == 1 and FIXED_VARIABLE not in os.environ
 
@@ -83,10 +84,10 @@ def max_wait() -> float:
 
 
 def apply(profile: Profile, app: Celery) -> None:
-    """Turn off task logs if ``profile`` disables them, and events if ``$CLUSTERKIT_NO_TASK_EVENTS`` is set.
+    """Turn off the worker's per-task logging and task events, if so configured. Call before the pool forks.
 
-    Call this before the pool forks. Events are turned off on each task rather than on the worker, because
-    Flower can turn a worker's events back on.
+    Logging follows ``profile.log_tasks``. If ``$CLUSTERKIT_NO_TASK_EVENTS`` is set, every task gets
+    ``send_events = False``. Unlike the worker-wide setting, that cannot be turned back on by Flower.
     """
     if NO_EVENTS_VARIABLE in os.environ:
         for task in app.tasks.values():

@@ -4,7 +4,8 @@ Callers may reuse a task id, so a stored success does not prove that a given mes
 that clusterkit sends has its publish time in a header (``SENT``), and the worker copies that time into the
 result. Messages from other producers lack the header, so they cannot be matched to a result.
 
-The functions take a request (``Context`` or message headers) and a stored result: anything with ``get``.
+In this module, ``request`` is a Celery ``Context`` or a dict of message headers, and ``result`` is the task's
+record in the result backend.
 """
 
 from __future__ import annotations
@@ -21,7 +22,10 @@ FIRST_SENT: Final = "clusterkit-first-sent"
 
 
 def marks(request: Any) -> dict[str, float]:
-    """Return the publish-time headers of ``request``. A result stores them to identify the task's message."""
+    """Return the headers of ``request`` that say when this message and the task's first attempt were sent.
+
+    The worker copies them into the task's result, to record which message produced the result.
+    """
     return {name: value for name in (SENT, FIRST_SENT) if (value := request.get(name)) is not None}
 
 
@@ -32,15 +36,18 @@ def called_at(request: Any) -> float | None:
 
 
 def succeeded(request: Any, result: Any) -> bool:
-    """Return whether ``result`` is a SUCCESS that came from the message of ``request``.
+    """Return whether the stored ``result`` proves that the message of ``request`` already ran successfully.
 
-    A SUCCESS from another message with the same task id does not count.
+    Task ids can be reused, so the send time recorded in the result must match the message's send time.
     """
     sent = request.get(SENT)
     return sent is not None and result.get(SENT) == sent and result.get("status") == states.SUCCESS
 
 
 def supersedes(request: Any, result: Any) -> bool:
-    """Return whether ``request`` reuses a task id and was sent after the call that stored ``result``."""
+    """Return whether ``request`` is a newer call than the call that stored ``result`` under its task id.
+
+    A retry is not a newer call. Return False if the send time of either call is unknown.
+    """
     new, old = called_at(request), called_at(result)
     return new is not None and old is not None and new > old

@@ -1,4 +1,4 @@
-"""RedBeat's keys in the result store, and the scheduler's check for clock errors."""
+"""The Redis key names of the RedBeat scheduler, and a timer for checking its stored last-run times."""
 
 from __future__ import annotations
 
@@ -28,7 +28,10 @@ class ClockCheck:
         self.last = datetime.min.replace(tzinfo=UTC)
 
     def is_due(self, now: datetime) -> bool:
-        """Return whether a check for last-run times in the future is due at ``now`` (UTC)."""
+        """Return whether the scheduler should now check its periodic tasks for invalid last-run times.
+
+        The result is True once a minute, or sooner if the clock was set back. ``now`` is in UTC.
+        """
         if self.last <= now < self.last + timedelta(minutes=1):
             return False
         self.last = now

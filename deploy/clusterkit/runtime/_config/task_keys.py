@@ -80,7 +80,8 @@ class Rules:
             problem = f"{type(error).__name__}: {error}"
             raise TaskKeyError(
                 f"cannot fill in the task's concurrency_key or unique_key {template!r}"
-                f" from the arguments of this call: {problem}"
+                f" from the arguments of this call: {problem}."
+                " Check that the call and the key's placeholders match the task's parameters"
             ) from None
 
 

@@ -36,14 +36,14 @@ def last_death(headers: dict[str, Any]) -> dict[str, Any]:
 
 
 def times(headers: dict[str, Any]) -> int:
-    """Return how often a message was dead-lettered in total, even if it was resent in between."""
+    """Return how many times a message was dead-lettered, including before an operator replayed it."""
     return _number(last_death(headers).get("count"), 1) + _number(headers.get(DEATHS), 0)
 
 
 def identity(task_id: str, headers: dict[str, Any]) -> str:
-    """Return a key that identifies one dead-lettering of a message, even if its task id is reused.
+    """Return a key that distinguishes a dead letter from other dead letters with the same task id.
 
-    The key includes clusterkit's publish-time header, if present, and the broker's dead-lettering time.
+    The key consists of the task id, the time of publishing (if known) and the time of dead-lettering.
     """
     sent = headers.get(SENT)
     return f"{task_id}:{sent if isinstance(sent, float) else ''}:{last_death(headers).get('time')}"

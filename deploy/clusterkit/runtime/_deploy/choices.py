@@ -21,11 +21,14 @@ _OPTIONAL: Final = ("msgpack", "yaml")
 
 
 def of(app: Celery) -> dict[str, Any]:
-    """Return the serializers and the result backend of `app`. On a cluster, also validate them.
+    """Return a dict that describes the serializers and the result backend of `app`.
 
-    `serializers` maps each setting, task or schedule entry that does not use JSON to its serializer.
-    `installed` lists the available serializers. `result_backend` is the URL scheme or name, or "".
-    `own_json_decoder` is true if the app has replaced kombu's JSON decoder.
+    - `serializers`: the serializer of each setting, task or schedule entry that does not use JSON.
+    - `installed`: the names of the available serializers.
+    - `result_backend`: the backend's URL scheme or name, or "" if none is set.
+    - `own_json_decoder`: whether the app has replaced kombu's JSON decoder.
+
+    If `app` is configured to connect to a cluster, also check that the cluster's inventory allows these.
 
     Raises:
         BadInputError: The serializers or the result backend do not match the inventory.

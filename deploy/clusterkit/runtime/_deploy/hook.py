@@ -1,9 +1,10 @@
 """Run a deployment hook (shell commands such as a database migration), and print the results as JSON.
 
-    echo ORDER | python -I -m clusterkit.runtime.base.hook
+    echo REQUEST | python -I -m clusterkit.runtime.base.hook
 
-ORDER is a `HookOrder` in Base64, so that Ansible does not expand templates in it. It is read from standard
-input because every user of a host can read command lines. Secrets are redacted from the output.
+REQUEST holds the commands and their settings (`HookOrder`) as Base64-encoded JSON. The encoding stops Ansible
+from expanding Jinja templates in them. REQUEST is not passed as an argument, because other users of the host
+could see it with `ps`. Secrets are redacted from the output.
 """
 
 from __future__ import annotations
@@ -108,7 +109,10 @@ def _app_folder() -> Path:
 
 @contextlib.contextmanager
 def _locked() -> Iterator[None]:
-    """Lock the working directory, so that a hook never overlaps one that a killed deployment left running."""
+    """Hold an exclusive lock on the working directory, so that only one deployment hook runs at a time.
+
+    The hook of an earlier deployment can still be running if that deployment was killed.
+    """
     directory = os.open(".", os.O_RDONLY)
     try:
         fcntl.flock(directory, fcntl.LOCK_EX)

@@ -47,14 +47,19 @@ _STDOUT, _STDERR = 1, 2
 def manifest(app: Celery) -> dict[str, Any]:
     """Import all task modules of `app`, and return a dict that describes its tasks and their queues.
 
-    Key `tasks` maps each task name to its queue (None for the default queue). `schedule` maps beat entries to
-    their queues, and `named` maps `task_routes` patterns to their queues. `urgent` lists the tasks that have
-    a priority. `memory` is this process's RSS in KiB, as an estimate of an idle worker process's memory.
-    `declared` lists the app's own `task_queues`, and `default_queue` is its own `task_default_queue`.
-    `choices` has its serializers and result backend. `async` maps the `async def` tasks to their queues.
+    The keys are:
+
+    - `tasks`: task name -> queue, or None for the default queue.
+    - `async`: the same mapping, for `async def` tasks only.
+    - `schedule`: beat entry -> queue, for entries that choose a queue.
+    - `named`: `task_routes` pattern -> queue.
+    - `urgent`: the names of the tasks that have a priority.
+    - `declared` and `default_queue`: the app's own `task_queues` and `task_default_queue`.
+    - `choices`: the app's serializers and result backend.
+    - `memory`: this process's RSS in KiB, as an estimate for an idle worker process.
 
     Raises:
-        BadInputError: The app has no tasks, a task that cannot run, or a task for several queues.
+        BadInputError: The app has no tasks, or a task cannot run or is routed to several queues.
     """
     app.loader.import_default_modules()
     app.finalize()
@@ -105,9 +110,10 @@ def _check(app: Celery) -> None:
 
 
 def _check_bodies_run(app: Celery) -> None:
-    """Raise `BadInputError` if a worker could not run the body of one of the app's tasks.
+    """Raise `BadInputError` if `app` has a task that is defined in a way that workers cannot run.
 
-    For example, calling a generator function does not run its body, and an async `__call__` is never awaited.
+    Examples are a generator function, which Celery never iterates, and a task class with an `async def
+    __call__`, which Celery never awaits.
     """
     kinds = {
         "async generator": inspect.isasyncgenfunction,
@@ -134,17 +140,23 @@ def _check_bodies_run(app: Celery) -> None:
     if names and versions.DEGRADED:
         raise BadInputError(
             f"these async tasks need a tested version of Celery (docs/versions.md): {', '.join(names)}",
-            next_step="change the app's Celery version, or call asyncio.run(...) in plain functions",
+            next_step=f"use {versions.describe_tested()} in the app,"
+            " or rewrite these tasks as plain functions that call asyncio.run(...)",
         )
     if early := [name for name in names if not async_tasks.is_replaceable(app.tasks[name])]:
         raise BadInputError(
             f"these async Pydantic tasks were built before the app was configured: {', '.join(early)}",
-            next_step="call clusterkit.runtime.configure(app) right after creating the app",
+            next_step="call clusterkit.runtime.configure(app) right after creating the app,"
+            " before any task is defined",
         )
 
 
 def _check_keys(app: Celery) -> None:
-    """Refuse concurrency, uniqueness and debounce options that are invalid or that workers would ignore."""
+    """Check the task options `concurrency_limit`, `unique_key` and `debounce` of all tasks in `app`.
+
+    Raise `BadInputError` if an option is invalid, or if the workers would ignore it. They ignore these
+    options with `celery_settings: stock`, and on an untested version of Celery.
+    """
     names = [name for name in task_keys.rules_of(app.tasks) if not name.startswith(DRILL)]
     cluster = app.conf.get("clusterkit_cluster_file")
     if names and (versions.DEGRADED or (cluster and cluster.stock)):

@@ -44,10 +44,13 @@ def connect(connection: kombu.Connection, seconds: float | None) -> None:
 def until(
     connection: kombu.Connection, give_up_at: float | None, node_timeout: float = math.inf
 ) -> contextlib.AbstractContextManager[None]:
-    """Make every wait on ``connection`` inside the block time out at the monotonic time ``give_up_at``.
+    """Return a context manager that sets a deadline for waiting on the broker ``connection``.
 
-    Waits also time out ``node_timeout`` seconds from now, so that the caller can try another broker node.
-    ``node_timeout`` does not apply during a resource alarm, because an alarm blocks publishers on all nodes.
+    ``give_up_at`` is the overall deadline, as a `time.monotonic` value. None disables both limits.
+
+    ``node_timeout`` limits the seconds spent on the current broker node, which leaves time to try another.
+    This limit is lifted if RabbitMQ reports a memory or disk alarm, because every node then blocks
+    publishers.
     """
     amqp: Any = connection.connection
     transport: Any = getattr(amqp, "transport", None)
@@ -57,7 +60,7 @@ def until(
 
 
 class _Deadline:
-    """A context manager that caps each socket timeout of a py-amqp transport at the time until a deadline."""
+    """A context manager that shortens py-amqp's socket timeouts, so that no wait outlasts a deadline."""
 
     def __init__(self, amqp: Any, transport: Any, give_up_at: float, node_timeout: float) -> None:
         self._transport, self._having_timeout = transport, transport.having_timeout

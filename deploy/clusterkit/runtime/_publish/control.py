@@ -1,8 +1,11 @@
-"""Sends control commands to workers, through control queues that are quorum queues.
+"""Sends Celery control commands, such as revoke and ping, through one quorum queue per worker.
 
-Celery's control queue is a classic queue on one broker node. While that node is down, the worker cannot
-declare the queue, reconnects in a loop and runs no tasks (Celery 5.7, RabbitMQ 4.0, three nodes). An
-exclusive queue, Celery's default, locks its own worker out after a half-open connection (kombu #2237).
+The queue types that Celery itself uses for these commands can stop a worker:
+
+- A classic queue lives on one broker node. While that node is down, the worker cannot declare the queue, so
+  it keeps reconnecting and runs no tasks (seen with Celery 5.7 and three RabbitMQ 4.0 nodes).
+- An exclusive queue, the default, belongs to one connection. A worker that reconnects cannot use the queue
+  until the broker notices that the old connection is dead (kombu #2237).
 """
 
 from __future__ import annotations
@@ -61,10 +64,10 @@ class Mailbox(kombu.pidbox.Mailbox):
         return queue
 
     def get_reply_queue(self) -> Queue:
-        """Return the reply queue, set up to be redeclared before each command because it may have expired.
+        """Return the queue on which this process receives the workers' replies to control commands.
 
-        kombu 5.7 declares a durable queue only once per connection unless its arguments contain `x-expires`;
-        the ``expires`` attribute does not count. Replies to an expired queue would be lost.
+        The broker deletes this queue when it is unused, so it must be redeclared before each command. kombu
+        5.7 does that only for a queue with the argument `x-expires`, so this method adds the argument.
         """
         queue = durable(super().get_reply_queue())
         if queue.expires:
@@ -166,11 +169,10 @@ class Control(celery.app.control.Control):
         return True
 
     def _longest_delay(self) -> int:
-        """Return an upper bound on the seconds until the last delayed task in the broker is due.
+        """Return the most seconds that a task with a distant ETA may still have to wait in the broker.
 
-        Only the queues for delays of about 6 days or more are checked. Return 0 if those queues are empty.
-
-        Celery's delay queue of level n holds a task for 2^n s and then passes the task to the lower levels.
+        A revoke must be stored at least that long. Delays under about 6 days count as 0, because every revoke
+        is stored for longer anyway.
         """
         if store_of(self.app) is None:
             return 0

@@ -68,10 +68,14 @@ class RemoteTraceback(Exception):  # noqa: N818 - as in concurrent.futures
 
 @dataclass(eq=False)
 class Chunk:
-    """A group of ``count`` function calls that are sent in one message. ``calls`` has their JSON arguments.
+    """Calls of one function that are sent to a worker together, in one task message.
 
-    The callback ``settle(values, errors)`` receives the outcomes, with errors keyed by call index. A chunk of
-    one call has a ``future``. If ``claim`` is true, that future can be cancelled even after sending.
+    Attributes:
+        calls: The arguments of all calls, as JSON.
+        count: The number of calls.
+        settle: A callback that receives the list of return values and a dict of call index -> exception.
+        claim: Whether ``future`` can still be cancelled after the message was sent.
+        future: The call's future, if the chunk consists of a single call.
     """
 
     function: str
@@ -95,7 +99,7 @@ class Chunk:
 
 
 class Work(Protocol):
-    """The queue of an executor's unsent calls. A `Dispatcher` takes them in chunks, one per message."""
+    """The function calls that were submitted to a ``ClusterExecutor`` but not yet sent to the broker."""
 
     closed: bool
 
@@ -110,7 +114,11 @@ class Work(Protocol):
         """Remove and return all batches of unsent calls. Each batch has a ``fail`` method."""
 
     def next_chunk(self, in_flight: int, processes: int, waited: float, /) -> Chunk | None:
-        """Return the next calls to send, or None. ``waited`` is the oldest sent chunk's age in seconds."""
+        """Return the calls for the next message, or None if nothing should be sent now.
+
+        ``in_flight`` is the number of sent messages that await a result, and ``waited`` is the age of the
+        oldest, in seconds. ``processes`` is the number of worker processes that have returned results.
+        """
 
     def measured(self, function: str, count: int, seconds: float) -> None:
         """Record that ``count`` calls of ``function`` took ``seconds``."""
@@ -313,7 +321,7 @@ class Dispatcher:
                 self._fail_waiting(error)
 
     def confirmed(self, message: Message) -> None:
-        """Do nothing when the broker confirms a message, because the executor waits for the result."""
+        """Ignore the broker's publisher confirm. A call is complete only when its result arrives."""
 
     def refused(self, message: Message, reason: str) -> None:
         """Fail the calls of a message that the broker refused."""

@@ -57,7 +57,7 @@ class Captured:
     args_body: Any
 
     def to_message(self, number: int) -> Message:
-        """Encode the message for a `Pipeline`. ``number`` is the caller's sequence number for the message."""
+        """Encode this message for bulk publishing. ``number`` is the caller's index for the message."""
         return Message(
             number,
             self.content.properties["correlation_id"],

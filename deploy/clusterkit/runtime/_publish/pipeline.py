@@ -175,9 +175,9 @@ class Pipeline:
         self._left_at = time.monotonic()
 
     def poll(self, seconds: float = _POLL_TIMEOUT) -> None:
-        """Process the confirms that arrive within ``seconds``. Raises the same errors as `send`.
+        """Process the publisher confirms that arrive within ``seconds``. Raises the same errors as `send`.
 
-        The confirm timeout keeps running between calls of `poll`, whereas it pauses between calls of `send`.
+        Unlike `send`, this method counts the time since the previous call towards the pipeline's ``timeout``.
         """
         if self._pending or self._resend:
             self._step(seconds)
@@ -223,7 +223,9 @@ class Pipeline:
                 self._amqp.drain_events(timeout=seconds)
                 seconds = _POLL_TIMEOUT
         if self._pending and self._is_unresponsive():
-            raise TimeoutError("the broker node has stopped confirming messages")
+            raise TimeoutError(
+                f"the connected RabbitMQ node sent no publisher confirm for {self._node_timeout:g} s"
+            )
 
     def _is_unresponsive(self) -> bool:
         since = max(self._progress_at, self._connected_at)

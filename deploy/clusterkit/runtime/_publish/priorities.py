@@ -12,10 +12,13 @@ from clusterkit.runtime._config.queues import DELAY
 
 
 def fitted(priority: int | None, connection: Any, routing_key: str) -> int | None:
-    """Return the message priority to use, given the RabbitMQ version behind the py-amqp ``connection``.
+    """Return ``priority``, or None if the message must be published without a priority.
 
-    The result is normally ``priority``. For a delayed message, the result is None on RabbitMQ versions where
-    a priority would hold up other delayed messages. Warn once per process if the broker ignores priorities.
+    The priority is dropped only for a message with a countdown or ETA, which is recognised by its
+    ``routing_key``. On some RabbitMQ versions, giving that message a priority would make other delayed
+    messages late. The version is read from the py-amqp ``connection``.
+
+    Warn once per process if the broker does not support priorities at all.
     """
     version = getattr(connection, "server_properties", {}).get("version", "")
     if not priority or not version:

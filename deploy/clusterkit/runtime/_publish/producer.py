@@ -109,7 +109,10 @@ class Producer(BaseProducer):
         routing_key: str,
         *args: Any,
     ) -> Any:
-        """Check the size of a serialized message, adapt its priority to the broker, and send it."""
+        """Send a serialized message, or raise `MessageTooLargeError` if it exceeds the size limit.
+
+        A delayed message loses its ``priority`` on RabbitMQ versions where that would hold up other messages.
+        """
         size_limits.check(body, headers.get("task"))
         priority = priorities.fitted(priority, self.connection.connection, routing_key)
         return super().send(
@@ -139,7 +142,10 @@ def _describe(problem: Exception, seconds: float | None, *, of_task: bool) -> st
 
 
 class CapturableAMQP(celery.app.amqp.AMQP):
-    """``app.amqp`` for an app without a cluster. Its messages can be collected instead of published."""
+    """The ``app.amqp`` class for an app that is not connected to a clusterkit cluster.
+
+    It publishes as Celery does, except inside `frames.captured`, which collects the messages in a list.
+    """
 
     @property
     def producer_pool(self) -> Any:
@@ -176,14 +182,17 @@ class AMQP(CapturableAMQP, BaseAMQP):
         return other_pool.get() or self.own_producer_pool()
 
     def Router(self, queues: Any = None, create_missing: Any = None) -> Router:  # noqa: N802 - Celery's name
-        """Return clusterkit's router."""
+        """Return a task router that resolves every route to a queue name."""
         missing = self.app.either("task_create_missing_queues", create_missing)
         return Router(self.routes, queues or self.queues, missing, app=self.app)
 
     def as_task_v2(
         self, task_id: str, name: str, args: Any = None, kwargs: Any = None, *more: Any, **options: Any
     ) -> Any:
-        """Build a task message, with a fast path for ``argsrepr`` and ``kwargsrepr``."""
+        """Build a task message as Celery does, but compute ``argsrepr`` and ``kwargsrepr`` faster.
+
+        If the caller used these headers to hide sensitive arguments, a retry keeps the arguments hidden.
+        """
         running = self.app.current_task
         if running is not None and running.request.id == task_id:  # a retry: keep hiding the arguments
             for field in ("args", "kwargs"):
@@ -196,7 +205,7 @@ class AMQP(CapturableAMQP, BaseAMQP):
         return super().as_task_v2(task_id, name, args, kwargs, *more, **options)
 
     def flush_routes(self) -> None:
-        """Reload the app's routes, and add the deployed release's task-to-queue mapping as a fallback."""
+        """Reload ``task_routes``. A task without a route gets the queue that it has in the deployed app."""
         super().flush_routes()
         cluster: ClusterFile | None = self.app.conf.get("clusterkit_cluster_file")
         if cluster:
@@ -204,7 +213,11 @@ class AMQP(CapturableAMQP, BaseAMQP):
             self.append_route(MapRoute(release))
 
     def wrap_task_sender(self, send: Callable[..., Any]) -> Callable[..., Any]:
-        """Return Celery's ``send``, extended with default options, publish time and tracing."""
+        """Return a wrapper for ``send``, Celery's function that publishes a task message.
+
+        The wrapper adds headers for the publish time and for tracing. Unless the caller sets these options,
+        it also passes ``mandatory=True``, and the app's ``task_default_priority`` as ``priority``.
+        """
         priority = self.app.conf.task_default_priority
 
         def send_task_message(producer: Any, name: str, message: Any, **options: Any) -> Any:

@@ -1,9 +1,9 @@
-"""Routes tasks by queue name, whether a route gives a queue, a routing key or an exchange.
+"""Resolves each task's route to a queue name, whether the route gives a queue, a routing key or an exchange.
 
-Celery's routing guide gives each queue its own exchange and routing key. A clusterkit cluster has only one
-exchange, and each queue's routing key is the queue's name. This module also restores the queue of a task that
-retries with a delay, because Celery 5.7 forgets that queue. A producer's list of queues may be outdated, so a
-producer may send to any queue name. The broker refuses the message if the queue is missing.
+Apps that follow Celery's routing guide give each queue its own exchange and routing key. Such routes must be
+translated, because a clusterkit cluster has one task exchange, and the routing key is the queue's name.
+
+This module also keeps a delayed retry in the task's original queue, which Celery 5.7 fails to do.
 """
 
 from __future__ import annotations
@@ -46,11 +46,11 @@ class Router(celery.app.routes.Router):
     def route(
         self, options: Any, name: str, args: Any = (), kwargs: Any = None, task_type: Any = None
     ) -> Any:
-        """Return the publish options for a call of task ``name``.
+        """Return the publish options, including the queue, for a call of the task ``name``.
 
-        Raises:
-            UnknownQueueError: the route does not lead to exactly one queue, or this process does not know
-                that queue. With a producer's credentials, unknown queues are left to the broker to refuse.
+        Raise `UnknownQueueError` if the route does not identify exactly one of the queues that this process
+        knows. As an exception, a program listed in the inventory's `producers` may name any queue; RabbitMQ
+        refuses the message if that queue does not exist.
         """
         if given := options.pop("queue", None):  # Celery passes a `Queue` to the app's routers
             options["queue"] = self.queues.get(given, given)

@@ -11,10 +11,10 @@ if TYPE_CHECKING:
 
 
 def sending(task: str, task_id: str, headers: dict[str, Any]) -> contextlib.AbstractContextManager[None]:
-    """Open a producer span and inject its context into ``headers``, if the app has set up OpenTelemetry.
+    """Return a context manager that records the sending of a task as an OpenTelemetry span.
 
-    The app counts as set up only if it has set a tracer provider. An import of OpenTelemetry is no evidence,
-    because redis-py 8.1 imports it too. A needless span would add a sixth to the time to send a message.
+    The span's trace context is added to the message ``headers``. If the app has set no tracer provider,
+    nothing is recorded, because a span makes sending about 17% slower.
     """
     trace = sys.modules.get("opentelemetry.trace")
     if trace is None or isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider):

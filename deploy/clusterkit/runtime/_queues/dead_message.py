@@ -56,7 +56,7 @@ class Reason(StrEnum):
 
     @property
     def description(self) -> str:
-        """The reason as a phrase for command output."""
+        """A short phrase that tells the user why the message was dead-lettered, such as "queue full"."""
         return {
             Reason.REJECTED: "rejected by the worker",
             Reason.DELIVERY_LIMIT: "delivery limit reached",
@@ -243,10 +243,10 @@ def _payload(body: Any) -> Any:
 
 
 def _described_arguments(message: Message, payload: Any) -> str:
-    """Return the text to display instead of the task's arguments, or "" if they can be shown.
+    """Return substitute text for task arguments that must not be displayed. Return "" for other arguments.
 
-    The text is from the `argsrepr` and `kwargsrepr` headers. It is used if the caller hid the arguments, or
-    if the body is not JSON: decoding a pickle may run code.
+    Arguments are not displayed if the producer hid them, or if the body is not JSON (decoding a pickle could
+    run code). The substitute text comes from the message's `argsrepr` and `kwargsrepr` headers.
     """
     from clusterkit.runtime._config.hidden_arguments import mask  # noqa: PLC0415 - imports Celery
 
@@ -338,7 +338,10 @@ class Selection:
         )
 
     def check(self, found: Iterable[str]) -> None:
-        """Raise `BadInputError` unless each requested id or id prefix identifies one id in ``found``."""
+        """Check the ids that the user asked for (``self.names``) against ``found``, the ids in the queue.
+
+        The user may abbreviate an id to a prefix. Raise `BadInputError` if an id is unknown or ambiguous.
+        """
         found, noun = sorted(set(found)), self.source.noun
         has_filters = self != Selection(self.names, source=self.source)
         for name in self.names:
@@ -355,9 +358,9 @@ class Selection:
                 )
 
     def exact(self, found: Iterable[str]) -> frozenset[str]:
-        """Expand this filter's ids and id prefixes to the full ids in ``found``.
+        """Return the ids in ``found`` that the user asked for in ``self.names``, in full or by a prefix.
 
-        An id that has an exact match is not also treated as a prefix.
+        A name that equals an id selects only that id, even if longer ids start with it.
         """
         found = set(found)
         return frozenset(
@@ -390,7 +393,10 @@ class Groups:
         self.total = 0
 
     def add(self, dead: DeadLetter) -> None:
-        """Count ``dead``. Add the messages oldest first."""
+        """Add the message ``dead`` to the count for its task name and kind of error.
+
+        Call this in chronological order: each group shows the error text of the message that was added last.
+        """
         key = dead.kind, dead.task
         count = self._groups[key].count if key in self._groups else 0
         self._groups[key] = Group(count + 1, *key, dead.error, dead.died.isoformat() if dead.died else "")

@@ -180,7 +180,7 @@ class SoleReader(Reader):
         return self
 
     def _take_turn(self) -> bool:
-        """Start consuming and return True, or return False if the queue has another consumer."""
+        """Try to become the queue's only consumer, and return whether that succeeded."""
         with _must_exist(self._queue):
             before = self._channel.queue_declare(self._queue, passive=True)
         if before.consumer_count:
@@ -260,7 +260,11 @@ class Publisher:
                 next_step="wait for the queue to shrink, then run the same command to resume",
             ) from None
         except amqp.exceptions.ChannelError as error:
-            raise BadInputError(f"the broker cannot route to queue {queue!r}: {error}") from error
+            raise BadInputError(
+                f"the broker cannot route to queue {queue!r}: {error}",
+                next_step="check that make cluster-status lists the queue; make cluster-up declares"
+                " the inventory's queues",
+            ) from error
         except (TimeoutError, amqp.exceptions.ConnectionError) as error:
             raise PublishTimeoutError(
                 f"the broker did not confirm a message within {_CONFIRM_TIMEOUT:g} s: an alarm is blocking"

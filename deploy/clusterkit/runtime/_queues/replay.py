@@ -56,9 +56,10 @@ def with_reasons(file: ClusterFile, found: Iterator[DeadLetter], warn: Report) -
 
 @dataclass(frozen=True)
 class Destination:
-    """The target of a replay: the queue ``to``, or each message's original queue if ``to`` is empty.
+    """Decides whether a dead-lettered message may be republished, and to which queue.
 
-    ``force`` also replays expired tasks, unknown tasks and messages without a task name.
+    Messages go to the queue ``to``, or to their original queue if ``to`` is empty. Unless ``force`` is set, a
+    message is skipped if it has expired or names no task of the deployed app.
     """
 
     tasks: Collection[str]
@@ -109,9 +110,10 @@ class Results:
     def resend(self, dead: DeadLetter, queue: str, publisher: Publisher, reader: Reader) -> bool:
         """Republish ``dead`` to ``queue``, acknowledge the original, and delete the task's stored failure.
 
-        A redelivered task can fail twice and leave two copies. Only the first copy is republished.
+        Return False if the task failed but has since succeeded. The message is then removed, not republished.
 
-        Return False if ``dead`` is a failed task that has since succeeded. Its message is then only removed.
+        A duplicate of a failed task that this object has already republished is also just removed, but the
+        return value is True. Duplicates arise when the broker delivers a task twice and both runs fail.
         """
         headers = dead.message.headers
         call = dead.id, str(headers.get(SENT))

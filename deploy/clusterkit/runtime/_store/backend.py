@@ -1,8 +1,8 @@
-"""The Celery result backend for the cluster's result store.
+"""The Celery result backend for the cluster's result store, built to survive a Redis failover.
 
-Celery 5.7's own backends are not safe during a Redis failover. A command outside their retry loop fails the
-task. A chord never runs its body if its last header task was counted on the failed master. A waiting client
-misses the results that are stored while it is resubscribing.
+Celery 5.7's own backends have three problems during a failover. They do not retry every Redis command, so
+tasks can fail. They can lose an update to a chord's count of finished tasks, so the chord's body never runs.
+And a waiting client misses the results that are stored while it is reconnecting.
 """
 
 from __future__ import annotations
@@ -123,12 +123,18 @@ def _mark_finished_groups(group: Any) -> None:
 
 
 class Backend(EncodingBackend):
-    """Result backend for task states and revokes. With Sentinel, each write waits for a replica."""
+    """A Celery result backend for Redis that also records which tasks are revoked.
+
+    With Redis Sentinel, each write waits until a replica has it, so that a failover does not lose it.
+    """
 
     ResultConsumer = ResultConsumer
 
     def on_task_call(self, producer: Any, task_id: str) -> None:
-        """Subscribe to the result of a task about to be sent, unless ``producer.subscribes`` is false."""
+        """Subscribe to the result of a task that is about to be sent.
+
+        A ``producer`` can opt out by setting its attribute ``subscribes`` to False.
+        """
         if getattr(producer, "subscribes", True):
             super().on_task_call(producer, task_id)
 
@@ -155,7 +161,11 @@ class Backend(EncodingBackend):
         except SoftTimeLimitExceeded as error:
             # The tracer's own write for `task_track_started`; a running task may report STARTED too.
             if state == states.STARTED and isinstance(result, dict) and result.keys() == {"pid", "hostname"}:
-                raise Reject("the soft time limit expired while storing STARTED", requeue=True) from error
+                raise Reject(
+                    "the task did not start: its soft time limit expired while the worker was writing"
+                    " the state STARTED to the result store",
+                    requeue=True,
+                ) from error
             if state not in {states.SUCCESS, states.FAILURE, states.RETRY}:  # a progress update
                 raise
             return super().store_result(task_id, result, state, *args, **options)  # the limit fires only once
@@ -206,7 +216,10 @@ class Backend(EncodingBackend):
     def result_meta(
         self, result: Any, state: str, traceback: Any, request: Any, **options: Any
     ) -> dict[str, Any]:
-        """Return the result fields to store, with the publish time. Mask arguments that the caller hid."""
+        """Return the dict to store for a result: Celery's fields, plus the time when the task was sent.
+
+        If the sender set `argsrepr` or `kwargsrepr` to hide sensitive arguments, that text replaces them.
+        """
         meta: dict[str, Any] = super().result_meta(result, state, traceback, request, **options)
         if request:
             meta |= publish_ids.marks(request)
@@ -259,7 +272,9 @@ class Backend(EncodingBackend):
                     yield meta
 
     def record_revokes(self, names: list[str], seconds: int = 0) -> None:
-        """Record ``names`` (task ids or stamps) as revoked for 12 days plus ``seconds``.
+        """Mark tasks as revoked in the result store. ``names`` are task ids or ``header=stamp`` strings.
+
+        The marks expire after 12 days. ``seconds`` extends that time, for tasks that are delayed for longer.
 
         Raises:
             NotAllowedError: this process's user may not revoke tasks.
@@ -271,7 +286,8 @@ class Backend(EncodingBackend):
         except redis.exceptions.NoPermissionError as error:
             raise NotAllowedError(
                 f"{self.cluster.user_label} may not revoke or abort tasks",
-                next_step="give the producer `revoke: true` in the inventory, or use revoker.json, which is"
+                next_step="set `revoke: true` for this producer in the inventory, or connect with the"
+                " credentials file revoker.json, which is"
                 " next to client.json (docs/howto/revoke.md)",
             ) from error
 
@@ -291,9 +307,10 @@ class Backend(EncodingBackend):
         self.ensure(self.write_and_publish, (self.get_key_for_task(request.id), meta, None, channel))
 
     def claim(self, key: str, claimed_as: bytes, task_id: str, channel: str) -> bool:
-        """Set ``key`` to ``claimed_as`` unless the key exists. Return whether the key now has that value.
+        """Atomically decide whether a task starts or is cancelled: the first caller to set ``key`` wins.
 
-        If ``channel`` is not empty, also publish the state STARTED for ``task_id`` on that channel.
+        ``claimed_as`` is the value to set, which means "started" or "cancelled". Return whether the Redis key
+        now has that value. If ``channel`` is not empty, also publish the state STARTED for ``task_id`` on it.
         """
         return bool(self.ensure(self._claim, (key, claimed_as, task_id, channel)))
 

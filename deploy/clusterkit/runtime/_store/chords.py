@@ -38,13 +38,14 @@ class ChordBackend(ReplicatedBackend):
     """The part of the result backend that counts the header tasks of chords."""
 
     def apply_chord(self, header_result_args: Any, body: Any, **options: Any) -> None:
-        """Start a chord. Reset its counters first, because a frozen chord that is resent reuses its ids.
+        """Start a chord, after resetting its count of finished header tasks in Redis.
 
-        Celery resets the counters only just before it sends the last header task, and so loses the count of
-        tasks that have already finished. Celery also keeps a failed chord's counters, so a rerun fails too.
+        A chord that is sent again with the same ids (after ``freeze()``) must not start with the old count.
+        Celery's own reset comes just before the last header task is sent, when other header tasks may already
+        have been counted. Celery also keeps the count of a failed chord, so a rerun would fail too.
 
-        For a nested chord, also remove the error callbacks that Celery copies from the enclosing chord. Those
-        callbacks would run twice, because `chord_error_from_stack` fails the enclosing chord too.
+        For a nested chord, also remove the error callbacks that Celery copies from the enclosing chord. They
+        would otherwise run twice, because a failure of the nested chord also fails the enclosing chord.
         """
         for part in _final_tasks(body):
             outer = maybe_signature(part.options.get("chord"))
@@ -71,13 +72,14 @@ class ChordBackend(ReplicatedBackend):
         self.ensure(self.replicated, (lambda pipe: pipe.set(key, value, ex=self.chord_expires or None),))
 
     def count_chord_part(self, keys: list[Any], args: list[Any], **_: Any) -> list[Any]:
-        """Count a chord's finished header task by running Celery's Lua script, and return the reply.
+        """Count a chord's finished header task by running Celery's Lua script in Redis, and return the reply.
 
         The last item of the reply is 1 if the caller must send the chord's body.
 
-        The script gives only one process the lock for sending the body. If another process has the lock, this
-        method waits until the body is sent or the lock expires (6 to 21 s in Celery 5.7). When this method
-        retries after a Redis failover, it recognizes a lock that its earlier attempt took.
+        Once all header tasks have finished, the script grants a lock to one process, which then sends the
+        body. That process may crash, so any other caller waits here until the body is sent or the lock
+        expires (6 to 21 s in Celery 5.7). A call that is retried after a Redis failover does not wait for its
+        own lock.
         """
 
         def count(pipe: Any) -> None:

@@ -72,11 +72,11 @@ class EncodingBackend(ChordBackend):
         return safe_repr(value)
 
     def prepare_value(self, result: Any) -> Any:
-        """Return a task's return value as Celery prepares it for the app's serializer."""
+        """Convert a task's return value to a serializable form. With pickle, return the value unchanged."""
         return result if self._app_serializer == "pickle" else super().prepare_value(result)
 
     def prepare_exception(self, exc: Any, serializer: str | None = None) -> Any:
-        """Return an exception as Celery prepares it for ``serializer``, by default the app's."""
+        """Convert an exception to a form that ``serializer`` (default: `result_serializer`) can encode."""
         prepared = super().prepare_exception(exc, serializer or self._app_serializer)
         if isinstance(prepared, dict) and self._app_serializer != "json":  # `encode` accepted more than JSON
             prepared["exc_message"] = self.preview(prepared["exc_message"])

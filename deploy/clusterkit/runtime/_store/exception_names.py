@@ -24,14 +24,19 @@ STORED_MODULES: Final = {
 
 
 def stored_module(module: str, name: str) -> str:
-    """Return the module name to store for the exception class `name` of `module`."""
+    """Return the module name to write to the result store for the exception class `module.name`.
+
+    For clusterkit's exceptions that moved in 0.3.0, this is the former module, which older clients can
+    import. For any other exception it is `module`.
+    """
     return STORED_MODULES.get(name, module) if module.startswith(_RUNTIME) else module
 
 
 def with_current_module(stored: Any) -> Any:
-    """Return the serialized exception ``stored``, with its old module name replaced by the current name.
+    """Return the serialized exception ``stored``, with an `exc_module` in which Celery can find its class.
 
-    Return ``stored`` unchanged if this process has not imported the exception's class.
+    Some of clusterkit's exceptions are stored under the module names that they had before version 0.3.0. Any
+    other exception, or one whose class this process has not imported, is returned unchanged.
     """
     name = str(stored.get("exc_type")) if isinstance(stored, dict) else ""
     if name in STORED_MODULES and stored.get("exc_module") == STORED_MODULES[name]:

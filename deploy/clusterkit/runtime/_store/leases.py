@@ -11,8 +11,8 @@ in the broker, and requests a lease again when it returns to a worker. The Lua s
 A unique task has a limit of 1, and each successful run stores its result. A waiting call takes that result
 instead of a lease if the run started after the call's ticket, and thus after the call was published.
 
-The scripts use the store's clock, in milliseconds, and only commands that the workers' ACL has always
-allowed. ZREM is not among those, so they remove a member of a sorted set by its score.
+Times are in milliseconds, on the result store's clock. The scripts remove members of sorted sets by score,
+because the workers' Redis ACL may not allow ZREM.
 """
 
 from __future__ import annotations
@@ -171,10 +171,11 @@ class Lease:
 
     @classmethod
     def of(cls, task: str, option: str, key: str, limit: int, waits: tuple[float, ...] = ()) -> Lease:
-        """Return a new, not yet acquired lease (expiring lock) for the calls of ``task`` that share ``key``.
+        """Return a lease (expiring lock), not yet acquired, for the calls of ``task`` that share ``key``.
 
-        ``option`` is "unique" or "limit". At most ``limit`` such calls run at once. The key is hashed,
-        because it is built from the call's arguments, which may be secret.
+        ``option`` is "unique" if ``key`` comes from the task's `unique_key`, or "limit" if it comes from
+        `concurrency_key`. At most ``limit`` calls with that key run at once. ``waits`` is the task's
+        `debounce` and `debounce_max_wait`. The key is hashed, because it may contain secret arguments.
         """
         digest = hashlib.sha256(key.encode(errors="backslashreplace")).hexdigest()[:32]
         return cls(f"{PREFIX}{task}:{option}:{digest}", limit, waits=waits)
@@ -204,10 +205,10 @@ def acquire(store: Any, lease: Lease, task_id: str, since: float | None) -> Answ
 
 
 def share(store: Any, lease: Lease, result: bytes) -> None:
-    """Store a unique task's ``result`` for its duplicate calls. The task must hold ``lease``.
+    """Store a task's ``result`` so that waiting calls with the same `unique_key` can reuse it.
 
-    Duplicate calls that requested a lease before this run started get the result instead of running. The
-    result expires after an hour plus the task's ``debounce`` time.
+    The task must hold ``lease``, the lock on that key. Only calls that were already waiting when the task
+    started reuse the result. The result expires after an hour plus the task's ``debounce`` time.
     """
     _call(store, _SHARE, lease, result)
 

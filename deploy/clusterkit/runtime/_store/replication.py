@@ -46,7 +46,7 @@ class ReplicatedBackend(BaseBackend):
         return store_client(self.cluster, retry_for=0)
 
     def create_client(self) -> redis.Redis:
-        """Return the client that Celery uses as ``client``."""
+        """Return a Redis client for the result store that retries commands for `retry_timeout` seconds."""
         return store_client(self.cluster, retry_for=self.retry_timeout)
 
     def exception_safe_to_retry(self, exc: Exception) -> bool:  # noqa: ARG002 - Celery's signature
@@ -67,9 +67,10 @@ class ReplicatedBackend(BaseBackend):
         return replies[0]
 
     def try_write(self, key: bytes, value: str | bytes) -> bool:
-        """Try once to store and publish a small value. Return whether the write and any replication worked.
+        """Store a small result and notify its Redis subscribers, without retrying. Return True on success.
 
-        After False, fall back to `set`, which accepts large values, reconnects, retries and raises errors.
+        Return False if ``value`` is too large, the write fails, or the store has replicas and none confirms
+        the write. The caller should then use `set`, which is slower but retries and accepts large values.
         """
         if len(value) > _SMALL_VALUE:
             return False
@@ -87,4 +88,7 @@ class ReplicatedBackend(BaseBackend):
     def check_confirmation(self, replies: list[Any]) -> None:
         """Raise `NotConfirmedError` if WAIT's reply, ``replies[1]``, shows that no replica has the write."""
         if self.cluster.result_master and not replies[1]:
-            raise NotConfirmedError("no replica of the result store confirmed the latest write in time")
+            raise NotConfirmedError(
+                "no replica of the result store confirmed the latest write in time, so a failover could lose"
+                " that write. Check that the replicas are running and can reach the master"
+            )

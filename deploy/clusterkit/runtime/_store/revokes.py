@@ -35,12 +35,19 @@ def names_of(task_id: str, headers: Mapping[str, Any] | None) -> list[str]:
 
 
 def stamps(headers: Mapping[str, Any] | list[str]) -> list[str]:
-    """Return ``header=stamp`` strings for stamped headers, which Celery accepts as a mapping or a list."""
+    """Convert the argument of Celery's `revoke_by_stamped_headers` to a list of strings.
+
+    For example, ``{"job": ["a", "b"]}`` becomes ``["job=a", "job=b"]``. A list is copied unchanged.
+    """
     return list(headers) if isinstance(headers, list) else names_of("", headers)[1:]
 
 
 def entries(names: Iterable[str], seconds: int = 0) -> dict[str, float]:
-    """Return the ZADD mapping that marks task ids or stamps as revoked for 12 days plus ``seconds``."""
+    """Return the Redis sorted set entries (member -> Unix time) that mark ``names`` as revoked.
+
+    ``names`` are task ids or ``header=stamp`` strings. An entry expires 12 days after its time. If
+    ``seconds`` is not 0, each name gets a second entry, which expires that much later.
+    """
     now = time.time()
     return {
         member: at
@@ -50,9 +57,9 @@ def entries(names: Iterable[str], seconds: int = 0) -> dict[str, float]:
 
 
 def add(scores: dict[str, float], store: Any) -> None:
-    """Add revoked task ids or stamps to the result store. ``scores`` comes from `entries`.
+    """Mark tasks as revoked in Redis. ``scores`` maps task ids or stamped headers to Unix times.
 
-    Revoking a task again can postpone the expiry of its record, but never brings the expiry forward.
+    A mark expires 12 days after its time. If a mark already exists, the later time is kept.
     """
     store.zadd(KEY, scores, gt=True)
 
@@ -75,15 +82,19 @@ def has(store: Any, wanted: list[str]) -> bool:
 
 
 def members_of(task_id: str) -> list[str]:
-    """Return the four names to look up in the Redis sorted set of revoked and aborted tasks for a task."""
+    """Return the Redis sorted set members that can mark the task ``task_id`` as revoked or aborted.
+
+    In order, they mean: revoked, revoked with an extended expiry, revoked while running, and aborted.
+    """
     return [prefix + task_id for prefix in ("", _LONG, RUNS, ABORT)]
 
 
 def outcome(task_id: str, status: str, times: list[float | None]) -> dict[str, Any]:
     """Return the result fields that report a task as REVOKED or ABORTED, or {} if neither applies.
 
-    ``status`` is the task's stored state. ``times`` holds the Redis scores (timestamps) of the names from
-    `members_of`. A running task is never reported as REVOKED here, because its worker stores that state.
+    ``status`` is the task's stored state. ``times`` has a Unix time, or None, for each of four marks:
+    revoked, revoked with an extended expiry, revoked while running, and aborted. Only a task that is waiting
+    to run is reported as REVOKED. For a running task, the worker stores the final state.
     """
     score, kept_longer, runs, aborted = times
     is_certain = kept_longer is not None if score is None else score < time.time() - _REPORT_WINDOW

@@ -1,8 +1,8 @@
-"""Tracks which dead-lettered messages have been handled ("settled"), so that no failure is reported twice.
+"""Prevents a dead-lettered task from being marked as failed twice, or after it has been resent.
 
-A dead-lettered message is settled once its failure is stored for the caller, or once the message is resent
-(replayed). A replayed message can be dead-lettered again, and a notification can arrive late or twice. The
-result store therefore keeps one record for each time that a message is dead-lettered (docs/decisions/0010).
+When the broker dead-letters a message, clusterkit stores a failure as the task's result. But clusterkit can
+learn of that event late, or more than once. This module therefore records in the result store which events
+are "settled": the failure has been stored, or the message has been resent (docs/decisions/0010).
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ return 0
 
 
 class Death(NamedTuple):
-    """One dead-lettering of a task's message, named after RabbitMQ's `x-death` header."""
+    """Identifies one occasion on which the broker moved a task's message to the dead-letter queue."""
 
     task_id: str
     identity: str
@@ -60,14 +60,15 @@ def is_settled(store: redis.Redis, death: Death) -> bool:
 
 
 def settle(store: redis.Redis, death: Death) -> None:
-    """Record that the dead-lettering ``death`` has been handled, so that it is not reported again."""
+    """Mark a dead-lettered message as handled, so that its task's failure is not stored a second time."""
     store.set(PREFIX + death.identity, death.number, ex=KEEP)
 
 
 def store_outcome(store: redis.Redis, death: Death, value: Any, expires: int | None) -> bool:
-    """Store ``value`` as the result of a dead-lettered task, and return whether it is stored.
+    """Store ``value`` as the result of the task whose message was dead-lettered in the event ``death``.
 
-    Store nothing if the task has another final result, or this dead-lettering (``death``) is already handled.
+    Nothing is written if the task already has a final result, or if the event is marked as handled. Return
+    True if this call or an earlier one stored the task's current result for this event.
     """
     key, number = _key(death.task_id), death.number
     while True:
@@ -93,10 +94,10 @@ def has_succeeded(headers: dict[str, Any], value: bytes | None) -> bool:
 
 
 def replayed(store: redis.Redis, death: Death, before: bytes | None = None) -> None:
-    """Record that a dead-lettered message was resent, and delete its failure so that the task is PENDING.
+    """Record that a dead-lettered message was resent, and reset its task to PENDING by deleting the failure.
 
-    ``before`` is the result as read before resending. A failure that a worker stored is deleted only if it
-    equals ``before``, because a different failure comes from the new run.
+    Pass the task's stored result from just before the resend as ``before``. The resent task may already have
+    failed again, and comparing with ``before`` keeps that new failure from being deleted.
     """
     found = result(store, death.task_id) or b""
     is_stale = _death_number(found) or (
@@ -112,7 +113,7 @@ def _key(task_id: str) -> str:
 
 
 def _meta(value: bytes) -> dict[str, Any]:
-    """Decode a stored result. A result that is not JSON counts as a success."""
+    """Decode a stored result into Celery's result dict. For non-JSON data, return only status SUCCESS."""
     try:
         found: dict[str, Any] = json.loads(internals.decompress_result(value))
     except ValueError:

@@ -36,13 +36,12 @@ def members_down(
 ) -> dict[str, list[str]]:
     """Map each ``running`` broker node to the quorum queues whose member (replica) on that node is down.
 
-    ``queues`` are items of ``/api/queues``. A member that is starting or catching up briefly counts as down,
-    so callers should check again before reporting it.
+    ``queues`` is the management API's reply to ``/api/queues``, and ``query`` sends further API requests. A
+    member that is starting or catching up briefly counts as down, so check again before reporting it.
 
-    A queue's `online` field can list broken members as online, so the function also queries the Raft state.
-    Each query covers one queue, so only the quorum-critical queues and one sample queue are queried. The
-    sample reveals a node on which all members are broken. RabbitMQ 3.10 cannot report the Raft state. On that
-    version, the quorum-critical queues are returned under the key `UNKNOWN` instead of a node name.
+    ``/api/queues`` can list a broken member as online. This function therefore also requests the Raft state
+    of one sample queue, and of each queue that is one failure away from losing its quorum. RabbitMQ 3.10
+    cannot report that state, so its at-risk queues are listed under the key `UNKNOWN` instead of a node.
     """
     quorum = {queue["name"]: queue for queue in queues if queue.get("members") and "online" in queue}
     down = {

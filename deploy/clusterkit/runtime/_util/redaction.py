@@ -23,7 +23,9 @@ def passwords_in(text: str) -> list[str]:
 def redacted(text: str, secrets: Iterable[str]) -> str:
     """Return ``text`` with each of ``secrets`` replaced by ``***``.
 
-    Also replaced are a secret's escaped forms, its lines of 8 or more characters, and any URL password in it.
+    Secrets are also recognized when URL-decoded, or escaped by `repr` or JSON. Two kinds of partial secret
+    are replaced too: the password of a secret URL, and any line (8 characters or more) of a multi-line
+    secret.
     """
     parts = {part for secret in secrets for part in (secret, *passwords_in(secret))}
     parts |= {unquote(part) for part in parts}

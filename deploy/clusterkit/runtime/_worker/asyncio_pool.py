@@ -1,4 +1,7 @@
-"""The `asyncio` worker pool. All async tasks share one event loop, and a thread waits for each task."""
+"""The `asyncio` worker pool, which runs all `async def` tasks on one shared event loop.
+
+Each running task also occupies a pool thread, which blocks until the task's coroutine has finished.
+"""
 
 from __future__ import annotations
 
@@ -16,10 +19,10 @@ if TYPE_CHECKING:
 
 
 class TaskPool(thread.TaskPool):
-    """Celery's thread pool, tuned for hundreds of threads that each wait for an async task.
+    """Celery's thread pool, tuned for hundreds of threads that each wait for one `async def` task to finish.
 
-    The "received" and "succeeded" log lines are buffered and written together, because every write hands the
-    GIL to another thread, which is slow.
+    Celery's "Task received" and "Task succeeded" log lines are written in batches. Writing them one by one
+    would be slow, because each write causes a thread switch.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -32,9 +35,9 @@ class TaskPool(thread.TaskPool):
             self.app.conf.result_backend_thread_safe = True
 
     def on_start(self) -> None:
-        """Start the pool's threads and the event loop.
+        """Start the asyncio event loop, and one thread for each task that may run concurrently.
 
-        ``asyncio.to_thread`` gets a separate thread pool of the same size.
+        Calls to ``asyncio.to_thread`` run in a second thread pool, also limited to the worker's concurrency.
         """
         super().on_start()
         # Now, because starting a thread blocks the main loop, and may exceed the host's limit of threads.
@@ -56,7 +59,7 @@ class TaskPool(thread.TaskPool):
         return super().on_apply(self._run, (target, *args), *more, **options)
 
     def on_close(self) -> None:
-        """Stop collecting log lines, because the main loop does not run during a shutdown."""
+        """Write the buffered log lines and turn buffering off, so that no lines are lost during shutdown."""
         task_log.received.held = task_log.succeeded.held = None
         self._write_all()
 

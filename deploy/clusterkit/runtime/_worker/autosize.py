@@ -83,7 +83,11 @@ class Sizer:
         self._needs = deque([size] * seconds, maxlen=seconds)
 
     def size(self, size: int, load: Load, capacity: float = math.inf) -> int:
-        """Return the next concurrency. ``size`` is the current one, and ``capacity`` is the host's limit."""
+        """Record the measurement ``load``, and return the concurrency that the worker should now have.
+
+        ``size`` is the current concurrency. The pool does not grow beyond ``capacity``, the highest
+        concurrency that the host has resources for.
+        """
         self._loads.append(load)
         self._run_time = usual_run_time(self._loads, self._run_time)
         # Running tasks count too, or long tasks would be noticed only when the first one finishes.
@@ -99,9 +103,10 @@ class Sizer:
 
 
 def usual_run_time(loads: Sequence[Load], before: float) -> float:
-    """Return the typical task duration in seconds, or ``before`` if no task has succeeded in ``loads``.
+    """Return the typical task duration in seconds during the load measurements ``loads``.
 
-    Each measurement interval has a mean duration. The median of those means is robust against one long task.
+    This is the median of the mean durations between consecutive measurements, so one long task does not
+    distort it. If no task succeeded in that period, return the previous estimate, ``before``.
     """
     took = [
         (later.ran - load.ran) / (later.succeeded - load.succeeded)

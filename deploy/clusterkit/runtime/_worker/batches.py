@@ -89,14 +89,17 @@ class Progress:
         self._issued = 0
 
     def open(self, tasks: int) -> None:
-        """Reset this object for a new batch of ``tasks`` tasks. Called in the main process."""
+        """Allow the pool process to run a new batch of ``tasks`` tasks. Called in the main process."""
         self._take_tokens()
         self._issued = tasks - 1
         for _ in range(self._issued):
             self._tokens.release()
 
     def advance(self, record: Record, *, first: bool) -> bool:
-        """Record a finished task and return whether the next one may start. Called in the pool process."""
+        """Write a finished task's outcome to shared memory. Return whether the batch's next task may start.
+
+        The pool process calls this after a task. ``first`` is true for the first task of the batch.
+        """
         if first:
             self._journal.seek(0)
         try:
@@ -110,7 +113,10 @@ class Progress:
         return self._issued - self._take_tokens()
 
     def records(self, count: int) -> list[Record]:
-        """Return the outcomes of the first ``count`` tasks, where ``count`` is the result of `stop`."""
+        """Read the outcomes of the batch's first ``count`` tasks from shared memory.
+
+        Those tasks must have finished. Call `stop` first, and pass its return value as ``count``.
+        """
         self._journal.seek(0)
         return [pickle.load(self._journal) for _ in range(count)]  # noqa: S301 - from our own pool process
 
@@ -136,13 +142,17 @@ def _job_of(request: Any) -> tuple[Any, ...]:
 def run(
     slot: int | None, jobs: list[tuple[Any, ...]], shared: lifecycle.Shared | None
 ) -> tuple[float, Outcome, list[str], Digest | None]:
-    """Run a batch of tasks (``jobs``) in a pool process.
+    """Run a batch of tasks one after another in a pool process, until all are done or the batch is stopped.
 
-    Return ``(elapsed seconds, last task's outcome, last task's log lines, digest)``. The digest sums up the
-    earlier tasks if they were all raw messages and succeeded. Otherwise it is None.
+    Args:
+        slot: The index of the shared memory area (`Progress`) through which the main process gets the
+            outcome of every task but the last. None if the batch has only one task.
+        jobs: The tasks to run. Some may be AMQP messages that the main process has not decoded.
+        shared: The settings for decoding those messages, or None if there are no such messages.
 
-    ``slot`` is the index of the `Progress` (shared memory) that receives the earlier tasks' outcomes, or None
-    for a single task. ``shared`` has the settings for parsing raw messages, or is None if there are none.
+    Returns:
+        The elapsed seconds, the outcome and the log lines of the last task that ran, and a summary of the
+        tasks before it. The summary is None unless all of those tasks were decoded here and succeeded.
     """
     pid = os.getpid()
     first_started = started = time.monotonic()
@@ -236,16 +246,16 @@ class Batch:
 
     @property
     def is_opaque(self) -> bool:
-        """Whether the batch has several tasks or an unparsed message.
+        """Whether `celery.worker.state` may fail to show which task of this batch is running.
 
-        In both cases, `celery.worker.state` may not list the task that is running.
+        That happens if the batch has several tasks, or if the main process has not decoded its only message.
         """
         return len(self.requests) > 1 or type(self.requests[0]) is Delivery
 
 
 @dataclass
 class Sample:
-    """The number and total run time of the tasks that finished since the prefetch count was last reviewed."""
+    """The number and total run time of recently finished tasks, used to tune the prefetch count."""
 
     on_full: Callable[[float], None]
     """Called with the mean duration in seconds once there are ``full_at`` tasks."""
@@ -268,7 +278,7 @@ class Sample:
 
 
 class Batching(requeue.Backlog, Settling, Protocol):
-    """A consumer that may run its tasks in batches."""
+    """The attributes that Celery's consumer needs to send several tasks to a pool process at once."""
 
     batches: Batches | None
     fast_path: FastPath
@@ -277,10 +287,12 @@ class Batching(requeue.Backlog, Settling, Protocol):
 
 
 class Batches:
-    """Sends the waiting tasks of ``consumer`` to its prefork pool, in batches of up to ``max_size``.
+    """Sends prefetched tasks to the prefork pool, up to ``max_size`` tasks per pool job, to cut overhead.
 
-    ``sample`` collects the task durations. ``on_stall`` is called when no waiting task has started for
-    `profiles.max_wait` seconds. Create this object before the pool forks; use it only in the main thread.
+    The run times of finished tasks are added to ``sample``. ``on_stall`` is called when tasks are waiting,
+    but none was sent to the pool for longer than the `max_wait` setting.
+
+    Create this object before the pool forks, and use it only in the main thread.
     """
 
     def __init__(
@@ -309,9 +321,10 @@ class Batches:
         self._watching = False
 
     def short_task(self, name: str) -> Any:
-        """Return the task ``name`` if a pool process may parse its messages, or else None.
+        """Return the Celery task ``name`` if it is short and can use the fast path, otherwise None.
 
-        Parsing there relieves the main process. Only tasks with a short measured run time qualify.
+        On the fast path, the worker's main process saves CPU time by passing a message to a pool process
+        without decoding it. Whether a task is short is judged by the duration of its earlier runs.
         """
         is_running = self._consumer.blueprint.state == bootsteps.RUN and not lifecycle.is_stopping()
         longest = min(SPAN, FAST_PATH_INTERVAL * self._consumer.controller.concurrency)
@@ -345,7 +358,10 @@ class Batches:
             delivery.dispatch()
 
     def _parse(self, unstarted: Iterable[Any]) -> tuple[list[Any], list[Delivery]]:
-        """Parse the raw messages in ``unstarted``. Return (requests, messages left for Celery to parse)."""
+        """Convert the undecoded messages among the tasks ``unstarted`` into Celery ``Request`` objects.
+
+        Return (all requests, the messages that could not be converted and need Celery's usual handler).
+        """
         found = [self._parsed(each) for each in tuple(unstarted)]
         declined = [each for each in found if type(each) is Delivery]
         return [each for each in found if type(each) is not Delivery], declined
@@ -360,7 +376,10 @@ class Batches:
         self._start(batch.requests[0], batch.start)
 
     def withdraw(self) -> None:
-        """Stop all batches and drop the tasks that have not started: the broker redelivers them."""
+        """Forget the prefetched tasks that have not started, including those already sent to a pool process.
+
+        Running tasks continue. The forgotten tasks were not acknowledged, so the broker will redeliver them.
+        """
         for batch in tuple(self._running.values()):
             self._waiting.extend(self._stop(batch))
             self._parse_running(batch)
@@ -375,7 +394,7 @@ class Batches:
             yield from batch.requests
 
     def requests_of(self, job: int) -> list[Any]:
-        """Return the outstanding requests of the pool job with the id ``job``, or [] if it is not a batch."""
+        """Return the unfinished tasks of the batch with the pool job id ``job``, or [] for an unknown id."""
         return self._running[job].requests if job in self._running else []
 
     def _request_slots(self) -> None:
@@ -539,7 +558,10 @@ class Batches:
                 logger.exception("cannot report the start of task %s[%s]", request.name, request.id)
 
     def _settle(self, request: Any, start: tuple[int, float] | None, outcome: Outcome) -> Any:
-        """Report a task's outcome, and ack or reject its message. Return ``request`` or its parsed form."""
+        """Report a task's outcome, and acknowledge or reject its message.
+
+        Return ``request``. If it was an undecoded message and had to be decoded, return the new ``Request``.
+        """
         returned, value, summary = outcome
         if (
             summary
@@ -587,7 +609,7 @@ class Batches:
             self._consumer.timer.call_after(self._max_wait, self._watch)
 
     def _watch(self) -> None:
-        """Take back the tasks that wait behind an unexpectedly long task, so that they can run elsewhere."""
+        """Stop each batch that has run for too long, so that other processes can run its remaining tasks."""
         self._watching = False
         if self._consumer.blueprint.state != bootsteps.RUN:  # during shutdown another thread fires timers
             return

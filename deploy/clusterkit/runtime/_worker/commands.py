@@ -1,8 +1,8 @@
 """Fixes or refuses the Celery control commands that would report success without working.
 
 In Celery 5.7, ``add_consumer`` with an unknown queue makes the worker reconnect forever, and ``time_limit``
-changes nothing. ``pool_grow`` and ``pool_shrink`` have no lasting effect, because the deployment sets the
-size.
+changes nothing. ``pool_grow`` and ``pool_shrink`` have no lasting effect, because clusterkit keeps the pool
+at the size that was deployed.
 """
 
 from __future__ import annotations

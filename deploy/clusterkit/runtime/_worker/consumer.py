@@ -1,4 +1,4 @@
-"""The worker's consumer: assembles the components, and handles connecting, the watchdog and shutdown.
+"""clusterkit's Celery consumer: connects to the broker, sends watchdog keep-alives, and handles shutdown.
 
 The handling of individual messages is in the module `lifecycle`.
 """
@@ -180,10 +180,10 @@ class Consumer(Lifecycle):
             drop_cancelled_timers(self.timer)
 
     def _beat(self) -> None:
-        """Send a keep-alive to the watchdog, which kills a worker that hangs.
+        """Tell the watchdog, which kills hung workers, that this worker is alive. A timer calls this method.
 
-        On gevent and eventlet, do so only while connecting or stopping. At other times, the consumer's loop
-        sends the keep-alives.
+        It sends no keep-alive while a gevent or eventlet worker is consuming. The consumer's loop sends them
+        then, so that the watchdog notices if that loop hangs.
         """
         self._last_timer_tick = time.monotonic()
         if is_stopping():  # a blocked loop may not see the signal for a long time
@@ -238,7 +238,11 @@ class Consumer(Lifecycle):
         return self.ensure_connected(without_confirms(connection))
 
     def register_with_event_loop(self, hub: Any) -> None:
-        """Register with the event loop ``hub``, then fix the prefork pool's error and time limit handling."""
+        """Register with the event loop ``hub``, then patch two defects of Celery's prefork pool.
+
+        With the patches, an error in handling a task's result does not stop the event loop, and a hard time
+        limit is enforced on time even if it is shorter than the soft limit.
+        """
         super().register_with_event_loop(hub)
         prefork.harden(self.pool, self.boundary.connection_errors)
 
@@ -265,11 +269,11 @@ class Consumer(Lifecycle):
             watchdog.arm()
 
     def perform_pending_operations(self) -> None:
-        """Run the calls that greenlets have queued. A gevent or eventlet loop calls this on each iteration.
+        """Run Celery's deferred calls, such as acks. On gevent and eventlet, also check the connection.
 
         Raises:
-            RecoverableConnectionError: the connection was lost. If another greenlet notices first, kombu 5.7
-                reconnects without the consumers, and the worker would never receive another task.
+            RecoverableConnectionError: the broker connection was lost, even if kombu has reopened it since.
+                kombu 5.7 does not resubscribe to the queues, so this error makes Celery reconnect fully.
         """
         # A loop that spins without letting any greenlet run is hung too.
         if self.hub or time.monotonic() - self._last_timer_tick < 3 * WATCHDOG_INTERVAL:
@@ -303,7 +307,11 @@ class Consumer(Lifecycle):
                 cancel_task(request, self.pool)
 
     def synchronize(self) -> None:
-        """Bring `celery.worker.state` up to date. It lags while a pool process runs a batch of tasks."""
+        """Update Celery's record of active and reserved tasks (`celery.worker.state`).
+
+        The record can be outdated, because a pool process that is sent several tasks at once reports them
+        together.
+        """
         if self.batches:
             self.batches.synchronize()
 
@@ -319,9 +327,10 @@ class Consumer(Lifecycle):
         )
 
     def withdraw(self) -> list[Any]:
-        """Keep all prefetched requests from starting, and return them.
+        """Remove all prefetched tasks from the worker's in-memory queues, so that none of them starts.
 
-        The result omits the requests that were waiting for a process of a prefork pool.
+        Return the removed requests, except those that were queued for a prefork pool process. Those remain in
+        Celery's ``reserved_requests``, from where a warm shutdown requeues them.
         """
         if self.batches:
             self.batches.withdraw()
@@ -334,10 +343,10 @@ class Consumer(Lifecycle):
         super().on_connection_error_after_connected(exc)
 
     def on_close(self) -> None:
-        """Drop the prefetched requests when the connection closes, unless the worker is shutting down.
+        """Forget the prefetched tasks when the connection closes, because the broker redelivers them.
 
-        During a shutdown, Celery's cleanup could drop a request that a pool process has just received, and
-        the task would then run twice.
+        Skip this during a shutdown. The worker could otherwise forget a task that a pool process is just
+        starting. That task would not be acknowledged, and would run twice.
         """
         self._flush_scheduled = False  # the hub drops its pending calls after a connection error
         if not self._drain:
@@ -345,7 +354,7 @@ class Consumer(Lifecycle):
             super().on_close()
 
     def cancel_active_requests(self) -> None:
-        """Cancel the running tasks for a cold shutdown, after reporting the finished tasks of each batch."""
+        """Cancel the running tasks for a cold shutdown, and keep prefetched tasks from starting."""
         if self.batches:
             self.batches.withdraw()
         self.boundary.withdraw()  # or they would start in the threads of the cancelled async tasks

@@ -28,7 +28,7 @@ _STATELESS = ("enable_events", "ping")
 
 
 class Node(kombu.pidbox.Node):
-    """The worker's end of the control mailbox."""
+    """Receives and executes Celery's remote control commands in a worker."""
 
     def listen(self, channel: Any = None, callback: Any = None) -> Any:
         """Start consuming control commands, and load the ids of revoked tasks from the result store."""

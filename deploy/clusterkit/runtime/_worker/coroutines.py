@@ -154,7 +154,7 @@ class Job:
         self.wakeups: queue.SimpleQueue[None] = queue.SimpleQueue()
 
     def terminate(self) -> None:
-        """Make the waiting thread cancel the coroutine."""
+        """Ask the pool thread that runs this async task to cancel the task's coroutine. Does not block."""
         self.stop = _TERMINATED
         self.wakeups.put(None)
 

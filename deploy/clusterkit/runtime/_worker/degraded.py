@@ -1,4 +1,8 @@
-"""The consumer for an untested Celery version: Celery's own, plus what a deployment needs to manage it."""
+"""The fallback consumer for Celery versions that clusterkit was not tested with.
+
+It is Celery's own consumer, plus metrics, watchdog keep-alives, dead-letter handling and clusterkit's control
+commands.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,10 @@ STATS: Final = "clusterkit_degraded"
 
 
 def concurrency() -> int | None:
-    """Return the concurrency (or its upper bound) in the file ``$CLUSTERKIT_NODE_FILE``; None if unset."""
+    """Return this worker's configured concurrency, or the maximum if a range is configured.
+
+    The value is read from the file that ``$CLUSTERKIT_NODE_FILE`` names. Return None if there is no value.
+    """
     path = os.environ.get(resize.NODE_FILE_VARIABLE)
     size = resize.read(Path(path)) if path else None
     return size.max if isinstance(size, Bounds) else size
@@ -48,7 +55,11 @@ class Consumer(celery.worker.consumer.Consumer):
     """
 
     class Blueprint(celery.worker.consumer.Consumer.Blueprint):
-        """Celery's bootsteps, adapted to a durable control queue, plus `SupervisionStep`."""
+        """The consumer's start-up steps on an untested Celery version.
+
+        They are Celery's own, except that clusterkit replaces the step that listens for control commands, and
+        adds a step that sends metrics and watchdog keep-alives.
+        """
 
         default_steps: ClassVar = [
             *(
@@ -59,7 +70,7 @@ class Consumer(celery.worker.consumer.Consumer):
         ]
 
     def ensure_connected(self, conn: Connection) -> Connection:
-        """Connect ``conn`` so that it can consume from quorum queues."""
+        """Connect ``conn``, and disable global (per-channel) prefetch, which quorum queues do not support."""
         connection = super().ensure_connected(without_confirms(conn))
         versions.disable_global_prefetch(connection)
         return connection
@@ -70,7 +81,10 @@ class Consumer(celery.worker.consumer.Consumer):
         message.reject_log_error(logger, self.connection_errors)
 
     def synchronize(self) -> None:
-        """Do nothing. Control commands call this to update Celery's worker state, which never lags here."""
+        """Do nothing: with this consumer, `celery.worker.state` is always up to date.
+
+        The method exists because clusterkit's control commands call it before they read that state.
+        """
 
 
 class SupervisionStep(bootsteps.StartStopStep):
@@ -92,11 +106,14 @@ class SupervisionStep(bootsteps.StartStopStep):
         self._thread: threading.Thread | None = None
 
     def start(self, consumer: Consumer) -> None:
-        """Schedule the periodic supervision after each connect, because Celery may have dropped timers."""
+        """Start the timer that sends metrics and watchdog keep-alives. Celery calls this on every connect."""
         self._timer = consumer.timer.call_repeatedly(resize.INTERVAL, self._tick, (consumer,))
 
     def stop(self, _consumer: Consumer) -> None:
-        """Stop the periodic supervision. A thread sends watchdog keep-alives until the reconnect or exit."""
+        """Cancel this step's timer, because the worker is about to reconnect or exit.
+
+        A thread takes over sending keep-alives, so that the watchdog does not kill the worker meanwhile.
+        """
         if self._timer:
             self._timer.cancel()
         self._timer = None
@@ -105,7 +122,7 @@ class SupervisionStep(bootsteps.StartStopStep):
             self._thread.start()
 
     def shutdown(self, _consumer: Consumer) -> None:
-        """Report that the node has exited."""
+        """Write the worker's final metrics to the result store before the worker exits."""
         self._reporter.report(final=True)
 
     def info(self, consumer: Consumer) -> dict[str, Any]:

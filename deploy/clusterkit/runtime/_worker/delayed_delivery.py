@@ -1,9 +1,8 @@
-"""Binds a worker's queues to the delay exchange when it connects.
+"""Binds a worker's queues to the exchange that delivers tasks with an ETA or countdown.
 
-This module replaces Celery's bootstep, which also declares the 28 delay queues once for each broker URL. With
-three brokers, Celery's bootstep takes a second at every start and reconnect, and several seconds while one
-broker is down. That work is unnecessary here: all URLs point to the same RabbitMQ cluster, and the deployment
-has already declared the delay queues.
+This is a faster replacement for Celery's `DelayedDelivery` bootstep. On every connect, Celery also declares
+the 28 queues in which delayed tasks wait, once per broker URL. That takes a second with three brokers, and
+several seconds if one is down. This module skips that step, because the deployment has declared those queues.
 """
 
 from __future__ import annotations

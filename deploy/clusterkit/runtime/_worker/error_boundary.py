@@ -1,7 +1,8 @@
-"""Passes task requests to the pool, and confines an unexpected error to the message that caused it.
+"""Passes tasks to the worker's pool, and rejects a task's message if handling it raises unexpectedly.
 
-In Celery 5.7, such an error in the main process crashes the worker. In a pool callback, the error leaves the
-message unacknowledged forever. In a thread or greenlet, it also silently reduces the concurrency.
+This concerns exceptions outside the task's own code. In Celery 5.7, they crash the worker's main process, or
+leave the message unacknowledged forever. They can also silently reduce the concurrency of a thread or
+greenlet pool.
 """
 
 from __future__ import annotations
@@ -126,7 +127,10 @@ class ErrorBoundary:
         return [request for request, run in list(self._runs.items()) if run.is_waiting]
 
     def withdraw(self, only: Container[Any] | None = None) -> list[Any]:
-        """Cancel and return the requests that wait for a free thread. ``only`` limits which are cancelled."""
+        """Cancel the task requests that are still waiting for a pool thread, and return those requests.
+
+        If ``only`` is given, requests that are not in ``only`` keep waiting.
+        """
         runs = list(self._runs.items())
         return [request for request, run in runs if (only is None or request in only) and run.cancel()]
 
@@ -135,7 +139,11 @@ class ErrorBoundary:
         return isinstance(error, INFRASTRUCTURE_ERRORS) or self._consumer.blueprint.state != bootsteps.RUN
 
     def abandon(self, request: Any, error: BaseException) -> None:
-        """Log ``error``, and requeue or dead-letter the message of ``request``."""
+        """Give up on the task ``request`` after an unexpected ``error``: log it, and reject the message.
+
+        The message is requeued after an I/O, broker or result store error, or if the consumer is stopping.
+        Otherwise the message is dead-lettered.
+        """
         requeue = self.should_requeue(error)
         fate = "was already settled" if request.acknowledged else "requeued" if requeue else "dead-lettered"
         kind = type(error).__name__
@@ -167,7 +175,10 @@ class Run:
         self._handle: Callable[[], Any] | None = None
 
     def follow(self, handle: Any) -> Any:
-        """Track and return the pool's ``handle`` for the task: a prefork job, a greenlet or a future."""
+        """Remember ``handle``, to check later whether the task has ended. Return ``handle`` unchanged.
+
+        ``handle`` is what the pool returned when it accepted the task: a prefork job, a greenlet or a future.
+        """
         # The thread pool wraps its future in a temporary object. eventlet's pool returns None, which is fine:
         # its greenlets always exit through `capture_errors`.
         run = getattr(handle, "f", handle)
@@ -188,7 +199,7 @@ class Run:
 
     @property
     def is_over(self) -> bool:
-        """Whether the task has finished, or its job, greenlet or future is gone."""
+        """Whether the task has ended. This is also true if the pool has discarded the task."""
         if self.finished or self._handle is None:
             return self.finished
         handle = self._handle()

@@ -1,9 +1,10 @@
-"""Copies the message of a permanently failed task to the queue `celery.failed` before it is acknowledged.
+"""Saves the message of a permanently failed task in the queue `celery.failed`.
 
-The main process does this, because only it has the original body: a task can change its decoded arguments. A
-thread (on gevent and eventlet, a greenlet) waits for the confirm, then acknowledges the original. If the
-broker does not accept the copy, the original is dead-lettered, which works even during a memory or disk
-alarm. It is never requeued, so a failed task does not run again by itself (docs/decisions/0028).
+The worker's main process publishes the copy, because only that process has the unmodified message body. A
+background thread or greenlet waits until the broker confirms the copy, then acknowledges the original.
+
+If the broker does not accept the copy, the original is dead-lettered, which works even during a memory or
+disk alarm. The original is never requeued, so the task does not run again by itself (docs/decisions/0028).
 """
 
 from __future__ import annotations
@@ -88,9 +89,10 @@ class KeptRequest(BaseRequest):
 
     @contextlib.contextmanager
     def _keeping(self, error: BaseException, traceback: str) -> Iterator[None]:
-        """Hold back any acknowledgement made in the block, so that a failed task can be copied first.
+        """Wrap Celery's error handling, and copy the message to `celery.failed` if the task has failed.
 
-        Celery acknowledges a message before it reports whether the task has failed.
+        Celery acknowledges the message before it reports a failure. That acknowledgement is postponed until
+        the copy is stored, so that a crash in between cannot lose the message.
         """
         if not (isinstance(self.message.channel, amqp.Channel) and self._is_wanted(error)):
             yield
@@ -131,7 +133,7 @@ class KeptRequest(BaseRequest):
         )
 
     def release(self) -> None:
-        """Send the acknowledgement that was held back so that a failed task could be copied first."""
+        """Acknowledge the task's message, once it has been copied to `celery.failed` or needs no copy."""
         if not self.defer_ack(self.message):
             send_ack(self)
 
@@ -197,7 +199,10 @@ class Keeper:
             self._wait()
 
     def finish(self) -> None:
-        """At shutdown, wait for the pending copies to `celery.failed`, and make later copies synchronous."""
+        """Prepare for shutdown: wait until the messages of failed tasks are copied to `celery.failed`.
+
+        If another task fails after this call, `keep` blocks while that task's message is copied.
+        """
         self._waits = True
         self._wait()
 
@@ -258,7 +263,7 @@ class Keeper:
         if self._is_still_blocked():
             raise BlockedError("the broker has a memory or disk alarm")
         if not self._backoff.is_over():
-            raise BlockedError("a recent publish timed out; backing off")
+            raise BlockedError("skipped the copy to celery.failed, because a recent copy timed out")
         give_up_at = time.monotonic() + TIMEOUT
         for is_last in (self._connection is None, True):  # an idle connection may be dead
             try:

@@ -34,7 +34,11 @@ instrument: Callable[[Any, Callable[..., Any]], Callable[..., Any]] | None = Non
 
 
 class TaskExitedError(RuntimeError):
-    """Stored in place of a task's ``SystemExit`` or similar, which would make the waiting caller exit."""
+    """The result of a task that raised a ``BaseException`` such as ``SystemExit``.
+
+    The original exception is not stored, because ``result.get()`` would re-raise it and exit the caller. This
+    error also reports exceptions raised outside the task's body, for example in a signal receiver.
+    """
 
 
 class TaskMemoryError(RuntimeError):
@@ -80,9 +84,10 @@ def log_errors(handler: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def outcome_after(error: BaseException, task: Any, request: Context) -> Any:
-    """Return a task's outcome after an ``error`` outside its body, for example in a signal receiver.
+    """Handle an ``error`` raised outside a task's function, for example in a signal receiver.
 
-    The outcome is a failure, unless the task's success is already stored.
+    Log the error and mark the task as failed, unless its success is already stored. Return the `trace_ok_t`
+    tuple that reports the success or failure to Celery's worker.
     """
     logger.error("error outside the body of task %s[%s]", task.name, request.id, exc_info=error)
     result = task.backend.get_task_meta(request.id, cache=False)

@@ -1,9 +1,9 @@
 """Selects tasks for the fast path, on which a prefork worker's main process does not parse the message.
 
-The main process reads the task's name from a `Delivery` and queues the delivery in `batches`. A pool process
-then does what Celery does in the main process (`lifecycle.parse`). After a success, the main process only
-acknowledges the message and adds the prepared events and counts. For anything else, such as a failure, a long
-run or a control command, it builds Celery's ``Request`` after all (`FastPath.request_of`).
+The main process reads only the task's name, and passes the raw message to a pool process, which parses it and
+runs the task. If the task succeeds, the main process just acknowledges the message, sends the task's events
+and updates its counters. The main process builds Celery's ``Request`` only when it needs one, for example
+because the task fails, runs for a long time or is the subject of a control command.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ _RECHECK_INTERVAL: Final = 1.0
 
 
 class FastPath(dict[str, Any]):
-    """Caches which tasks can take the fast path, on which a pool process parses their messages.
+    """A cache of the tasks whose messages the worker's main process can pass to the pool unparsed.
 
-    Maps a task's name to the task, or to None if the main process must parse its messages. Call ``clear``
-    before changing a task option that affects this choice, such as the rate limit.
+    Maps a task's name to the task if it qualifies, and otherwise to None. Call ``clear`` before changing a
+    task option that can disqualify a task, such as its rate limit.
     """
 
     def __init__(self, consumer: Lifecycle) -> None:
@@ -51,7 +51,10 @@ class FastPath(dict[str, Any]):
         return self[name]
 
     def obstacle(self, task: Any) -> str:
-        """Return why the main process must parse every message of ``task``, or "" if it need not."""
+        """Return the feature, such as "a rate limit", that excludes ``task`` from the fast path, or "".
+
+        On the fast path, the worker's main process passes messages to a pool process without parsing them.
+        """
         consumer = self._consumer
         events = consumer.event_dispatcher
         obstacles = {
@@ -81,9 +84,10 @@ class FastPath(dict[str, Any]):
         return {"finished": self._consumer.fast_path_count, "obstacles": found}
 
     def request_of(self, delivery: Delivery) -> Request | None:
-        """Parse the raw message ``delivery`` into a reserved ``Request``, without running the task.
+        """Build a Celery ``Request`` from the unparsed message ``delivery``, and report it as received.
 
-        Return None if the message is invalid or needs Celery's usual handling, for example for an ETA.
+        The task is added to the worker's reserved tasks, but is not run. Return None if the message is
+        invalid or cannot run immediately, for example because it has an ETA.
         """
         consumer = self._consumer
         try:
@@ -119,7 +123,10 @@ class FastPathStep(bootsteps.StartStopStep):
     """Bootstep that makes ``inspect stats`` show how many messages bypassed parsing in the main process."""
 
     def info(self, consumer: Lifecycle) -> dict[str, Any]:
-        """Return statistics on the messages that pool processes parsed, or {} if batching is off."""
+        """Return the ``inspect stats`` entry on tasks that ran without being parsed by the main process.
+
+        Return {} if this worker does not send tasks to its pool in batches, which that optimization requires.
+        """
         return {STATS: consumer.fast_path.stats()} if consumer.batches else {}
 
 

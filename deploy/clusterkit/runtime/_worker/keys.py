@@ -1,10 +1,11 @@
 """Enforces the task options `concurrency_limit`, `unique_key` and `debounce` in the worker's main process.
 
-When the pool has room for such a task, the worker requests a lease (an expiring permission to run) from
-the result store. If the lease is granted, the task runs. Otherwise the worker republishes the message
-with a delay. The main process renews the leases, so a task that blocks its own process keeps them.
+Before a task with one of these options runs, the worker requests a lease (a lock that expires) from the
+result store. If the lease is refused, the worker republishes the message with a delay. The main process
+renews the leases, so they do not expire even if a task blocks its pool process.
 
-A pool of threads has its own queue, so there the lease is requested as soon as the message arrives.
+The worker normally requests the lease when the pool has room for the task. With the `threads` pool, which
+queues tasks internally, the worker requests the lease as soon as the message arrives.
 """
 
 from __future__ import annotations
@@ -85,9 +86,9 @@ class Keys:
         self._is_checking = False
 
     def prepare(self, request: Any) -> None:
-        """Make ``request`` acquire its leases (expiring locks in the result store) just before it runs.
+        """Arrange for ``request`` to take its concurrency and uniqueness locks just before its task runs.
 
-        If a lease is not available, the message is republished with a delay.
+        If a lock is unavailable at that time, the worker republishes the message with a delay instead.
         """
         if getattr(request, "is_republished", False):  # by its rate limit
             return
@@ -225,7 +226,10 @@ class Keys:
             self._update(renew)
 
     def close(self) -> None:
-        """Release the tasks' concurrency locks at shutdown. Tasks that still run in threads keep theirs."""
+        """Release the tasks' concurrency locks when the worker shuts down.
+
+        With the `threads` pool, the locks of tasks that are still running are not released.
+        """
         with self._lock:
             if not isinstance(self._consumer.pool, thread.TaskPool):
                 for request in list(self._runs):

@@ -1,7 +1,8 @@
-"""Finds and releases leaks in a worker: forgotten messages, and pool capacity that no task is using.
+"""Recovers unacknowledged messages and pool slots that belong to no waiting or running task.
 
-An unacknowledged message counts against the prefetch limit until the connection closes, possibly for months.
-`error_boundary` should acknowledge or reject every message; this module is the safety net.
+The worker normally acknowledges or rejects every message. If a bug makes it miss one, that message counts
+against the prefetch limit until the connection closes, possibly for months. Likewise, a pool slot (the
+capacity to run one task) that is never released reduces the worker's concurrency.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ _LISTED: Final = 5
 
 
 class LeakCheckStep(bootsteps.StartStopStep):
-    """Bootstep that periodically checks for messages and pool capacity that the worker has lost track of."""
+    """Bootstep that periodically requeues messages and frees pool slots that belong to no current task."""
 
     requires = ("celery.worker.consumer.tasks:Tasks",)
 
@@ -44,7 +45,7 @@ class LeakCheckStep(bootsteps.StartStopStep):
             consumer.timer.call_repeatedly(INTERVAL, self._finder.check)
 
     def info(self, _consumer: Batching) -> dict[str, Any]:
-        """Return the leak counts for ``inspect stats``."""
+        """Add the numbers of recovered messages and pool slots to the output of ``celery inspect stats``."""
         return {STATS: self._finder.to_json()}
 
 
@@ -58,11 +59,18 @@ class LeakFinder:
         self._last: deque[dict[str, Any]] = deque(maxlen=_LISTED)
 
     def to_json(self) -> dict[str, Any]:
-        """Return the leak counts since the worker started, and details of the latest leaked messages."""
+        """Return how many messages and pool slots were found without a task, and released, since start-up.
+
+        The key `last` lists the task name, id and time of the most recently requeued messages.
+        """
         return {"messages": self._messages, "slots": self._slots, "last": list(self._last)}
 
     def check(self) -> None:
-        """Requeue the messages and free the pool capacity that appear leaked in two checks in a row."""
+        """Requeue unacknowledged messages, and free pool slots, that belong to no waiting or running task.
+
+        Only those that the previous call also found are released, because a task may just be on its way to
+        the pool.
+        """
         if self._consumer.blueprint.state != bootsteps.RUN:
             return
         orphans = self._orphans()

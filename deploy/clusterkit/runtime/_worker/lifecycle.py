@@ -69,7 +69,7 @@ Summary = tuple[str, str, float | None, float, str]
 
 
 class Lifecycle(BaseConsumer):
-    """The base class of clusterkit's consumer, with the methods that handle each task message."""
+    """The part of the worker's consumer that validates, dispatches and acknowledges task messages."""
 
     boundary: ErrorBoundary
     pauses: Pauses
@@ -147,14 +147,18 @@ class Lifecycle(BaseConsumer):
     # 3. Admit. Celery has built a `Request`, and dropped it if it had expired.
 
     def on_rate_limited(self, request: Request, bucket: Rate) -> None:
-        """Run ``request`` when its rate limit allows, or republish it with a delay."""
+        """Run ``request`` when its rate limit ``bucket`` allows.
+
+        For a short wait, the task stays in this worker. For a long wait, it is republished with a delay.
+        """
         self._limiter.submit(request, bucket)
 
     def admit(self, request: Request) -> None:
-        """Pass ``request`` to the pool. After SIGTERM, hold the request back so that it can be requeued.
+        """Pass ``request`` to the pool, unless its queue is paused or the worker is shutting down.
 
-        Celery 5.7 would still start the tasks that arrive just after the signal. A task that was already
-        requeued three times is started anyway, because each requeue counts towards its delivery limit.
+        During a shutdown, the request is set aside to be requeued. However, a task that was already requeued
+        three times is started, because more requeues could exceed RabbitMQ's delivery limit and dead-letter
+        it.
         """
         if self.pauses.queues and self.pauses.hold(request):
             return
@@ -194,7 +198,11 @@ class Lifecycle(BaseConsumer):
 
     @staticmethod
     def _wrap_tracer(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
-        """Wrap Celery's tracer to skip revoked tasks and duplicates, and to survive any exception."""
+        """Wrap ``run``, Celery's function that executes ``task``, with checks and error handling.
+
+        The wrapper skips revoked tasks and duplicate deliveries, and requeues the task if the result store
+        fails. It also keeps errors such as `MemoryError` from crashing the worker.
+        """
         run = unique.wrap_tracer(task, run)
         if failures.instrument:
             run = failures.instrument(task, run)
@@ -240,8 +248,8 @@ class Lifecycle(BaseConsumer):
                 raise failures.TaskExitedError(f"the task raised {safe_repr(error)}") from error
             if type(result) in _LAZY:  # with `ignore_result`, Celery would report a success
                 raise TypeError(
-                    f"the task returned {result!r}, which Celery does not run;"
-                    " await it in an `async def` task, or return a list"
+                    f"the task returned {result!r}, but Celery does not await coroutines or iterate"
+                    " generators; await a coroutine in an `async def` task, or convert a generator to a list"
                 )
             return result
 
@@ -269,10 +277,11 @@ class Lifecycle(BaseConsumer):
             return self.boundary.abandon(request, error)
 
     def settle_unparsed(self, deliveries: list[wire.Delivery], totals: Totals) -> bool:
-        """Acknowledge the raw messages of successful tasks, and report the metrics and events in ``totals``.
+        """Acknowledge successful tasks in bulk, without creating a Celery ``Request`` for each message.
 
-        If the messages cannot be acknowledged together, as during a shutdown, do nothing and return False.
-        The caller must then parse and acknowledge each message.
+        Also report the tasks' metrics and events (``totals``), and return True. If a bulk acknowledgement is
+        impossible, as during a shutdown, do nothing and return False. The caller must then acknowledge each
+        of the ``deliveries`` separately.
         """
         if not self.acks or self._drain or not self.acks.add(*deliveries):
             return False
@@ -343,7 +352,7 @@ class Request(KeptRequest):
     _counted: bool = False
 
     def acknowledge(self) -> None:
-        """Acknowledge the message, in one write with others if possible."""
+        """Acknowledge the message. If possible, buffer the ack, so that several share one socket write."""
         if not self.acknowledged and self.defer_ack(self.message):
             self.acknowledged = True
         else:
@@ -363,9 +372,9 @@ class Request(KeptRequest):
         return bool(super().revoked())
 
     def send_event(self, type: str, **fields: Any) -> None:  # noqa: A002 - Celery's name
-        """Count a task event for the metrics, then send it.
+        """Send a task event. Also count starts, failures and retries in the worker's metrics.
 
-        Celery calls this method even if events are off. Successes are counted in `Lifecycle.settle` instead.
+        Celery calls this method even if events are disabled, so the metrics do not depend on that setting.
         """
         if type == "task-started":
             self._count_start()
@@ -410,9 +419,10 @@ class Shared(NamedTuple):
 
 
 def shared_state(accept: Collection[str] | None, events: Any, batch: list[Any]) -> Shared:
-    """Return what a pool process needs to parse the messages of ``batch`` and to build their task events.
+    """Return the settings that are sent to a pool process along with the task messages in ``batch``.
 
-    ``accept`` lists the accepted content types. ``events`` is the main process's event dispatcher.
+    The process uses them to decode the messages and create task events. ``accept`` lists the accepted content
+    types. ``events`` is the worker's event dispatcher, whose logical clock is advanced for those events.
     """
     if not (events and events.enabled and (not events.groups or "task" in events.groups)):
         return Shared(accept, (), "", 0)
@@ -423,7 +433,10 @@ def shared_state(accept: Collection[str] | None, events: Any, batch: list[Any]) 
 
 @dataclass(slots=True)
 class Call:
-    """A task message that a pool process has parsed. Its first three fields mirror kombu's ``Message``."""
+    """A decoded task message in a pool process.
+
+    ``headers``, ``payload`` and ``delivery_info`` have the same meaning as in kombu's ``Message``.
+    """
 
     headers: dict[str, Any]
     payload: Any
@@ -434,9 +447,11 @@ class Call:
 
 
 def parse(shared: Shared, jobs: list[tuple[Any, ...]]) -> list[Any]:
-    """Parse and log the raw messages in ``jobs``, in a pool process. Return a list in the same order.
+    """Decode the task messages that a pool process was sent, and log them as received.
 
-    A message becomes a `Call`, or None if it is invalid or needs the main process, for example for an ETA.
+    Return one item per job, in order: the decoded `Call`, or None if the worker's main process must handle
+    the message, for example because it is invalid or has an ETA. A job that is already decoded is returned as
+    is.
     """
     calls = [_parse(shared, *job[:4]) if isinstance(job[1], bytes) else job for job in jobs]
     offset, unlogged = time.time() - time.monotonic(), []
@@ -534,15 +549,19 @@ def total(summaries: list[Summary]) -> Totals:
 
 
 def check_immediate(message: Any, name: str) -> None:
-    """Raise unless ``message`` is a valid call of task ``name`` that a pool process can handle by itself.
+    """Raise unless ``message`` is a valid call of task ``name`` that needs no special handling.
 
-    The main process must handle a message with an ETA, an expiry, compression, a time limit or a dict body.
+    An ETA, an expiry, compression, a time limit and a dict as the body all need special handling. Such a
+    message must be decoded by the worker's main process rather than by a pool process.
     """
     validation.check(message)
     get = message.headers.get
     is_special = get("eta") or get("expires") or get("compression") or any(get("timelimit") or ())
     if is_special or get("task") != name or isinstance(message.payload, dict):
-        raise ValueError("only the worker's main process can handle this task message")
+        raise ValueError(
+            "the worker's main process must decode this message: it has an ETA, an expiry, compression,"
+            " a time limit, a dict body or an unexpected task name"
+        )
 
 
 def received_fields(headers: dict[str, Any]) -> dict[str, Any]:

@@ -40,9 +40,10 @@ class Notifier:
         self._started_at = -_RESTART_DELAY
 
     def start(self) -> None:
-        """Start the dead-letter notifier process, unless it is running or was started moments ago.
+        """Start the process that stores a failure result for each dead-lettered task.
 
-        Do nothing if the worker is not connected to a cluster.
+        Do nothing if that process is running, if it was started in the last 30 seconds, or if the worker is
+        not configured for a cluster.
         """
         if (
             not os.environ.get(_CONFIG)
@@ -78,7 +79,11 @@ class Notifier:
 
 
 def main(node: str) -> None:
-    """Wait for the host's lock, then become the dead-letter notifier. Exit if the worker closes stdin."""
+    """Run the service that stores failure results for dead-lettered tasks, for the worker node ``node``.
+
+    Only one instance may run per host, so wait for a file lock first. Stop waiting if standard input closes,
+    which means that the worker has exited.
+    """
     if os.fork():
         return  # detach: the worker's children should be its pool only
     # A stopping worker may need the notifier until its last task has finished.

@@ -1,12 +1,13 @@
-"""Keeps a worker from starting the tasks of paused queues, without using up their delivery limit.
+"""Stops a worker from starting tasks from the queues that an operator has paused.
 
-A node reads the pauses from the result store before it consumes, on a control command, and every 10 s. When a
-queue is paused, the node takes three steps, 0.5 s apart (docs/decisions/0029):
+The worker reads the list of paused queues from the result store before it starts consuming, on a control
+command, and every 10 s. It must return prefetched messages without requeuing them, because each requeue
+counts towards RabbitMQ's delivery limit. So it pauses in three steps, 0.5 s apart (docs/decisions/0029):
 
-1. It holds the queue's unstarted tasks back, including those that still arrive.
-2. It cancels the queue's consumers. By then they have run out of prefetch or of messages. A message that was
-   on its way to a cancelled consumer would be requeued by the broker, which counts as a delivery.
-3. It republishes the held messages and acknowledges the originals, because a requeue would count too.
+1. Keep the queue's tasks in memory instead of starting them. Deliveries stop when the prefetch limit is
+   reached or the queue is empty.
+2. Cancel the queue's consumers. No message is in transit by now, so the broker has none to requeue.
+3. Publish copies of the kept messages to the queue, and acknowledge the originals.
 """
 
 from __future__ import annotations
@@ -79,7 +80,7 @@ class Pauses:
 
     @property
     def is_stopping(self) -> bool:
-        """Whether the worker has yet to stop consuming from a queue that an operator has paused."""
+        """Whether a queue has been paused, but this worker has not yet cancelled its consumer."""
         return bool(self.queues.keys() - self._stopped.keys())
 
     def before_consuming(self) -> None:
@@ -98,12 +99,14 @@ class Pauses:
             self._schedule()
 
     def state(self) -> dict[str, Any]:
-        """Return this worker's progress in pausing and resuming queues.
+        """Return this worker's progress in pausing and resuming queues, as a dict with these keys.
 
-        ``known`` is whether the worker has read the list of paused queues (``paused``) from the result store.
-        ``queues`` lists the worker's queues. ``settling`` lists the queues still being paused or resumed. For
-        each paused queue, ``running`` counts the running tasks, and ``kept`` counts the prefetched messages
-        that the worker could not return to the broker.
+        - ``queues``: the worker's queues.
+        - ``paused``: the queues that an operator has paused.
+        - ``known``: false until the worker has read ``paused`` from the result store.
+        - ``settling``: the queues that the worker has not finished pausing or resuming.
+        - ``running``: the number of running tasks, by paused queue.
+        - ``kept``: the number of prefetched messages that could not be given back, by paused queue.
         """
         running, reserved = (
             snapshot(one) if self.queues else set() for one in (active_requests, reserved_requests)
@@ -181,9 +184,10 @@ class Pauses:
             self._consumer.depths.query(queue.name for queue in self._consumer.task_consumer.queues[:1])
 
     def _apply(self) -> None:
-        """Take the steps of pausing a queue that are now due, and schedule the next check.
+        """Continue pausing or resuming queues, and set a timer to call this method again.
 
-        The steps are: hold back the queue's tasks, cancel its consumers, and republish the held messages.
+        Pausing a queue takes several calls. The first stops its tasks from starting, a later one cancels its
+        consumers, and the last ones return its prefetched messages to the broker.
         """
         if not (self._is_running() and self._known):
             return
@@ -246,7 +250,7 @@ class Pauses:
 
 @control_command(name=pauses.COMMAND)  # type: ignore[untyped-decorator]
 def sync_pauses(state: ControlState[_Consumer]) -> dict[str, Any]:
-    """Read the paused queues from the result store, and report how far the node has applied them."""
+    """Reload the list of paused queues, and reply with this worker's progress in pausing them."""
     state.consumer.pauses.refresh()
     return state.consumer.pauses.state()
 

@@ -36,7 +36,10 @@ class Connected(Protocol):
 
 
 class PoolOwner(Protocol):
-    """A consumer's app and pool. ``controller.semaphore`` counts the idle processes of a prefork pool."""
+    """The attributes of Celery's consumer that give access to the app and the worker's pool.
+
+    On a prefork pool, ``controller.semaphore`` counts the idle processes.
+    """
 
     app: Celery
     hostname: str
@@ -60,11 +63,11 @@ class Settling(Protocol):
     """A consumer that can handle a finished task's outcome and acknowledge or reject its message."""
 
     def settle(self, request: Any, callback: Callable[..., Any], /, *args: Any) -> Any:
-        """Call a pool ``callback`` of ``request``, and reject the message if it raises."""
+        """Call ``callback``, such as ``request.on_success``. If that raises, reject the task's message."""
 
 
 class ControlState(Protocol[_View]):
-    """The first argument of a control command."""
+    """The ``state`` object that Celery passes to a remote control command: the worker's app and consumer."""
 
     app: Celery
     consumer: _View

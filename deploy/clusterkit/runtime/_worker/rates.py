@@ -3,9 +3,9 @@
 Celery 5.7 holds such tasks in the worker, where they fill the prefetch count and block all other tasks. This
 module republishes the message with a countdown instead (`republish`).
 
-Each delayed task reserves a future start time, called its turn, so it is republished only a few times. When
-the task is delivered again, the worker checks the rate again, using the start times of recent tasks.
-Tasks that arrive all at once after an outage thus get new turns instead of exceeding the rate.
+A delayed task reserves a future start time, so that it does not have to be republished over and over. The
+worker still checks the rate limit when the task comes back. After an outage, many overdue tasks can arrive
+together; this check delays them again, so that they do not exceed the limit.
 """
 
 from __future__ import annotations
@@ -107,21 +107,32 @@ class Rate:
         self.held.clear()
 
     def reserve(self, **task: Any) -> tuple[float, bool, float]:
-        """Reserve a task's start time. Return (current time, True if no delay is needed, start time)."""
+        """Reserve a start time for one task within the rate limit. Return ``(now, may_start, start_time)``.
+
+        Times are Unix timestamps. ``may_start`` is False if the task must go back to the broker to wait.
+        ``task`` holds the keyword arguments of `Schedule.reserve`.
+        """
         now = time.time()
         return now, *self.schedule.reserve(now, self.per_second, **task)
 
 
 @dataclass(eq=False)
 class ClusterRate(Rate):
-    """A rate limit shared by all workers. While the result store is down, each worker counts on its own."""
+    """A rate limit for all workers together, which they coordinate through the result store.
+
+    While the store is down, the limit applies to each worker separately, so the total rate can be higher.
+    """
 
     name: str = ""
     store: Any = None
     _skip_store_until: float = 0.0
 
     def reserve(self, **task: Any) -> tuple[float, bool, float]:
-        """Reserve a task's start time in the result store. Return (now, whether it may start, start time)."""
+        """Reserve a start time for one task within the rate limit that all workers share.
+
+        Return ``(now, may_start, start_time)``, with times as Unix timestamps. ``may_start`` is False if the
+        task must go back to the broker to wait. ``task`` holds the keyword arguments of `Schedule.reserve`.
+        """
         if time.monotonic() >= self._skip_store_until:
             try:
                 return self._reserve_in_store(**task)
@@ -180,10 +191,13 @@ class Limiter:
             self._consumer.timer.call_after(at - now, self._end_hold, (request,))
 
     def _hold(self, rate: Rate, *, has_turn: bool) -> float:
-        """Return the seconds that a rate-limited task may wait in this worker instead of in the broker.
+        """Return the longest time, in seconds, that a rate-limited task may wait inside this worker.
 
-        The wait is minimal once waiting tasks fill half of the spare prefetch (count minus concurrency). At
-        rates of up to one per second, a task that has reserved a start time (``has_turn``) is exempt.
+        A task that must wait longer goes back to the broker. The limit is normally 1 s. When many tasks are
+        already waiting, it drops to 0.02 s, so that they do not use up the prefetch count.
+
+        ``has_turn`` means that the task reserved a start time on an earlier delivery. Such a task always gets
+        the full second if ``rate`` is at most one task per second.
         """
         if not self._can_delay:
             return math.inf

@@ -27,7 +27,7 @@ LONG_WAIT: Final = 1.0
 
 
 class Rebalancer:
-    """Requeues the tasks that wait in ``consumer`` while other workers could run them."""
+    """Requeues prefetched tasks that this worker is too busy to start, so that idle workers can run them."""
 
     def __init__(self, consumer: requeue.Backlog) -> None:
         self._consumer = consumer
@@ -36,7 +36,11 @@ class Rebalancer:
         consumer.timer.call_repeatedly(LONG_WAIT, self.check)
 
     def check(self) -> None:
-        """Ask the broker whether other workers consume the queues whose tasks have waited too long here."""
+        """Look for prefetched tasks that have waited in this worker for over `LONG_WAIT` seconds.
+
+        Request the message and consumer counts of their queues from the broker. When the reply arrives,
+        `_on_queue_depth` decides whether to requeue the tasks.
+        """
         if self._is_consuming() and len(self._consumer.task_consumer.queues) > 1:
             self._consumer.depths.query(self._stalled_queues())
 

@@ -1,9 +1,11 @@
-"""Keep a task's ``redelivered`` flag false when its message was only requeued before the task started.
+"""Keep a task's ``redelivered`` flag false if the task has never started before.
 
-RabbitMQ sets the flag on every message that it delivers again. A node requeues prefetched messages whenever
-they wait behind a long task, so task code could not tell a rerun from a first run. The node therefore records
-each such delivery in the result store, and the node that starts the task clears the flag if all earlier
-deliveries are recorded. Without a record, for example while the store is down, the flag stays set.
+RabbitMQ sets the flag on every requeued message, including a prefetched message that a busy worker requeued
+without running it. Task code would then mistake its first run for a rerun.
+
+A worker therefore writes a note to the result store whenever it requeues an unstarted task. The worker that
+finally runs the task clears the flag if there is a note for every earlier delivery. If a note is missing, for
+example because the store was down, the flag stays set.
 """
 
 from __future__ import annotations
@@ -35,7 +37,10 @@ _TIMEOUT: Final = 1.0
 
 
 class RequeueLog:
-    """Records in the result store which messages a worker requeued before their tasks started."""
+    """Records in the result store which prefetched messages a worker requeued without running them.
+
+    The next worker to receive such a message can then tell that the task is running for the first time.
+    """
 
     def __init__(self, app: Celery) -> None:
         cluster = app.conf.get("clusterkit_cluster_file")
@@ -76,10 +81,10 @@ def clear_flag_if_unstarted(app: Celery, request: Mapping[str, Any]) -> None:
 
 
 def has_uncounted_delivery(message: Message) -> bool:
-    """Return whether a redelivered ``message`` must be requeued once more to raise its delivery count.
+    """Return whether RabbitMQ redelivered ``message`` without counting that towards the delivery limit.
 
-    From RabbitMQ 4.3, a redelivery after a consumer timeout does not count towards the delivery limit. A task
-    that never finishes would be redelivered forever. Rejecting the message with requeue does raise the count.
+    Since RabbitMQ 4.3, this happens after a consumer timeout, so a task that never finishes would be
+    redelivered forever. The caller should reject the message with requeue, which RabbitMQ does count.
     """
     delivered, counted = (message.headers.get(name) or 0 for name in ("x-acquired-count", "x-delivery-count"))
     return bool(delivered > 2 * counted)  # each uncounted delivery is followed by one rejection

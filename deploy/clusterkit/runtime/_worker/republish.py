@@ -1,7 +1,7 @@
-"""Moves a task that may not start yet from the worker to the broker's delay queues.
+"""Postpones a task that has to wait, e.g. for a rate limit, by sending it back to the broker with a delay.
 
-The worker's pool publishes a delayed copy of the message. The original is acknowledged once the broker has
-confirmed the copy, so a crash in between can duplicate the task, but not lose it.
+The worker's pool publishes a copy of the message to the broker's delay queues. The original is acknowledged
+once the broker has confirmed the copy, so a crash in between can duplicate the task, but not lose it.
 """
 
 from __future__ import annotations
@@ -41,9 +41,10 @@ class DeliveredTooOftenError(RuntimeError):
 
 
 class Delay:
-    """Republishes the message of ``request`` with a delay of ``seconds`` (rounded up) and extra ``headers``.
+    """Postpones a task by republishing its message with a delay of ``seconds`` (rounded up).
 
-    ``reason`` explains the delay in the log. If publishing fails, ``boundary`` requeues the original.
+    ``headers`` are added to the new message, and ``reason`` is logged. ``boundary`` is the worker's error
+    handler, which requeues the original message if publishing fails.
 
     Raises:
         DeliveredTooOftenError: the task's messages were redelivered more than 20 times in total.
@@ -64,7 +65,7 @@ class Delay:
             self._headers[REDELIVERED] = True
 
     def execute(self, pool: Any, **_: Any) -> None:
-        """Make ``pool`` publish the delayed copy of the message instead of running the task."""
+        """Republish the task's message with a delay, as a job in ``pool``. The task itself does not run."""
         request, message = self._request, self._request.message
         if request.revoked():
             raise TaskRevokedError(request.id)
@@ -92,7 +93,7 @@ class Delay:
             task_ready(request)
 
     def _failed(self, request: Any, problem: Any, *_: Any) -> None:
-        """Requeue a task's message after its delayed copy could not be published."""
+        """Requeue the original message of ``request``, because republishing it with a delay has failed."""
         if not request.acknowledged:
             self._boundary.abandon(request, OperationalError(f"cannot republish the task: {problem}"))
 
@@ -111,7 +112,10 @@ def properties_of(message: Any) -> dict[str, Any]:
 
 
 def publish(body: bytes | str, headers: dict[str, Any], properties: dict[str, Any]) -> str:
-    """Publish a message, by default to the delay exchange. Return the error as text, or "" on success."""
+    """Publish a message. Return "" on success, or the error as text.
+
+    Unless ``properties`` names an ``exchange``, the message goes to the broker's delayed delivery queues.
+    """
     # RabbitMQ could mistake the x-death headers of earlier delays for a dead-letter cycle.
     kept = {name: headers[name] for name in headers.keys() - x_death.BROKER_HEADERS}
     try:

@@ -33,7 +33,7 @@ _MAX_DELIVERIES: Final = 3
 
 
 class Backlog(Prefetching, PoolOwner, Protocol):
-    """A consumer, as seen by the functions that list and requeue its prefetched requests."""
+    """The attributes that a worker's consumer must have for this module to requeue its prefetched tasks."""
 
     waiting: deque[Any]
     boundary: ErrorBoundary
@@ -76,7 +76,10 @@ def requeue_waiting(consumer: Backlog, requests: Container[Any]) -> int:
 
 
 def withdraw_waiting(consumer: Backlog, requests: Container[Any]) -> list[Any]:
-    """Keep those ``requests`` that are still waiting for the pool from ever starting, and return them."""
+    """Remove ``requests`` from the worker's in-memory queues, so that this worker does not run them.
+
+    Return the removed requests. Requests that have already started are left alone.
+    """
     removed = consumer.boundary.withdraw(requests)
     for request in [each for each in consumer.waiting if each in requests]:
         consumer.waiting.remove(request)

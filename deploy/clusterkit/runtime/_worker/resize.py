@@ -163,7 +163,10 @@ class ResizeStep(bootsteps.StartStopStep):
 
 
 def set_prefetch_target(consumer: Prefetching, concurrency: int, multiplier: int) -> None:
-    """Set the prefetch count to ``concurrency * multiplier``. `update_prefetch` sends it to the broker."""
+    """Store ``concurrency * multiplier`` as the consumer's desired prefetch count.
+
+    This does not contact the broker. Call `update_prefetch` to apply the new count.
+    """
     consumer.prefetch_multiplier = multiplier
     consumer.initial_prefetch_count = concurrency * multiplier
     if isinstance(consumer.task_consumer, TaskConsumer):  # not on a stock cluster (`_builtin.stock`)
@@ -177,7 +180,11 @@ def update_prefetch_soon(consumer: Prefetching) -> None:
 
 
 def update_prefetch(consumer: Prefetching, leaving: Collection[Any] = ()) -> None:
-    """Send the worker's new prefetch count to the broker. Requests in ``leaving`` count as requeued."""
+    """Send the worker's new prefetch count to the broker.
+
+    ``leaving`` lists the requests that the caller is about to requeue. They are left out when counting the
+    unacknowledged messages that the worker holds.
+    """
     tasks = consumer.task_consumer
     if not (consumer.connection and tasks) or consumer.blueprint.state != bootsteps.RUN:
         return  # the next connection starts with the new count

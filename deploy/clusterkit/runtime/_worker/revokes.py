@@ -1,13 +1,15 @@
-"""Prevents revoked tasks from starting. The result store has the revoked ids; a worker has only their hashes.
+"""Prevents revoked tasks from starting.
 
-In Celery 5.7 each worker keeps the last 50,000 ids for three hours, and its main process queries the result
-store for each id: revoking 100,000 tasks blocked all workers for minutes. Celery also reports a task as
-revoked while another worker is still running it.
+`revoke()` saves the task ids in the result store, then notifies the workers. Each worker caches hashes of
+those ids in a 4 MB table. Before a task starts, the worker checks the result store if the task's hash is in
+the table, if the task has an ETA, or if the table is not fully loaded.
 
-In clusterkit, the sender records the ids in the result store, then notifies the workers. A worker queries the
-store only for a task that was delayed or whose id is in its 4 MB table of hashes. A worker also records in
-the store which of the revoked tasks it has already received. Callers see every other revoked task as REVOKED
-(`_store.revokes`).
+Callers see the state REVOKED, unless a worker reports that it has already received the task, which
+may therefore be running.
+
+This replaces Celery 5.7's mechanism, which remembers only 50,000 ids for three hours and reports running
+tasks as revoked. Celery also queries the result store for each id, so revoking 100,000 tasks blocks all
+workers for minutes.
 """
 
 from __future__ import annotations
@@ -61,7 +63,11 @@ class Revoked(Ignore):
 
 
 def is_revoked(app: Celery, task_id: str, request: Mapping[str, Any]) -> bool:
-    """Return whether a task is revoked. This may block on the result store, so call it from the pool."""
+    """Return whether a task is revoked.
+
+    This may wait for Redis. Call it in the process or thread that runs the task, not in the worker's event
+    loop.
+    """
     names = revokes.names_of(task_id, request.get("stamps"))
     marked = not marks[COMPLETE] or any(marks[zlib.crc32(name.encode()) % MARKS] for name in names)
     # A delayed task is always checked, in case the revoke command has not reached this worker.
@@ -77,7 +83,7 @@ def _mark(names: Iterable[bytes]) -> None:
 
 
 def outcome() -> trace_ok_t:
-    """Return the tracer's outcome for a task that was skipped because it is revoked."""
+    """Return the tuple that tells Celery's worker that a task was skipped because it is revoked."""
     try:
         raise Revoked  # noqa: TRY301 - for its traceback
     except Revoked as error:
@@ -94,7 +100,11 @@ def is_outcome(result: Any) -> bool:
 
 
 def invalidate() -> object:
-    """Mark the worker's cache of revoked ids as stale, and return a token that identifies the next reload."""
+    """Mark the worker's cache of revoked ids as stale, so that every task is checked in the result store.
+
+    Any reload of the cache that is in progress stops. Return a token to pass to `_load_page` for a new
+    reload; the token is valid until this function is called again.
+    """
     marks[COMPLETE] = 0
     token = object()
     _current_load.append(token)

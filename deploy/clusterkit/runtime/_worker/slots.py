@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Slots:
-    """Passes the waiting requests of ``consumer`` to its gevent or eventlet pool when a greenlet is free."""
+    """An in-memory queue in which prefetched tasks wait until the gevent or eventlet pool has room."""
 
     def __init__(self, consumer: Backlog) -> None:
         self._pool, self._boundary, self._waiting = consumer.pool, consumer.boundary, consumer.waiting
@@ -27,7 +27,7 @@ class Slots:
         signals.eventlet_pool_preshutdown.connect(green_pools.wait_for_eventlet, sender=self._pool)
 
     def submit(self, request: Any) -> None:
-        """Queue ``request`` and return at once."""
+        """Queue ``request`` in memory until the pool has a free greenlet. This method does not block."""
         self._waiting.append(request)
         if not self._feeding:
             self._feeding = True

@@ -1,7 +1,7 @@
-"""Stores the result of a unique or debounced task, and returns it for the duplicate calls that are skipped.
+"""Gives the skipped duplicate calls of a unique or debounced task the result of the call that ran.
 
-A skipped call passes through Celery's tracer with only its body replaced. Its result is therefore stored in
-whichever backend the task has, and its callbacks, chain and chord continue as usual.
+Celery processes a duplicate like any other call, except that the task's function is not called. So the
+duplicate's result is stored as usual, and its callbacks, chain and chord continue.
 """
 
 from __future__ import annotations
@@ -27,9 +27,10 @@ _MAX_RESULT: Final = 2**20
 
 
 def wrap_body(task: Any, wrap: Wrapper) -> Wrapper:
-    """Extend ``wrap``, a decorator for the body of ``task``, to skip the duplicate calls of a unique task.
+    """Return a decorator for the function of ``task`` that applies ``wrap`` and skips duplicate calls.
 
-    A skipped call returns the result of the call that ran.
+    A skipped call returns the result of the equivalent call that did run. If the task sets neither
+    `unique_key` nor `debounce`, return ``wrap`` itself.
     """
 
     def wrap_or_skip(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -49,7 +50,11 @@ def wrap_body(task: Any, wrap: Wrapper) -> Wrapper:
 
 
 def wrap_tracer(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap Celery's tracer ``run`` to store each result of a unique ``task`` for its duplicate calls."""
+    """Wrap ``run``, Celery's function that executes ``task``, to save the result of each successful call.
+
+    Duplicate calls then return the saved result instead of running. If the task sets neither `unique_key` nor
+    `debounce`, return ``run`` itself.
+    """
 
     def trace(uuid: str, args: Any, kwargs: Any, request: Any = None) -> Any:
         if not isinstance((request or {}).get(UNIQUE), list):
@@ -70,8 +75,8 @@ def _share(task: Any, lease: leases.Lease, result: Any) -> None:
     encoded = b"\n".join(map(str_to_bytes, dumps(result, task.app.conf.result_serializer)))
     if len(encoded) > _MAX_RESULT:
         raise ValueError(
-            f"the result has {len(encoded):,} bytes, but at most {_MAX_RESULT:,}"
-            " can be stored for duplicate calls"
+            f"the task's result is too large for its duplicate calls to reuse: {len(encoded):,} bytes"
+            f" (the limit is {_MAX_RESULT:,})"
         )
     if store := backend.store_of(task.app):
         leases.share(store.fail_fast_client, lease, encoded)

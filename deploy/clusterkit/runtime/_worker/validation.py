@@ -310,7 +310,7 @@ def check(message: Message) -> None:
     """
     headers = message.headers or {}
     if UNREADABLE in headers:
-        raise MalformedTaskError(f"the headers cannot be read: {headers[UNREADABLE]}")
+        raise MalformedTaskError(f"the task message's headers cannot be read: {headers[UNREADABLE]}")
     _check_fields("header", _HEADERS, headers)
     payload = message.payload
     if "task" in headers:
@@ -318,13 +318,15 @@ def check(message: Message) -> None:
             raise MalformedTaskError("header id is missing from the task message")
         if isinstance(payload, dict):  # a hybrid of protocols 1 and 2
             if "args" not in payload:
-                raise MalformedTaskError("the message body is an object without args")
+                raise MalformedTaskError("the task message's body is an object without args, a required key")
             _check_protocol_1(payload)
         else:
             _check_protocol_2(payload)
     elif isinstance(payload, dict) and "task" in payload:
         if "id" not in payload:
-            raise MalformedTaskError("the task id is missing in the body")
+            raise MalformedTaskError(
+                "the task id is missing: the body of a Celery protocol 1 message needs the key 'id'"
+            )
         _check_protocol_1(payload)
 
 

@@ -1,7 +1,6 @@
-"""Measures a worker's load and its host's capacity for `autosize`, without blocking.
+"""Measures how busy a worker is, and how many tasks its host has the CPU and memory to run at once.
 
-The module `queue_depth` supplies the queue lengths. The module `reporter` lists the other workers that
-consume from the same queues.
+The module `autosize` uses these measurements to adjust the worker's concurrency. No measurement blocks.
 """
 
 from __future__ import annotations
@@ -48,7 +47,10 @@ class Observed(Prefetching, PoolOwner, Protocol):
 
 
 def measure(consumer: Observed) -> Load:
-    """Return the worker's current load, and query the queue lengths for the next call."""
+    """Return the worker's load: the numbers of running, waiting and succeeded tasks, and their run times.
+
+    To avoid blocking, this uses the last known queue lengths, and requests new ones without waiting.
+    """
     paused = getattr(consumer.task_consumer, "suspended", ())  # a stock cluster has kombu's consumer
     queues = [queue.name for queue in consumer.task_consumer.queues if queue.name not in paused]
     consumer.depths.query(queues)
@@ -86,7 +88,11 @@ class Process:
         self._previous = (time.process_time(), time.monotonic())
 
     def capacity(self, size: int) -> float:
-        """Return the concurrency limit: the current ``size`` if the process uses a full core, or infinity."""
+        """Return the highest concurrency that this process has CPU time for.
+
+        If the process has used a full core since the last call, more greenlets would not help, so return the
+        current concurrency, ``size``. Otherwise return infinity.
+        """
         before, self._previous = self._previous, (time.process_time(), time.monotonic())
         busy, seconds = (now - then for now, then in zip(self._previous, before, strict=True))
         return size if busy >= FULL * seconds else math.inf

@@ -239,7 +239,10 @@ class Relay:
 
 
 def _one_of_each_key(rows: list[Row]) -> Iterator[list[Row]]:
-    """Split `rows` into successive batches, so that rows with the same key and queue stay in order."""
+    """Split outbox `rows` into batches that must be published one after another.
+
+    Rows with the same `ordering_key` and routing key go into separate batches, which preserves their order.
+    """
     while rows:
         group: list[Row] = []
         later: list[Row] = []

@@ -179,7 +179,10 @@ class Backend(results.Backend):
     """A result backend that records dead-lettered tasks as failed, without importing the app's code."""
 
     def call_errbacks(self, request: Any, exc: Exception, traceback: Any) -> None:
-        """Send a task that makes a worker call the errbacks of `request`. Use the failed task's queue."""
+        """Ask a worker to call the errbacks of the failed task `request`.
+
+        This process does not import the app's code, so it sends a built-in task to the failed task's queue.
+        """
         del traceback
         fields = {name: getattr(request, name, None) for name in _ERRBACK_FIELDS}
         app.send_task(
@@ -209,7 +212,10 @@ class Backend(results.Backend):
 
 
 def channel_of(request: Context) -> str | None:
-    """Return the Redis pub/sub channel on which a `ClusterExecutor` awaits this task's result, or None."""
+    """Return the Redis pub/sub channel on which the task's caller waits for the result, or None.
+
+    Only tasks submitted through `ClusterExecutor`, the `concurrent.futures` interface, have such a channel.
+    """
     args = request.args
     if request.task != CALL or not isinstance(args, list) or len(args) <= _CHANNEL:
         return None
@@ -249,7 +255,7 @@ def _delegate(notification: Notification, message: amqp.Message, error: Exceptio
 
 
 class _Current(threading.local):
-    """The source queue and dead-letter count of the notification that this thread is handling."""
+    """The current thread's dead-lettered task: its original queue, and how often it was dead-lettered."""
 
     queue = ""
     times = 1
@@ -356,7 +362,7 @@ class Consumer:
                 self._forget()
 
     def _forget(self) -> None:
-        """Drop unacknowledged notifications; the broker redelivers them."""
+        """Discard the messages that were received but not yet acknowledged. The broker redelivers them."""
         for held in self._held:
             held.future.cancel()
         self._held.clear()
@@ -411,7 +417,10 @@ def _dead_letter_queue_exists(connection: Connection) -> bool:
 
 
 def _exit_with_worker(stop: threading.Event) -> None:
-    """Wait for the worker's main process to exit, which closes standard input. Then set `stop` and exit."""
+    """Block until the worker that started this process exits, then set `stop` and end this process.
+
+    Standard input is connected to the worker, so end-of-file means that the worker has exited.
+    """
     with contextlib.suppress(OSError):
         while os.read(0, 1):
             pass

@@ -72,7 +72,9 @@ class Broker:
             connection.request("GET", self._path + path, headers={"Authorization": self._login})
             response = connection.getresponse()
             if response.status not in (HTTPStatus.OK, *accepted):
-                raise HTTPException(f"{response.status} {response.reason}")
+                raise HTTPException(
+                    f"RabbitMQ's HTTP API answered GET {path} with {response.status} {response.reason}"
+                )
             found: list[dict[str, Any]] = json.load(response)
         return found
 

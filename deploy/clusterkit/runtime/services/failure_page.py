@@ -193,7 +193,10 @@ def _row(dead: DeadLetter) -> dict[str, str]:
 
 
 def _sent(dead: DeadLetter) -> str:
-    """Return the publish time, or else the failure time, to distinguish messages that have the same id."""
+    """Return when the message ``dead`` was published or, if that is unknown, when it failed.
+
+    The Retry button uses this timestamp to tell apart messages that have the same task id.
+    """
     return readable(str(dead.message.headers.get(SENT) or dead.died))
 
 
@@ -218,7 +221,10 @@ def retry(app: Celery, file: ClusterFile, source: Source, name: str, sent: str) 
         messages = map(DeadLetter.of, reader.messages(reader.ready))
         found = [one for one in messages if (one.name, _sent(one)) == (name, sent)]
         if not found:
-            raise BadInputError(f"{source.noun} {name!r} was already retried or dropped, or has expired")
+            raise BadInputError(
+                f"{source.noun} {name!r} was already retried or dropped, or has expired",
+                next_step="open the Failures page again to see the current list",
+            )
         publisher, is_sent = Publisher(publishing, file), False
         for dead in found:
             # Flower does not know the release's tasks. A worker dead-letters an unknown one.
@@ -239,7 +245,8 @@ def _connected(app: Celery, url: str | None = None) -> Iterator[Connection]:
         yield connection
     except AccessRefused as error:
         raise ClusterUnreachableError(
-            f"the broker denied access: {error}", next_step="run make cluster-up to update its users"
+            f"the broker denied access: {error}",
+            next_step="run make cluster-up to restore Flower's users and permissions on the broker",
         ) from error
     except (OSError, AMQPError, OperationalError) as error:
         raise ClusterUnreachableError(
@@ -261,7 +268,11 @@ class Throttle:
         self._next_start = 0.0
 
     async def run(self, read: Callable[..., _T], *args: Any) -> _T:
-        """Return ``read(*args)``. Raise `ClusterkitError` if too many requests are already waiting."""
+        """Call ``read(*args)`` in a background thread after all earlier reads, and return its result.
+
+        Raises:
+            ClusterkitError: too many HTTP requests are already waiting to read a queue.
+        """
         if self._requests >= _MAX_REQUESTS:
             raise ClusterkitError("too many requests are waiting for this page", next_step="try again later")
         self._requests += 1

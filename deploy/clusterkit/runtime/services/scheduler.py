@@ -43,9 +43,10 @@ _NEVER: Final = timedelta(days=36_500)
 
 
 def last_run_in_future(store: Any, now: datetime) -> list[str]:
-    """Return the names of entries whose recorded last run is more than `CLOCK_TOLERANCE` after `now`.
+    """Return the names of the schedule entries that beat recorded as last run in the future.
 
-    An app can postpone a new entry by giving it a future last-run time. Such entries are not returned.
+    This happens when a clock is set back. Differences up to `CLOCK_TOLERANCE` are ignored. So are entries
+    that the app itself created in Redis with a future `last_run_at`, to postpone their first run.
 
     Raises:
         redis.exceptions.RedisError: `store` did not respond.
@@ -83,7 +84,11 @@ class Entry(EntryClock, RedBeatSchedulerEntry):
         return entry
 
     def save(self) -> Self:
-        """Save the entry in Redis. A placeholder replaces a custom schedule, as RedBeat cannot store it."""
+        """Save this schedule entry in Redis.
+
+        RedBeat cannot serialize a custom schedule object, so a dummy interval is stored in its place.
+        `from_key` restores the real object from the app's `beat_schedule`.
+        """
         if not _is_custom(self.schedule):
             super().save()
             return self

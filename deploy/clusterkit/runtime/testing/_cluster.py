@@ -41,7 +41,7 @@ def deployed(config: pytest.Config, settings: dict[str, Any]) -> Iterator[LocalC
 
 @contextlib.contextmanager
 def connected(cluster: LocalCluster, config: pytest.Config) -> Iterator[None]:
-    """Connect every app to ``cluster`` during the block."""
+    """Point all Celery apps in this process at the test cluster ``cluster`` during the block."""
     file = ClusterFile.load(cluster.client_file)
     join = partial(_setup.join, cluster=file)
     logs = _WorkerLogs(cluster.log_directory)

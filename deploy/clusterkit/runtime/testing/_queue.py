@@ -107,7 +107,9 @@ class TaskQueue:
     def assert_nothing_sent(self) -> None:
         """Assert that no task was sent at all. To check one task name, use `assert_sent` with `count=0`."""
         if self.sent:
-            raise AssertionError(f"expected no task\n{_listing(self.sent)}")
+            raise AssertionError(
+                f"expected no task to be sent, but found {len(self.sent)}\n{_listing(self.sent)}"
+            )
 
     def run(self, signature: Signature) -> Any:
         """Send one task, such as `charge.s(7)`, run it and its retries, and return the deserialized result.
@@ -141,7 +143,7 @@ class TaskQueue:
         if before != state():
             raise AssertionError(
                 f"state() differs between two calls before the task has run: {before!r}\n"
-                "Return plain values, such as list(queryset.values())."
+                "Make the `state` function return plain values, such as list(queryset.values())."
             )
         message = self._send(signature)
         sent = message.describe()
@@ -150,7 +152,7 @@ class TaskQueue:
         if once == before:
             raise AssertionError(
                 f"{sent.name} did not change state(), so a second delivery would prove nothing: {once!r}\n"
-                "Return the data that the task changes."
+                "Make the `state` function return the data that the task changes."
             )
         message.app.backend.forget(sent.id)  # the worker crashed before it stored the result
         try:
@@ -195,7 +197,10 @@ class TaskQueue:
         result = signature.apply_async()
         sent = next((one for one in self.sent[earlier:] if one.id == result.id), None)
         if sent is None:
-            raise AssertionError(f"apply_async() of {signature.task} sent no message: is it overridden?")
+            raise AssertionError(
+                f"apply_async() of {signature.task} sent no message, so there is no task to run;"
+                " if the task class overrides apply_async(), check that it calls super().apply_async()"
+            )
         self.sent.remove(sent)
         return self._waiting.pop(sent)
 

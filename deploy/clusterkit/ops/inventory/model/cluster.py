@@ -51,7 +51,10 @@ class Host(Model):
 
 
 class Derivation(Model):
-    """Data that is combined with the app's routing to choose the queues, if the inventory lists none."""
+    """The inputs for working out a cluster's queues when the inventory has no `queues` setting.
+
+    The remaining input, the queues that the app routes tasks to, is not stored here.
+    """
 
     listed: tuple[str, ...]
     """Queues mentioned in the inventory's `worker_nodes`, `producers` or `default_queue`."""
@@ -64,7 +67,11 @@ class Derivation(Model):
 
     @property
     def retained(self) -> set[str]:
-        """The queues that the cluster has even if the app does not name them."""
+        """The queues to keep even if the app routes no task to them.
+
+        These are the queues that the inventory mentions. If a worker node consumes every queue, the queues of
+        the last deployment are kept too.
+        """
         return {*self.listed, *(self.deployed if self.nodes else ())}
 
 
@@ -96,7 +103,7 @@ class Cluster(Settings):
 
     @property
     def all_producers(self) -> tuple[Producer, ...]:
-        """All producers, built-in and configured. A producer without `queues` is given every queue."""
+        """The built-in and configured accounts that send tasks. Their `queues` default to all queues."""
         return tuple(
             one.model_copy(update={"queues": one.queues or tuple(self.queues)})
             for one in (*BUILTIN_PRODUCERS, *self.producers)

@@ -56,9 +56,10 @@ def queue_name(value: str) -> str:
 
 
 def overlap(name: str, others: Iterable[str]) -> str:
-    """Return an error message if a queue in ``others`` would also receive the tasks of queue ``name``.
+    """Return an error message if the queue name ``name`` conflicts with one of ``others``, or else "".
 
-    Return "" if there is no such queue.
+    For example, `eu.mail` conflicts with `mail`: Celery binds `mail` with the routing pattern `#.mail`, so
+    that queue would also receive tasks meant for `eu.mail`.
     """
     for other in others:
         if name.endswith(f".{other}"):

@@ -64,7 +64,7 @@ Concurrency = Annotated[
 
 
 class QueueSettings(Model):
-    """Profile and limits of a queue.
+    """An entry of `queues`: a queue's limits, and the tuning preset for its workers.
 
     The limits are applied as RabbitMQ policies, so they can be changed while the queue holds messages.
     """
@@ -201,7 +201,8 @@ class WorkerNode(Model):
     def longest_hold(self) -> int:
         """The longest time, in seconds, that the node may hold a message unacknowledged.
 
-        A pool process prefetches `prefetch_multiplier` tasks per queue, and each may run for `time_limit`.
+        In the worst case, a pool process prefetches `prefetch_multiplier` tasks from each queue, and runs
+        them one after another for `time_limit` seconds each. The last message is held for that whole time.
         """
         return len(self.queues) * self.prefetch_multiplier * self.time_limit
 
@@ -227,7 +228,11 @@ class WorkerNode(Model):
 
 
 def profiles_of(settings: dict[str, Any], node: Any) -> list[str]:
-    """Return the distinct, valid `profile` values of the queues of ``node``, an unvalidated worker entry."""
+    """Return the names of the tuning presets (`profile`) of the queues that a worker node consumes.
+
+    ``settings`` is the inventory before validation, and ``node`` is an entry of its `worker_nodes`. Invalid
+    and duplicate names are left out.
+    """
     queues, names = settings.get("queues"), node.get("queues") if isinstance(node, dict) else None
     if not isinstance(queues, dict) or not isinstance(names, list):
         return []
@@ -237,7 +242,11 @@ def profiles_of(settings: dict[str, Any], node: Any) -> list[str]:
 
 
 def profile_defaults(settings: dict[str, Any], node: Any) -> dict[str, Any]:
-    """Return the defaults for ``node``'s prefetch multiplier and time limit, set by its queues' `profile`."""
+    """Return the default `prefetch_multiplier` and `time_limit` of the worker node ``node``.
+
+    The values come from the tuning preset (`profile`) that the node's queues share. Return {} if the queues
+    do not share a preset.
+    """
     for name, profile in PROFILES.items():
         if [name] == profiles_of(settings, node):
             return {"prefetch_multiplier": profile.prefetch_multiplier, "time_limit": profile.time_limit}

@@ -8,7 +8,7 @@ from django.db import migrations, models
 
 
 class Migration(migrations.Migration):
-    """Create the table of unsent messages, and the table that records which relay process is active."""
+    """Create the outbox's tables: one for unsent task messages, one to elect the process that sends them."""
 
     initial = True
     dependencies: list[Any] = []
