@@ -65,9 +65,7 @@ def _publish(  # noqa: PLR0913, PLR0917 - py-amqp's signature
     try:
         connection.frame_writer(_METHOD, channel.channel_id, spec.Basic.Publish, arguments, _Content(msg))
     except TimeoutError as error:
-        raise RecoverableConnectionError(
-            "basic_publish: timed out sending a message to the broker"
-        ) from error
+        raise RecoverableConnectionError("basic_publish: timed out") from error  # as in py-amqp
     else:
         reply = _receive(transport) if left - seconds_left() < _QUICK_WRITE else b""
     finally:
