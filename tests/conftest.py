@@ -38,8 +38,9 @@ DEBIAN_14 = {"cluster/test_autoscale.py", "cluster/test_debian14.py", "cluster/t
 #: Runs last in its lab: it leaves the hosts deployed with its own settings.
 LAST = Path(__file__).parent / "cluster/test_autoscale.py"
 OTHER_SETTINGS = "integration, other settings"
-#: Groups that take more than five minutes, in the order in which they start.
-LONGEST = ("cluster", "integration", OTHER_SETTINGS, "Debian 14")
+#: Groups that take more than five minutes, in the order in which they start. A group from another folder
+#: follows each lab: pytest removes a lab only when it leaves `cluster/`, and idle hosts use CPU time.
+LONGEST = ("cluster", "integration", OTHER_SETTINGS, "compose", "Debian 14", "pytest_celery")
 #: Timeout of a unit test in seconds. Other tests deploy clusters and get more (pyproject.toml).
 UNIT_TIMEOUT = 600
 _KEY = "clusterkit_measurements"
