@@ -18,6 +18,7 @@ from harness import WAIT_TIMEOUT, LocalCluster, eventually
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime._builtin.drill import DRILL, key
 from clusterkit.runtime._config.profiles import PROFILES
+from clusterkit.runtime.bulk import submit_many
 
 #: The number of 2 ms tasks per test: enough that some are still running when a process is killed.
 MANY = 1_500
@@ -45,9 +46,8 @@ class Run:
         self.cluster = cluster
         self.id = uuid.uuid4().hex
         self._store = operator_app(cluster.model).backend.client
-        self.results = []
-        for number in range(MANY):
-            self.results.append(app.send_task(DRILL, [self.id, number, 2], queue="cpu"))
+        calls = ((self.id, number, 2) for number in range(MANY))
+        self.results = submit_many(DRILL, calls, app=app, queue="cpu")
 
     def finished(self) -> Counter[int]:
         """Return how many times each task finished."""
@@ -154,7 +154,7 @@ def test_prefetched_tasks_do_not_wait_behind_unexpectedly_long_tasks(
             queue = broker.queues()["default"]
         return (queue.unacknowledged, queue.ready) == (running, waiting)
 
-    for result in [send(number, 1) for number in range(MANY)]:
+    for result in submit_many(DRILL, ((run, number, 1) for number in range(MANY)), app=app, queue="default"):
         result.get(timeout=WAIT_TIMEOUT)
     long = [send(MANY, HOUR)]
     others = [send(MANY + 1 + number, 1) for number in range(100)]
