@@ -11,6 +11,8 @@ from typing import Any
 import pytest
 from harness import ROOT, WAIT_TIMEOUT, eventually
 
+from clusterkit.ops.common.errors import DeployError
+from clusterkit.ops.compose import images
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.state import audit
 
@@ -171,6 +173,13 @@ def test_variant_changes_the_pool_and_restarts_only_that_node(compose: Any) -> N
     io = next(node for node in status["nodes"] if node["name"] == "io@worker")
     assert (io["pool"], io["concurrency"]) == ("gevent", 100)
     compose.up()
+
+
+@pytest.mark.usefixtures("compose")
+def test_reports_an_image_build_that_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(images, "_BUILD_DEADLINE", 0)
+    with pytest.raises(DeployError, match="building the image worker timed out after 0 s"):
+        images._build([str(tmp_path)], "worker")
 
 
 def test_cluster_survives_stopping_one_of_three_brokers(compose: Any) -> None:

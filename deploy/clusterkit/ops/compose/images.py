@@ -129,14 +129,20 @@ def _ensure(recipe: _Recipe, report: Report) -> str:
 
 
 def _build(options: list[str], name: str) -> None:
-    done = subprocess.run(
-        ["docker", "build", *options],
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        check=False,
-        timeout=_BUILD_DEADLINE,
-    )
+    try:
+        done = subprocess.run(
+            ["docker", "build", *options],
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            check=False,
+            timeout=_BUILD_DEADLINE,
+        )
+    except subprocess.TimeoutExpired as error:
+        raise DeployError(
+            f"building the image {name} timed out after {_BUILD_DEADLINE} s",
+            next_step="check that containers can reach Debian's package repositories, then try again",
+        ) from error
     if done.returncode:
         lines = "\n".join(f"  {line}" for line in end_of(done.stdout, _TAIL))
         raise DeployError(
