@@ -291,10 +291,15 @@ def test_git_ignores_the_lab_files(bench: Bench) -> None:
     assert len(ignored.stdout.splitlines()) == 3
 
 
-def test_a_second_lab_has_other_addresses_and_leaves_nothing_behind(bench: Bench) -> None:
+@pytest.mark.parametrize(
+    ("debian", "version"), [("trixie", 13), pytest.param("bookworm", 12, marks=pytest.mark.long)]
+)
+def test_a_second_lab_has_other_addresses_and_leaves_nothing_behind(
+    bench: Bench, debian: str, version: int
+) -> None:
     second = Bench(Lab(f"{NAME}-2", ROOT))
-    up = second.up("HOSTS=1", "DEBIAN=bookworm")
-    assert second.on("h1", "cat /etc/debian_version").startswith("12.")
+    up = second.up("HOSTS=1", f"DEBIAN={debian}")
+    assert second.on("h1", "cat /etc/debian_version").startswith(f"{version}.")
     assert up["addresses"]["h1"].rpartition(".")[0] != bench.hosts()["h1"]["address"].rpartition(".")[0]
     assert (second.lab.key.stat().st_mode, second.lab.directory.stat().st_mode) == (0o100600, 0o40700)
     second.make("lab-down")

@@ -32,6 +32,8 @@ from clusterkit.ops.remote import session
 from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.errors import ClusterkitError, DeadLetterError, NotAllowedError
 
+pytestmark = pytest.mark.long
+
 ECHO = "tasks.probes.echo"
 #: The queue that the old cluster stops consuming, and the number of tasks waiting in it.
 PARKED, BACKLOG = "cpu", 1_000
@@ -40,7 +42,7 @@ DELAY = 2**17
 WEEK = 7 * 86_400
 
 
-@pytest.fixture(scope="module", params=["here", pytest.param("bookworm", marks=pytest.mark.long)])
+@pytest.fixture(scope="module", params=["here", "bookworm"])
 def old(
     request: pytest.FixtureRequest, forky: LabCluster, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[LocalCluster]:
@@ -225,7 +227,6 @@ def test_the_old_cluster_has_stopped(old: LocalCluster) -> None:
         old.waiting(PARKED)
 
 
-@pytest.mark.long
 def test_moving_back_to_the_old_cluster_keeps_the_data(
     move: Move, old: LocalCluster, forky: LabCluster
 ) -> None:

@@ -182,6 +182,7 @@ def test_reports_an_image_build_that_times_out(tmp_path: Path, monkeypatch: pyte
         images._build([str(tmp_path)], "worker")
 
 
+@pytest.mark.long
 def test_cluster_survives_stopping_one_of_three_brokers(compose: Any) -> None:
     compose.up("--brokers", "3")
     status = compose.status()
@@ -197,11 +198,12 @@ def test_cluster_survives_stopping_one_of_three_brokers(compose: Any) -> None:
     assert "broker2 and broker3" in compose.command("up", code=4).stderr
 
 
-def test_down_keeps_messages_and_results(compose: Any) -> None:
+@pytest.mark.parametrize("brokers", ["1", pytest.param("3", marks=pytest.mark.long)])
+def test_down_keeps_messages_and_results(compose: Any, brokers: str) -> None:
     result = compose.client("submit.py", "tasks.compute.fibonacci", "[20]").strip()
     eventually(lambda: "6765" in compose.client("result.py", result, "--wait"), what="the task's result")
     compose.command("down")
-    compose.up("--brokers", "3")
+    compose.up("--brokers", brokers)
     assert "6765" in compose.client("result.py", result, "--wait")
 
 

@@ -433,6 +433,7 @@ print(*peaks)
 """
 
 
+@pytest.mark.long
 def test_memory_use_does_not_grow_with_the_length_of_the_iterable(
     cluster: LocalCluster, parked: Callable[[int], list[Any]]
 ) -> None:

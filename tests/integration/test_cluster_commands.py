@@ -103,6 +103,7 @@ def test_status_watch_repeats_until_interrupted(cluster: LocalCluster) -> None:
     assert watching.returncode == 0
 
 
+@pytest.mark.long
 def test_status_reports_a_stopped_broker_and_a_deleted_queue_and_up_restores_them(
     cluster: LocalCluster, app: Celery
 ) -> None:

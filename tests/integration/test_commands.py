@@ -151,7 +151,7 @@ def test_a_reconnecting_node_obeys_commands_that_were_sent_meanwhile(
     wait_for_queues(operator, "solo", {"solo"})
 
 
-@pytest.mark.parametrize("node", ["gevent", "eventlet", "threads"])
+@pytest.mark.parametrize("node", ["gevent", pytest.param("eventlet", marks=pytest.mark.long), "threads"])
 def test_full_node_answers_commands_and_requeues_prefetched_tasks_on_shutdown(
     cluster: LocalCluster, operator: Celery, store: Any, node: str
 ) -> None:

@@ -67,6 +67,7 @@ def test_kept_cluster_refuses_functions_that_are_not_allowed(comparing: LocalClu
         client.wait(app.send_task(CALL, ["os:getcwd", []], queue="prefork"), timeout=WAIT_TIMEOUT)
 
 
+@pytest.mark.long
 def test_compares_a_user_function_and_reports_differing_results(
     comparing: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -77,6 +77,7 @@ def test_drill_is_refused_until_drills_enabled_is_deployed(cluster: LocalCluster
     assert "make cluster-up" in refused.stderr
 
 
+@pytest.mark.long
 def test_killed_pool_processes_lose_nothing(cluster: LocalCluster) -> None:
     ledger = drill(cluster, "child-killed")["ledger"]
     assert ledger["confirmed"] == ledger["sent"] >= 120

@@ -67,6 +67,7 @@ def test_task_completes_and_node_restarts_after_the_node_is_killed(
     assert cluster.pid_of("worker-cpu") != main.pid
 
 
+@pytest.mark.long
 def test_a_broker_restart_under_load_loses_nothing(cluster: LocalCluster, app: Celery) -> None:
     results: list[AsyncResult] = []
     restart = subprocess.Popen(

@@ -165,6 +165,7 @@ def test_fuzzed_messages_run_or_are_dead_lettered_without_harming_a_node(
     assert leaked(cluster) == dict.fromkeys(POOLS, 0)
 
 
+@pytest.mark.long
 def test_unresponsive_main_process_is_replaced_without_losing_tasks(
     cluster: LocalCluster, app: Celery, main_pids: dict[str, int]
 ) -> None:

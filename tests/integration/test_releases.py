@@ -101,7 +101,11 @@ def test_pending_retry_survives_a_broker_restart(cluster: LocalCluster, source: 
     [
         (("import no_such_module",), "no_such_module"),
         (('app.tasks.unregister("ledger.app.spare")',), "ledger.app.spare: queue default holds"),
-        (('app.tasks["ledger.app.spare"].queue = "gone"',), "ledger.app.spare: queue gone"),
+        pytest.param(
+            ('app.tasks["ledger.app.spare"].queue = "gone"',),
+            "ledger.app.spare: queue gone",
+            marks=pytest.mark.long,
+        ),
         # Exits late enough that the supervisor already counts the service as started.
         (
             ("import sys", 'if "worker" in sys.argv: time.sleep(6); raise RuntimeError("no licence")'),

@@ -214,7 +214,7 @@ def test_requeues_prefetched_messages_at_the_start_of_shutdown(cluster: LocalClu
     load.ran_once()
 
 
-@pytest.mark.parametrize("node", ["cpu", "io"])
+@pytest.mark.parametrize("node", ["cpu", pytest.param("io", marks=pytest.mark.long)])
 def test_connection_loss_during_shutdown_terminates_and_redelivers_the_task(
     node: str, cluster: LocalCluster, load: Load
 ) -> None:
@@ -254,6 +254,7 @@ def test_delayed_tasks_survive_a_broker_restart_without_workers(cluster: LocalCl
     assert min(record["at"] for record in load.records("start")) >= sent + 8
 
 
+@pytest.mark.long
 def test_delayed_tasks_arrive_soon_after_their_queue_recovers(cluster: LocalCluster, load: Load) -> None:
     """With RabbitMQ's default retry interval, a queue without a leader makes them 3 to 6 minutes late."""
 
@@ -275,6 +276,7 @@ def test_delayed_tasks_arrive_soon_after_their_queue_recovers(cluster: LocalClus
     assert Counter(record["number"] for record in load.records("start")) == dict.fromkeys(range(5), 1)
 
 
+@pytest.mark.long
 def test_task_exceeding_the_consumer_timeout_is_dead_lettered(cluster: LocalCluster, load: Load) -> None:
     """`consumer_timeout` is derived from `time_limit`, so the test has to lower it by hand."""
     with cluster.broker() as broker:
@@ -331,6 +333,7 @@ def test_autosizing_starts_without_a_restart_and_follows_the_load(cluster: Local
     assert pid(cluster, "cpu") == main, "it was not restarted"
 
 
+@pytest.mark.long
 def test_autosizing_dry_run_reports_the_size_and_keeps_the_maximum(
     cluster: LocalCluster,
 ) -> None:

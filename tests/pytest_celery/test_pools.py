@@ -15,7 +15,14 @@ TEXTS = ["the quick brown fox", "jumps over the lazy dog", "the end"]
 
 
 # The asyncio pool runs these plain tasks exactly as the threads pool does.
-@pytest.mark.parametrize("clusterkit_pool", [pool for pool in POOLS if pool != "asyncio"])
+@pytest.mark.parametrize(
+    "clusterkit_pool",
+    [
+        pytest.param(pool, marks=[] if pool in {"prefork", "gevent"} else pytest.mark.long)
+        for pool in POOLS
+        if pool != "asyncio"
+    ],
+)
 def test_node_replies_to_ping_and_runs_a_task_and_a_chord(
     clusterkit_pool: Pool, celery_setup: CeleryTestSetup, clusterkit_operator: Celery
 ) -> None:
