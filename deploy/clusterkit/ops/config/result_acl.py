@@ -9,8 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from clusterkit.runtime._config import counters, pauses, schedule_keys
-from clusterkit.runtime._store import rejections, revokes, settled
+from clusterkit.runtime._config import counters, pauses, schedule_keys, store_keys
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster, Producer
@@ -23,7 +22,7 @@ _SCHEDULE: Final = f"{schedule_keys.PREFIX}*"
 #: Reserved for the workers' records of task executions.
 _EXECUTIONS: Final = "clusterkit:executions:*"
 #: The ids of revoked and aborted tasks.
-_REVOKED: Final = revokes.KEY
+_REVOKED: Final = store_keys.REVOKED
 #: The workers' counters, the list of expected nodes and the scheduler's lock.
 _METRICS: Final = f"~{counters.INDEX}* ~{counters.EXPECTED} ~{schedule_keys.LOCK}"
 #: Size of the app's outbox backlog (`clusterkit.runtime.outbox.backlog`).
@@ -99,14 +98,14 @@ _ROLES: Final = (
         "flower",
         "Reads results, metrics and the reasons of dead letters, revokes and aborts tasks",
         f"{_CLIENT} {_READER} +info {_REVOKER} ({_METRICS} +get +mget +exists +zrange)"
-        f" (~{rejections.PREFIX}* +mget)",
+        f" (~{store_keys.REJECTIONS}* +mget)",
         _FIND_MASTER,
     ),
     ResultAcl(
         "retry",
         "Deletes the failure of a task that the administrator's Flower retries; cannot store a result",
-        f"{_CONNECTION} (~{_RESULTS} +get +del) (~{settled.PREFIX}* +set)"
-        f" (~{_RESULTS} ~{settled.PREFIX}* +eval)",
+        f"{_CONNECTION} (~{_RESULTS} +get +del) (~{store_keys.SETTLED}* +set)"
+        f" (~{_RESULTS} ~{store_keys.SETTLED}* +eval)",
         _FIND_MASTER,
     ),
     ResultAcl(

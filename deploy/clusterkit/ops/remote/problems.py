@@ -13,7 +13,6 @@ from clusterkit.ops.remote.pauses import UNSUPPORTED
 from clusterkit.ops.remote.playbook import FREE_SPACE
 from clusterkit.ops.state import lock, releases
 from clusterkit.ops.state.dev_session import APP_SERVICES
-from clusterkit.runtime._compat import versions
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
@@ -241,6 +240,8 @@ def of_degraded(degraded: dict[str, Any]) -> list[Problem]:
         return []
     title = f"degraded mode: Celery {degraded['celery']} is untested, so these guarantees do not hold:"
     lines = [title, *(f"- {one}" for one in degraded["suspended"]), "to restore them"]
+    from clusterkit.runtime._compat import versions  # noqa: PLC0415 - importing Celery is slow
+
     return [Problem("\n  ".join(lines), f"use {versions.describe_tested()} (docs/versions.md)")]
 
 

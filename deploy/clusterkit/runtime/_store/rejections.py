@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from celery.utils.log import get_logger
 
+from clusterkit.runtime._config import store_keys
 from clusterkit.runtime._config.failure_record import without_arguments
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util.backoff import Backoff
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
 logger: logging.Logger = get_logger(__name__)
 
 #: Followed by the message's fingerprint. The worker's ACL allows this prefix.
-PREFIX: Final = "clusterkit:executions:rejected:"
+PREFIX: Final = store_keys.REJECTIONS
 #: Seconds until a record expires.
 KEEP: Final = 7 * 86_400
 #: Characters kept of an error, which may quote a message of any length.

@@ -10,10 +10,12 @@ from celery.contrib.abortable import ABORTED
 from celery.exceptions import TaskRevokedError
 from celery.utils.functional import maybe_list
 
+from clusterkit.runtime._config import store_keys
+
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-KEY: Final = "clusterkit:revoked"
+KEY: Final = store_keys.REVOKED
 ALREADY_STORED: Final = "noted"  # legacy name of a revoke argument that older producers and workers use
 #: Seconds for which an entry is kept: 12 days.
 KEPT: Final = 2**20

@@ -15,13 +15,13 @@ from celery.backends.base import KeyValueStoreBackend
 from kombu.utils.encoding import bytes_to_str
 
 from clusterkit.runtime._compat import internals
-from clusterkit.runtime._config import publish_ids
+from clusterkit.runtime._config import publish_ids, store_keys
 
 if TYPE_CHECKING:
     import redis
 
 #: Followed by `x_death.identity`. The worker's ACL allows this prefix.
-PREFIX: Final = "clusterkit:executions:deaths:"
+PREFIX: Final = store_keys.SETTLED
 #: Seconds until a record expires. No notification is later, if any worker host runs in that time.
 KEEP: Final = 7 * 86_400
 #: The result field that holds `Death.number`.

@@ -88,6 +88,12 @@ def test_startup_does_not_import_heavy_packages() -> None:
     assert done.stdout == "set()\n"
 
 
+def test_a_release_starts_without_importing_celery_or_redis() -> None:
+    code = "import sys, clusterkit.ops.operations.rollout; print({'celery', 'redis'} & set(sys.modules))"
+    done = subprocess.run([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True, check=True)
+    assert done.stdout == "set()\n"
+
+
 @pytest.mark.parametrize("command", ["up", "status", "logs", "restart", "down", "destroy"])
 def test_every_command_has_help_with_examples(command: str) -> None:
     output = clusterkit("cluster", command, "--help").stdout

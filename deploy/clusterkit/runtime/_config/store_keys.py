@@ -1,0 +1,15 @@
+"""Names of result store keys that the store's ACL rules refer to.
+
+They are defined here so that a deployment can build those rules without importing Celery and redis-py.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+#: The sorted set of revoked task ids.
+REVOKED: Final = "clusterkit:revoked"
+#: Prefix of the records of why a worker rejected a message.
+REJECTIONS: Final = "clusterkit:executions:rejected:"
+#: Prefix of the records of dead letters that were already reported to the caller, or replayed.
+SETTLED: Final = "clusterkit:executions:deaths:"
