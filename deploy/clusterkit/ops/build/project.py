@@ -109,12 +109,14 @@ def left_out(project: Path, wheel: Path) -> list[str]:
     root = next(roots, None)
     if not root:
         return []
-    paths = {PurePosixPath(file.relative_to(root).as_posix()) for file in files(root)}
+    unused = {
+        top for top in root.iterdir() if top.name not in tops and top.name.removesuffix(".py") not in imported
+    }
+    paths = {PurePosixPath(file.relative_to(root).as_posix()) for file in files(root, unused)}
     missing = {
         path
         for path in paths - packed
-        if (path.parts[0] in tops or path.parts[0].removesuffix(".py") in imported)
-        and not any(part in _TESTS or part.startswith(".") for part in path.parts)
+        if not any(part in _TESTS or part.startswith(".") for part in path.parts)
     }
     present = {folder for path in packed for folder in path.parents}
     prefix = "" if root == project else f"{root.name}/"
