@@ -382,7 +382,7 @@ def _check_queues(cluster: Cluster, manifest: dict[str, Any]) -> None:
     if refusal := routes.refusal(cluster, manifest):  # the playbook checks fewer queues than are derived
         raise refusal
     with session.administrator(cluster) as broker:
-        bindings = broker.definitions()["bindings"]
+        bindings = broker.items("bindings/%2F", "source", "destination")
     bound = {binding["destination"] for binding in bindings if binding["source"] == topology.EXCHANGE}
     if missing := sorted(cluster.queues.keys() - bound):
         raise ReleaseError(
