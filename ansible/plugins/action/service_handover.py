@@ -17,7 +17,7 @@ from ansible.plugins.action import ActionBase
 # Seconds between checks of the services. Each check runs a module, which competes with them for CPU.
 _CHECK_INTERVAL = 10.0
 # Seconds before the first check. By then most services are ready, or have exited if they cannot start.
-_FIRST_CHECK_DELAY = 4.0
+_FIRST_CHECK_DELAY = 7.0
 
 
 class ActionModule(ActionBase):
