@@ -123,7 +123,7 @@ def test_interrupted_upgrade_resumes_after_each_step(trixie: LabCluster) -> None
             trixie.healthy()
         for step in WHILE_CLIENTS_WAIT:
             assert "clients are blocked until" in interrupt_after(trixie, "broker-upgrade", step)
-            assert "are being upgraded" in trixie.make("cluster-up", code=4).stderr
+            assert "has an unfinished RabbitMQ upgrade" in trixie.make("cluster-up", code=4).stderr
         assert json.loads(trixie.make("broker-upgrade", "JSON=yes").stdout)["messages"] >= DELAYED
         trixie.healthy()
         for step in HOST_STEPS:

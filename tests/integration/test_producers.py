@@ -155,7 +155,7 @@ def test_stock_celery_submits_tasks_with_the_exported_variables_or_module(folder
         *["1 io True"] * 4,
         "[2, 3]",
         delayed,
-        "queue 'nowhere' is not among the exported queues (default, cpu, io)",
+        "queue 'nowhere' is not among this program's configured queues (default, cpu, io)",
     ]
     assert stockcelery.run(WITH_MODULE, folder, variables=False) == [delayed]
 

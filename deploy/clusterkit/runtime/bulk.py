@@ -200,7 +200,7 @@ def submit_many(  # noqa: PLR0913
         on_progress = options.pop("progress") or on_progress
     for name in ("task_id", "correlation_id"):
         if name in options:
-            raise BadInputError(f"submit_many: {name} is not supported, because each task gets its own id")
+            raise BadInputError(f"submit_many: {name} is not supported (each task gets its own id); omit it")
     if window < 1:
         raise BadInputError(f"submit_many: window must be at least 1, not {window}")
     submission = Submission(

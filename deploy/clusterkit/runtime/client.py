@@ -164,8 +164,9 @@ def _check_trusted(file: Path) -> None:
         else:
             continue
         raise NoClusterError(
-            f"the client file {file} is not trusted: {path} {reason}",
-            next_step=f"fix that path's owner or mode (chmod go-w), or set {CONFIG_VARIABLE} to the file",
+            f"the connection file {file} is not trusted: {path} {reason}",
+            next_step=f"fix that path's owner or mode (chmod go-w); to use the file anyway, set"
+            f" {CONFIG_VARIABLE}={file}",
         )
 
 

@@ -104,7 +104,8 @@ def _check_passwords(wheel: Path) -> None:
         found = [name for name in names if _PASSWORD.search(_read_build_file(archive, name))]
     if found:
         raise ReleaseError(
-            f"app_source: {PurePosixPath(found[0]).name} has a password that every user of a host could read",
+            f"app_source: {PurePosixPath(found[0]).name} has a password in a package URL;"
+            " deploying it would let every user on the hosts read the password",
             next_step="keep the password on this machine only: in ~/.netrc, or in an environment variable"
             " that requirements.txt references as ${NAME}",
         )
@@ -168,7 +169,8 @@ def _check_private(folder: Path, wheel: Path) -> None:
         found = [name for name in archive.namelist() if project.is_private(folder, name)]
     if found:
         raise ReleaseError(
-            f"app_source: the app's wheel contains {found[0]}, which every user of a host could read",
+            f"app_source: the app's wheel contains {found[0]}, a private file from a cluster's inventory"
+            " or state; deploying the wheel would let every user on the hosts read that file",
             next_step=f"exclude {CLUSTERS} and .cluster from the wheel in {folder / 'pyproject.toml'}",
         )
 

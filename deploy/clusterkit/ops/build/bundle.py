@@ -132,7 +132,9 @@ def read(path: Path) -> Bundle:
             first = tar.next()
             file = tar.extractfile(first) if first and first.name == _METADATA else None
             if file is None:
-                raise PreflightError(f"{path} is not a bundle", next_step="create one with make bundle")
+                raise PreflightError(
+                    f"{path} is not a bundle of Debian packages", next_step="create one with make bundle"
+                )
             metadata = json.load(file)
     except (OSError, tarfile.TarError) as error:
         raise PreflightError(

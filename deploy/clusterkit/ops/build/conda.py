@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 #: The environment variable with the URL of a mirror of the channel.
 MIRROR: Final = "CLUSTERKIT_CONDA_MIRROR"
-RETRY: Final = f"check the network, or set {MIRROR} to a mirror of conda-forge"
+RETRY: Final = f"if a download failed, check the network or set {MIRROR} to a mirror of conda-forge"
 _CHANNEL: Final = "conda-forge"
 #: `uname -m` -> conda's name of the platform.
 PLATFORMS: Final = {"x86_64": "linux-64", "aarch64": "linux-aarch64"}

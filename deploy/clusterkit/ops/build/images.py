@@ -100,7 +100,7 @@ def install(*packages: str, report: Report) -> None:
             raise PreflightError(
                 f"{names} could not be installed: apt-get {command[0]} failed",
                 _tail(done.stderr),
-                next_step=f"apt-get install {names}",
+                next_step=f"fix the error that apt-get reported, then run: apt-get install {names}",
             )
 
 

@@ -52,7 +52,7 @@ def pyproject(folder: Path) -> dict[str, Any]:
     try:
         return tomllib.loads(path.read_text()) if path.exists() else {}
     except ValueError as error:
-        raise ReleaseError(f"app_source: {path}: {error}", next_step="correct that line") from None
+        raise ReleaseError(f"app_source: {path}: invalid TOML: {error}", next_step="fix the file") from None
 
 
 def requirements(folder: Path, *, optional: bool = False) -> Path | None:

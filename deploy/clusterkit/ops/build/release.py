@@ -157,8 +157,8 @@ def check_pools(cluster: Cluster, built: Release) -> None:
             raise ReleaseError(
                 f"release {built.id} was built without {missing}, which the `pool` setting"
                 " of a worker node now requires",
-                next_step=f"change that node's pool back, or run {cluster.make('cluster-release')} to build a"
-                " release with the missing package (APP_SOURCE= selects the app version to build)",
+                next_step=f"run {cluster.make('cluster-release')} to build and deploy a release with"
+                f" {missing} (pass APP_SOURCE= for an older app version), or revert `pool` in the inventory",
             )
 
 
@@ -229,9 +229,9 @@ def existing(cluster: Cluster, release_id: str, targets: Collection[Target]) -> 
     missing = [str(target) for target, archive in found.archives.items() if not archive.exists()]
     if missing:
         raise ReleaseError(
-            f"there is no archive of release {release_id} for {', '.join(missing)}",
-            next_step=f"run make cluster-releases to list releases (the last {KEEP_DEPLOYED} are kept),"
-            " or make cluster-release to build one",
+            f"cannot find a build of release {release_id} for {', '.join(missing)}",
+            next_step=f"choose another release from make cluster-releases (the last {KEEP_DEPLOYED} are"
+            " kept), or run make cluster-release to build and deploy a new one",
         )
     return found
 
@@ -260,7 +260,7 @@ def twin(cluster: Cluster, release_id: str) -> str:
     archives = sorted(builds.glob(f"{release_id}-cp*.tar"))
     if not archives:
         raise ReleaseError(
-            f"there is no archive of release {release_id}",
+            f"cannot redeploy release {release_id}: its archive is missing from {builds}",
             next_step=f"run {cluster.make('cluster-release')} to build and deploy a release, then try again",
         )
     for archive in archives:
@@ -294,7 +294,7 @@ def _check_source(source: AppSource) -> None:
         except InvalidWheelFilename as error:
             raise ReleaseError(
                 f"app_source: {error}",
-                next_step="keep the name the wheel was built with: name-version-python-abi-platform.whl",
+                next_step="restore the wheel's original file name: name-version-python-abi-platform.whl",
             ) from None
     elif not plain_folder.is_package(path):
         plain_folder.requirements(path, optional=bool(source.requirements))

@@ -73,7 +73,7 @@ def provide(cluster: Cluster, report: Callable[[str], None]) -> tuple[str, ...]:
         cached(conda.pinned(resources.KIT / LOCK), report).save(cluster)
     except conda.UnavailableError as error:
         reason = f"cannot get RabbitMQ and Valkey from conda-forge ({error})"
-        _check_system(reason, f"{conda.RETRY}; or ")
+        _check_system(reason, f"{conda.RETRY}. Alternatively, ")
         servers.forget(cluster)
         return (f"{reason}. This cluster uses the machine's own packages until it is destroyed.",)
     return ()
@@ -105,7 +105,7 @@ def _restore(cluster: Cluster, report: Callable[[str], None]) -> Servers | None:
         except conda.UnavailableError as error:
             raise PreflightError(
                 f"RabbitMQ and Valkey are missing from {installed.prefix}, and cannot be reinstalled from"
-                f" conda-forge ({error}); the cluster needs the same versions that wrote its data",
+                f" conda-forge ({error})",
                 next_step=conda.RETRY,
             ) from error
         installed.save(cluster)
@@ -143,7 +143,8 @@ def _check_system(reason: str, alternative: str) -> None:
     missing = " and ".join(name for name, path in servers.system_programs().items() if not path)
     if missing and not (shutil.which("apt-get") and (os.geteuid() == 0 or _succeeds("sudo", "-n", "true"))):
         raise PreflightError(
-            f"{reason}; this machine lacks {missing}, and installing packages needs apt-get and root",
+            f"{reason}. This machine lacks {missing}, which clusterkit cannot install system-wide"
+            " without both apt-get and root (or passwordless sudo)",
             next_step=f"{alternative}install {missing} with the machine's package manager",
         )
 

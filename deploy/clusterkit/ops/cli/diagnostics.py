@@ -42,8 +42,8 @@ def doctor(
     problems = [finding for finding in found if finding.severity is not Severity.NOTE]
     if problems:
         raise ClusterUnhealthyError(
-            f"{len(problems)} finding(s) on cluster {loaded.name!r}: {problems[0].what}",
-            next_step=problems[0].fix if len(problems) == 1 else "apply the fix listed with each finding",
+            f"found {len(problems)} problem(s) on cluster {loaded.name!r}; the first: {problems[0].what}",
+            next_step=problems[0].fix if len(problems) == 1 else "apply the fix listed with each problem",
         )
 
 

@@ -53,7 +53,8 @@ def drill(
     if table:
         if name != "all":
             raise BadInputError(
-                f"unexpected argument {name!r} after --table", next_step="repeat --table for each directory"
+                f"unexpected argument {name!r} after --table",
+                next_step="to compare two runs, repeat --table: --table DIR1 --table DIR2",
             )
         typer.echo(tables.markdown([outcome.read(path) for path in table]), nl=False)
         return

@@ -82,6 +82,6 @@ def schema() -> None:
         except OSError as error:
             raise BadInputError(
                 f"cannot write {path}: {error.strerror}",
-                next_step=f"run the command in a project that has {CLUSTERS}",
+                next_step=f"run the command in your project; check that {CLUSTERS} exists and is writable",
             ) from None
         print_line(path, markup=False)

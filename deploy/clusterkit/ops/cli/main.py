@@ -582,7 +582,9 @@ def submit(
     from clusterkit.runtime import client, script
 
     if not (task or listed):
-        raise BadInputError("the task's name is missing", next_step="pass LIST=yes to list the tasks")
+        raise BadInputError(
+            "no task name was given", next_step="pass TASK=NAME, or LIST=yes to list the tasks"
+        )
     positional, keywords = script.read_arguments(args)
     places = (ROOT / "deploy" / "clusters" / cluster, Path(cluster).expanduser())
     if any((place / VAULT_FILE).exists() for place in places):

@@ -65,7 +65,8 @@ class Variable(hints.Parameter):
             values = shlex.split(value) if self.many else [value]
         except ValueError as error:
             raise BadInputError(
-                f"make {target}: {self.name}={value}: {error}", next_step="separate the values with spaces"
+                f"make {target}: cannot parse {self.name}={value}: {error}",
+                next_step="escape or remove the stray quote or backslash; separate the values with spaces",
             ) from None
         if self.is_path:  # a shell expands `~` only at the start of a word
             values = [os.path.expanduser(one) for one in values]  # noqa: PTH111 - keeps the text as typed

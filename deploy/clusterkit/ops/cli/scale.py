@@ -51,7 +51,8 @@ def scale(
         late = ", ".join(one.node for one in done.nodes if not one.done)
         raise ClusterUnhealthyError(
             f"concurrency {size} not reached after {timeout} s on these worker nodes: {late}",
-            next_step="busy processes exit when their tasks finish; check with make cluster-status",
+            next_step="wait, then check make cluster-status: scaling continues in the background, and a busy"
+            " process exits only after its task finishes",
         )
 
 

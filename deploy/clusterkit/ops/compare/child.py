@@ -60,9 +60,9 @@ class Child:
         try:
             line = self._lines.get(timeout=timeout)
         except queue.Empty:
-            raise ChildError(f"the subprocess gave no response within {timeout:.0f} s") from None
+            raise ChildError(f"the benchmark process timed out after {timeout:.0f} s") from None
         if not line:
-            raise ChildError(f"the subprocess exited early: {self._last_error or 'no error output'}")
+            raise ChildError(f"the benchmark process died: {self._last_error or 'no error output'}")
         return line.strip()
 
     def request(self, line: str, timeout: float) -> dict[str, Any]:

@@ -171,8 +171,8 @@ def _verify_results(trial: _Trial, plain: _Trial) -> None:
 def _check_baseline(plain: _Trial, work: Work) -> None:
     if plain.problem and plain.variant.name == PLAIN:
         raise TaskFailedError(
-            f"{work.function} failed in a plain loop: {plain.problem}",
-            next_step="fix the function or its arguments (ARGS): it must work when called without Celery",
+            f"{work.function} failed when called directly, without Celery: {plain.problem}",
+            next_step="fix the function or its arguments (ARGS), then run the comparison again",
         )
 
 

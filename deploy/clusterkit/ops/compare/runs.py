@@ -92,8 +92,9 @@ def run(cluster: Cluster, wanted: Wanted, console: Console) -> tuple[Comparison,
 def _check_cluster(cluster: Cluster) -> None:
     if cluster.celery_app != APP or cluster.service_backend != "supervisor":
         raise BadInputError(
-            f"cannot compare on cluster {cluster.name!r}: the cluster must be on this machine and run {APP}",
-            next_step="omit CLUSTER to use the cluster `compare`",
+            f"cannot run the comparison benchmark on cluster {cluster.name!r}: it needs a cluster on this"
+            f" machine, with `service_backend: supervisor` and `celery_app: {APP}`",
+            next_step="omit CLUSTER to use the benchmark's own cluster, `compare`",
         )
 
 

@@ -123,6 +123,6 @@ def _check_importable(function: str) -> None:
         comparison.resolve(function)
     except Exception as error:
         raise BadInputError(
-            f"{function} cannot be used: {type(error).__name__}: {error}",
+            f"cannot import the function {function}: {type(error).__name__}: {error}",
             next_step="the function must be importable from the current directory, or from PYTHONPATH",
         ) from error

@@ -241,7 +241,8 @@ class _Compose:
             raise PreflightError(
                 f"cannot start with fewer brokers than before: the volumes of {' and '.join(left_out)}"
                 " hold queue replicas that the cluster needs",
-                next_step="make compose-up BROKERS=3; or make compose-down VOLUMES=1, which removes all data",
+                next_step="run make compose-up BROKERS=3 to keep the data. To use fewer brokers, first delete"
+                " all data with make compose-down VOLUMES=1",
             )
 
     def release(self, requested: ComposeRelease | None) -> ComposeRelease:
@@ -264,9 +265,9 @@ class _Compose:
         if requested not in {None, has}:
             raise PreflightError(
                 f"cannot switch the containers to Debian {requested}: the stored RabbitMQ and result store"
-                f" data is from Debian {has}, and the servers of {requested} may not read it",
-                next_step=f"make compose-up DEBIAN={has}; or make compose-down VOLUMES=1, which removes all"
-                " data",
+                f" data is from Debian {has}, and the server versions in {requested} may not read it",
+                next_step=f"run make compose-up DEBIAN={has} to keep the data. To switch, first delete all"
+                " data with make compose-down VOLUMES=1",
             )
         return has
 
@@ -355,6 +356,7 @@ def _apply_definitions(cluster: Cluster, secrets: Secrets) -> None:
         "trust_env": False,
     }
     problems: list[str] = []
+    logs = cluster.log_command("rabbitmq", cluster.group("brokers")[0])
 
     def applied() -> bool:
         try:
@@ -369,14 +371,14 @@ def _apply_definitions(cluster: Cluster, secrets: Secrets) -> None:
                 "RabbitMQ refused to import the cluster's users, queues and policies:"
                 f" HTTP {response.status_code} {response.text}",
                 next_step="if the reply names a queue or user, correct it in the inventory; otherwise read"
-                " the first broker container's log with `docker logs`",
+                f" the broker's log with `{logs}`",
             )
         return True
 
     if not images.until(applied, _DEFINITIONS_DEADLINE, pause=0.5):
         raise DeployError(
             f"RabbitMQ's HTTP API at {url} is not responding: {problems[-1]}",
-            next_step="read the first broker container's log with `docker logs`, then run the command again",
+            next_step=f"find the cause in the broker's log with `{logs}`, then try again",
         )
 
 

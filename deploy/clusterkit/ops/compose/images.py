@@ -141,7 +141,8 @@ def _build(options: list[str], name: str) -> None:
     except subprocess.TimeoutExpired as error:
         raise DeployError(
             f"building the image {name} timed out after {_BUILD_DEADLINE} s",
-            next_step="check that containers can reach Debian's package repositories, then try again",
+            next_step="a package download may have stalled: check that containers can reach Debian's package"
+            " repositories, then try again",
         ) from error
     if done.returncode:
         lines = "\n".join(f"  {line}" for line in end_of(done.stdout, _TAIL))

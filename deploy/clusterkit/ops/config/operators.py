@@ -38,7 +38,8 @@ def check(cluster: Cluster, hosts: Mapping[str, HostFacts]) -> None:
         if not admits(allowed, facts.control_address):
             raise PreflightError(
                 f"this machine connects to {host} from {facts.control_address}, which is not in"
-                f" operator_networks ({', '.join(allowed)}); nothing was changed",
+                f" operator_networks ({', '.join(allowed)}), so the firewall would lock this machine out;"
+                " nothing was changed",
                 next_step=remedy(cluster, facts.control_address),
             )
 

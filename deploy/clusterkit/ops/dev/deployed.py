@@ -137,6 +137,7 @@ class Supervisor:
             if isinstance(error, xmlrpc.client.Fault) and error.faultCode in _ALREADY:
                 return None
             raise DeployError(
-                f"supervisord call {method} failed on cluster {self._cluster.name!r}: {error}",
-                next_step=f"{self._cluster.make('cluster-up')} starts the deployed services",
+                f"cannot control the services of cluster {self._cluster.name!r}: the supervisord call"
+                f" {method} failed: {error}",
+                next_step=f"start supervisord and the services with {self._cluster.make('cluster-up')}",
             ) from error

@@ -50,7 +50,9 @@ class Source:
         advice = f"point to your checkout of the app: {cluster.make('dev', APP_SOURCE='../mycompany')}"
         if named.kind != "path" or not folder.is_dir():
             where = named.location or override or cluster.app_source
-            raise BadInputError(f"the app's source {where} is not a folder", next_step=advice)
+            raise BadInputError(
+                f"cannot watch the app's code for changes: {where} is not a folder", next_step=advice
+            )
         module = re.split("[.:]", cluster.celery_app)[0]
         root = plain_folder.import_root(folder, module)
         # Beside requirements, the folder may have only the settings of an app that they install.

@@ -175,8 +175,9 @@ def _load_until(path: Path, producer: Producer, plan: Plan, report: Callable[[st
         producer.check()
         if time.monotonic() > give_up_at:
             raise DeployError(
-                f"cannot inject the fault: the broker confirmed only {count} tasks during the warm-up",
-                next_step="run the drill with a lower RATE",
+                f"the drill timed out during its warm-up, because publishing is too slow: the broker"
+                f" confirmed only {count} of {enough:.0f} test tasks",
+                next_step="run the drill again with a lower RATE (tasks per second)",
             )
         report(f"{count} confirmed")
         time.sleep(_POLL)
@@ -243,8 +244,9 @@ def _waiting(cluster: Cluster) -> int:
 def _must_be_healthy(cluster: Cluster, report: Callable[[str], None]) -> None:
     if problems := _wait_for_health(cluster, report):
         raise ClusterUnhealthyError(
-            f"cluster {cluster.name!r} must be healthy for a drill: {problems[0]}",
-            next_step=f"{cluster.make('cluster-up')} starts stopped services; cluster-logs shows the cause",
+            f"cannot start the drill, because cluster {cluster.name!r} is unhealthy: {problems[0]}",
+            next_step=f"run {cluster.make('cluster-up')} if services are stopped; otherwise find the cause"
+            f" with {cluster.make('cluster-logs')}",
         )
 
 

@@ -127,7 +127,7 @@ def rolling_release(context: FaultContext) -> Iterator[None]:
     current = record.current
     if current is None:
         raise NoClusterError(
-            f"nothing was deployed on cluster {context.cluster.name!r}",
+            f"cannot run the drill: the app is not deployed on cluster {context.cluster.name!r}",
             next_step="make cluster-up",
         )
     twin = release.twin(context.cluster, current.id)
@@ -252,7 +252,8 @@ def broker_disk_full(context: FaultContext) -> Iterator[None]:
                 break
         if time.monotonic() > give_up_at:
             raise DeployError(
-                f"the broker node on {host} is not back {_BROKER_BACK} s after its disk was freed",
+                f"RabbitMQ did not recover within {_BROKER_BACK} s after the drill freed the disk of {host}:"
+                " a node is still down, unreachable or in a disk alarm",
                 next_step=context.cluster.make("cluster-logs"),
             )
         time.sleep(1)
@@ -309,7 +310,9 @@ def producer_killed(context: FaultContext) -> Iterator[None]:
             context.producer.start_again()
         else:
             raise DeployError(
-                "could not kill the producer between a publish and its confirm: rerun the drill"
+                f"the drill could not inject its fault: all {_PRODUCER_KILLS} attempts to kill its test"
+                " producer missed the short wait for a publisher confirm",
+                next_step="rerun the drill",
             )
         yield
     finally:

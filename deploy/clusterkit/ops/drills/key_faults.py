@@ -58,8 +58,10 @@ def limit(context: FaultContext) -> Iterator[None]:
     context.log(f"at most {most} of them ran at once")
     if most > drill.LIMIT:
         raise DeployError(
-            f"{most} tasks of one concurrency key ran at once, but their concurrency_limit is {drill.LIMIT}",
-            next_step="check that the hosts' clocks agree, and that Celery is supported (docs/versions.md)",
+            f"the drill failed: according to the hosts' timestamps, {most} tasks ran at once although they"
+            f" share a concurrency_limit of {drill.LIMIT}",
+            next_step="check the hosts' clocks, because clock skew can make tasks appear to overlap; if they"
+            " agree, check that your Celery version is supported (docs/versions.md)",
         )
     yield
 
@@ -90,7 +92,9 @@ def unique(context: FaultContext) -> Iterator[None]:
     context.log(f"{len(results)} calls succeeded, with {len(set(results.values()))} different results")
     if wrong := [call for call, number in expected.items() if results.get(call, -1) < number]:
         raise DeployError(
-            f"{len(wrong)} calls of a unique task got no result or an outdated one, such as {wrong[0]}",
-            next_step=f"{context.cluster.make('cluster-logs')} shows what happened to that task",
+            f"the drill failed: {len(wrong)} calls of a deduplicated (`unique`) task got no result, or the"
+            " stale result of a run that started before the call",
+            next_step=f"run {context.cluster.make('cluster-logs')} and look for {wrong[0]},"
+            " the task id of the first such call",
         )
     yield

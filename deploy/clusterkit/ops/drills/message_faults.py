@@ -218,8 +218,8 @@ def reused_ids(context: FaultContext) -> Iterator[None]:
     while (done := sum(one["status"] == "SUCCESS" for one in store.results(ids).values())) < _REUSED:
         if time.monotonic() > give_up_at:
             raise DeployError(
-                f"only {done} of {_REUSED} tasks succeeded within {_FIRST_USE:g} s,"
-                " so the drill cannot test the reuse of their ids",
+                f"the drill cannot continue: only {done} of its {_REUSED} set-up tasks succeeded"
+                f" within {_FIRST_USE:g} s, possibly because the workers are overloaded",
                 next_step="run the drill with a lower RATE",
             )
         time.sleep(0.5)

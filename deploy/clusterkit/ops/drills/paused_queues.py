@@ -40,8 +40,8 @@ def paused(context: FaultContext) -> Iterator[None]:
             yield
         if started := len(store.executions()) - before:
             raise ClusterUnhealthyError(
-                f"{started} tasks started while all queues were paused",
-                next_step=f"{cluster.make('cluster-logs')} shows which worker nodes ran them",
+                f"the drill failed: {started} tasks started while all queues were paused",
+                next_step=f"run {cluster.make('cluster-logs')} to see which worker nodes ignored the pause",
             )
         context.log("no task started during the pause; resuming all queues")
 

@@ -76,8 +76,8 @@ class Producer:
             while not publish_log.is_intent(lines.readline()):
                 if time.monotonic() > give_up_at:
                     raise DeployError(
-                        f"the drill's producer sent nothing for {_SENDS_WITHIN:g} s",
-                        next_step=f"see the producer's output in {self._log}",
+                        f"the process that sends the drill's tasks sent none for {_SENDS_WITHIN:g} s",
+                        next_step=f"look for the cause in its log, {self._log}",
                     )
         self._process.kill()
         self._process.wait()
@@ -104,8 +104,8 @@ class Producer:
             code = self._process.wait(_END + self._options.tasks / self._options.rate)
         except subprocess.TimeoutExpired as error:
             raise DeployError(
-                f"the drill's producer did not finish within {error.timeout:.0f} s",
-                next_step=f"see the producer's output in {self._log}",
+                f"the process that sends the drill's tasks did not finish within {error.timeout:.0f} s",
+                next_step=f"look for the cause in its log, {self._log}",
             ) from error
         if code:
             self.check()

@@ -82,7 +82,7 @@ def run(cluster: Cluster, name: str, plan: Plan, console: Console) -> tuple[Run,
     faults = chosen(name, plan.seed, impossible)
     if not ClusterFile.load(cluster.state_dir / "operator.json").drills:
         raise PreflightError(
-            f"cluster {cluster.name!r} was deployed without drills: true, so its workers lack the drill task",
+            f"cannot run drills on cluster {cluster.name!r} yet: `drills: true` is set, but not deployed",
             next_step=cluster.make("cluster-up"),
         )
     started = time.time()
@@ -113,8 +113,9 @@ def run(cluster: Cluster, name: str, plan: Plan, console: Console) -> tuple[Run,
                 found = replace(found, outcomes=(*found.outcomes, result))
             except (KeyboardInterrupt, InterruptedByUserError):
                 raise InterruptedByUserError(
-                    f"interrupted in drill {number} of {len(faults)}, {fault.title}; its fault was undone",
-                    next_step=f"{directory / report.REPORT} covers the {number - 1} earlier drills",
+                    f"interrupted in drill {number} of {len(faults)}, {fault.title};"
+                    " the failure that the drill injected was undone",
+                    next_step=f"see {directory / report.REPORT} for the {number - 1} earlier drills",
                 ) from None
             except (ClusterkitError, *drill.AWAY) as error:  # the next drill may still work
                 unhealthy = isinstance(error, ClusterUnhealthyError)

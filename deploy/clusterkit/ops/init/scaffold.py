@@ -60,7 +60,8 @@ def init(root: Path, app: str = "", *, github: bool = False) -> Initialized:
     """
     if project_root.is_kit(root):
         raise BadInputError(
-            f"{root} is clusterkit's own repository", next_step="make init DIRECTORY=path/to/your/app"
+            f"init sets up your app's repository, but {root} is clusterkit's own repository",
+            next_step="make init DIRECTORY=path/to/your/app",
         )
     try:
         done = Initialized(None if loader.clusters(root) else detect(root, app))
@@ -75,7 +76,7 @@ def init(root: Path, app: str = "", *, github: bool = False) -> Initialized:
         done.files |= {path: _append(path, text) for path, text in additions.items()}
     except OSError as error:
         raise BadInputError(
-            f"cannot use {error.filename}: {error.strerror}",
+            f"cannot read or write {error.filename}: {error.strerror}",
             next_step="fix that path and run the command again",
         ) from None
     return done

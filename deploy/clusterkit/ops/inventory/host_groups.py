@@ -109,7 +109,9 @@ def expand(pattern: str) -> list[str]:
     first, last, step = match[1], match[2], int(match[3] or 1)
     numbers = range(int(first), int(last) + 1, step) if step else range(0)
     if not 0 < len(numbers) <= _MAX_RANGE:
-        raise ValueError(f"expands to {len(numbers)} hosts: use an ascending range such as h[1:3]")
+        raise ValueError(
+            f"expands to {len(numbers)} hosts: use an ascending range of 1 to {_MAX_RANGE} hosts, like h[1:3]"
+        )
     width = len(first) if first.startswith("0") else 0
     return [
         name

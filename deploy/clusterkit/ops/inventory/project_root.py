@@ -56,6 +56,7 @@ def check_owns(root: Path, cluster: str) -> None:
     is_own = other == resources.KIT or (root / CLUSTERS / inventory.name).resolve() == inventory
     if other / CLUSTERS == inventory.parent and not is_own and not is_kit(root):
         raise BadInputError(
-            f"the inventory {inventory} belongs to the project {other}",
+            f"the inventory {inventory} belongs to the project {other}, but this command was run in {root},"
+            " which does not have that cluster's state",
             next_step=f"cd {quote(str(other))}, then run the command again",
         )

@@ -235,7 +235,7 @@ class Autoscaler:
                 )
             if releases.Record.load(self._cluster).unfinished:  # a deployment would roll it back
                 raise PreflightError(
-                    "the last release reached only some hosts; no host was added or removed",
+                    "cannot add or remove hosts while the app's last release is deployed on only some hosts",
                     next_step="run make cluster-release to finish the release, or make cluster-rollback",
                 )
             yield
@@ -283,8 +283,9 @@ class Autoscaler:
                 if (address := str(ipaddress.IPv4Address(line.strip()))) not in taken:
                     return address
         raise DeployError(
-            f"scale_out printed no address for {host}, or an address that another host already uses",
-            next_step="change scale_out to print the new machine's IPv4 address on a line of its own",
+            f"cannot add {host}: the inventory's scale_out command printed no new IPv4 address",
+            next_step="change scale_out to print the new machine's address on a line of its own;"
+            " the address must differ from those of the other hosts",
         )
 
     def _remove(self, hosts: Sequence[str], *, unfinished: bool = False) -> None:

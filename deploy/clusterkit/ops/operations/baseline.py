@@ -140,7 +140,7 @@ def unchanged(
         built = _release(cluster, record, release_id, before, progress)
         found = _compare(cluster, environment, record, built, before)
     except ChangedError as error:
-        progress.done(str(error))
+        progress.done(f"continuing with the deployment: {error}")
         return None
     progress.done("none")
     return found
@@ -171,7 +171,7 @@ def _release(
     progress.notify(*built.remarks)
     # `undrain` deploys a release without running its hooks.
     if record.needs_hooks(built.id, cluster.hooks.steps()):
-        raise ChangedError("a full deployment is needed to run the release's hooks")
+        raise ChangedError("the release is new, or the inventory's `hooks` have not run for it yet")
     return built
 
 

@@ -57,14 +57,15 @@ def plan(cluster: Cluster, offers: list[Offer], release: str) -> BrokerUpgrade:
     """
     if not cluster.tls:
         raise PreflightError(
-            f"cannot upgrade RabbitMQ for cluster {cluster.name!r}: the cluster uses this machine's packages",
+            f"cannot upgrade RabbitMQ for cluster {cluster.name!r}: the cluster uses this machine's packages,"
+            " and clusterkit upgrades packages only on remote hosts",
             next_step=f"run {cluster.make('cluster-down')}, upgrade RabbitMQ on this machine, then run"
             f" {cluster.make('cluster-up')}",
         )
     if time.time() - (audit.last_backup(cluster) or 0) > _MAX_BACKUP_AGE:
         raise PreflightError(
-            "nothing was changed: this upgrade stops all brokers and needs a backup from the last 24 hours",
-            next_step=cluster.make("cluster-backup"),
+            "the upgrade was not started: it needs a backup from the last 24 hours, and none is recorded",
+            next_step=f"run {cluster.make('cluster-backup')}, then run this command again",
         )
     return BrokerUpgrade(offers[0].running, offers[0].candidate, release)
 

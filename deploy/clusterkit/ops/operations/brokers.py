@@ -108,8 +108,9 @@ def upgrade(
     if Servers.load(cluster):
         raise PreflightError(
             f"cluster {cluster.name!r} runs RabbitMQ from conda-forge, which cannot be upgraded in place",
-            next_step=f"to install clusterkit's version, save any messages ({cluster.make('queue-dump')}),"
-            f" then {cluster.make('cluster-destroy')} and {cluster.make('cluster-up')}",
+            next_step="to get the RabbitMQ version that clusterkit now installs, recreate the cluster:"
+            f" save any messages ({cluster.make('queue-dump')}),"
+            f" then run {cluster.make('cluster-destroy')} and {cluster.make('cluster-up')}",
         )
     if bundle_path:
         bundle.read(bundle_path)
@@ -168,10 +169,11 @@ def _check_versions(
         return offers, None
     if variables["broker_bundle"]:
         raise PreflightError(
-            "nothing was changed: the new RabbitMQ version requires stopping all brokers at once, and such"
-            " an upgrade cannot use packages from BUNDLE= or the inventory's `rabbitmq_packages`",
-            next_step="remove `rabbitmq_packages` if it is set, then upgrade from Debian's repository: "
-            + cluster.make("broker-upgrade", TO="forky"),
+            "nothing was changed: this RabbitMQ upgrade cannot use packages from BUNDLE= or"
+            " `rabbitmq_packages`. Those support only rolling upgrades, and the new version requires"
+            " stopping all brokers at once",
+            next_step="use the packages of Debian 14 (forky) instead: remove any `rabbitmq_packages` from"
+            " the inventory, then run " + cluster.make("broker-upgrade", TO="forky"),
         )
     return offers, broker_full_stop.plan(cluster, offers, variables["broker_release"])
 

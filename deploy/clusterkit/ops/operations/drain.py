@@ -189,7 +189,7 @@ def drain(cluster: Cluster, host: str, options: DrainOptions, console: Console) 
             _wait_for_exit(cluster, host, progress, options.timeout)
         except KeyboardInterrupt:
             raise InterruptedByUserError(
-                f"interrupted; {host} takes no new tasks, and its running tasks continue",
+                f"the drain was interrupted; {host} takes no new tasks, and its running tasks continue",
                 next_step=_resume_advice(cluster, host),
             ) from None
         stays = tuple(service.name for service in services if not service.name.startswith(_WORKER))
@@ -209,8 +209,8 @@ def undrain(cluster: Cluster, host: str, console: Console) -> Deployed:
     """
     if host not in {mark.host for mark in drain_marks.marks(cluster)}:
         raise BadInputError(
-            f"host {host!r} of cluster {cluster.name!r} is not drained",
-            next_step=f"run {cluster.make('cluster-up')} to start any stopped services",
+            f"host {host!r} of cluster {cluster.name!r} is not drained, so there is nothing to undo",
+            next_step=f"if the host's services are stopped, start them with {cluster.make('cluster-up')}",
         )
     with cluster_lock(cluster):
         inventory = loader.load(str(cluster.directory), cluster.root)
@@ -224,8 +224,9 @@ def _services(cluster: Cluster, host: str) -> list[ServiceStatus]:
     services = [service for service in session.services(cluster) if service.host == host]
     if any(service.state in NO_ANSWER for service in services):
         raise PreflightError(
-            f"{host} takes no new tasks, but is unreachable, so its worker nodes cannot be stopped",
-            next_step=f"{_resume_advice(cluster, host)}; or remove {host} from hosts.yml if it is gone",
+            f"cannot finish draining {host}: the host is unreachable. Its worker nodes may still be running",
+            next_step=f"restore SSH access to {host}, then {_resume_advice(cluster, host)}."
+            " If the host is permanently lost, remove it from hosts.yml",
         )
     return services
 
@@ -235,7 +236,8 @@ def _mark_drained(cluster: Cluster, host: str, nodes: _Nodes, options: DrainOpti
         raise PreflightError(
             f"draining {host} would leave no consumer for queues: {', '.join(nodes.orphaned_queues)};"
             " nothing was changed",
-            next_step="consume these queues on another host, or pass FORCE=1 to let messages wait",
+            next_step="first deploy a worker node for these queues on another host, or pass FORCE=1 to drain"
+            " anyway and leave their messages waiting",
         )
     add_to_audit(hosts=[host])
     return drain_marks.mark(cluster, host, options.reason)
@@ -279,7 +281,7 @@ def _wait_for_exit(cluster: Cluster, host: str, progress: Progress, timeout: flo
         progress.doing(f"waiting for {', '.join(left)} to exit")
         if timeout is not None and time.monotonic() - start >= max(timeout, _EXIT_TIMEOUT):
             raise WaitTimeoutError(
-                f"{host} takes no new tasks, but {', '.join(left)} did not exit after the stop signal",
+                f"timed out draining {host}: {', '.join(left)} did not exit after the stop signal",
                 next_step=_resume_advice(cluster, host),
             )
         time.sleep(_POLL_INTERVAL)
@@ -299,7 +301,7 @@ def _describe_pending(unresponsive: list[str], running: list[RunningTask]) -> st
 
 def _resume_advice(cluster: Cluster, host: str) -> str:
     again, work = cluster.make("cluster-drain", HOST=host), cluster.make("cluster-undrain", HOST=host)
-    return f"run {again} to keep waiting, or {work} to cancel the drain"
+    return f"run {again} to continue the drain, or {work} to cancel it"
 
 
 def _broker_advice(cluster: Cluster, host: str) -> str:

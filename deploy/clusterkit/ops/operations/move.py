@@ -78,7 +78,7 @@ def check(old: Cluster, new: Cluster, *, schedule_only: bool = False, force: boo
     """
     if _stores(old) & _stores(new):
         raise BadInputError(
-            f"clusters {old.name!r} and {new.name!r} have the same result store",
+            f"cannot move cluster {old.name!r} to {new.name!r}: both have the same result store",
             next_step="set TO= to a separate, running cluster; see docs/howto/move.md",
         )
     reasons = [
@@ -328,7 +328,7 @@ def _broadcast_revokes(cluster: Cluster, store: redis.Redis) -> None:
         cluster
     ):  # nodes handle commands in order, so a reply confirms the revokes
         raise ClusterUnhealthyError(
-            f"revoked tasks could run on cluster {cluster.name!r}, because some worker nodes did not"
-            f" confirm that they received the revoked task ids: no reply from {', '.join(unresponsive)}."
+            f"some worker nodes of cluster {cluster.name!r} are not responding: {', '.join(unresponsive)}."
+            " The move cannot continue until they confirm that they received the list of revoked tasks."
             " Check that those nodes are running"
         )

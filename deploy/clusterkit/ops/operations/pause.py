@@ -150,7 +150,8 @@ def _store(cluster: Cluster, app: Celery) -> Iterator[Any]:
             wait_for_replica(app.backend.client)
     except RedisError as error:
         raise ClusterUnreachableError(
-            f"the result store did not confirm the change: {error}",
+            f"cannot confirm that the queue's new state (paused or resumed) was saved in the result store:"
+            f" {error}",
             next_step=f"check {cluster.make('cluster-status')}, then run this command again",
         ) from error
 
@@ -170,8 +171,8 @@ def _wait(  # noqa: PLR0913 - the arguments of both commands
             replies |= sync_pauses(app, count, min(waited, timeout - waited))
         except (OperationalError, OSError, ClusterUnreachableError) as error:
             raise ClusterUnreachableError(
-                f"queue {queue} is {'paused' if paused else 'resumed'}, but no worker node has confirmed"
-                f" the change (nodes normally apply it within 10 s): {error}",
+                f"cannot ask the worker nodes whether they have {'paused' if paused else 'resumed'} queue"
+                f" {queue} (the request is saved, and nodes normally apply it within 10 s): {error}",
                 next_step=f"check {cluster.make('cluster-status')}, then run this command again",
             ) from error
         # Both workers of a node listen during a release. Any other node may have added the queue.

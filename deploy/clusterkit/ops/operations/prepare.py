@@ -162,9 +162,10 @@ def running_release(cluster: Cluster, targets: set[release.Target], progress: Pr
     if built.id != current.id:
         pythons = ", ".join(sorted({target.python for target in targets}))
         raise ReleaseError(
-            f"cannot rebuild the running release {current.id} for Python {pythons}:"
-            f" {current.source} has changed, or is not the inventory's app_source",
-            next_step=f"run {cluster.make('cluster-release')}, then repeat this command",
+            f"the running release {current.id} must be rebuilt for the hosts' Python {pythons},"
+            f" but its source {current.source} has changed or is not the inventory's app_source",
+            next_step=f"deploy the current source with {cluster.make('cluster-release')},"
+            " then repeat this command",
         )
     return built
 
@@ -280,8 +281,8 @@ def _refuse_alarms(cluster: Cluster) -> None:
         raise PreflightError(
             "nothing was changed; a broker alarm is blocking publishers:",
             alarms,
-            next_step="run the command again when the alarm clears. To start a stopped worker node now, run"
-            f" {cluster.make('cluster-restart', SERVICE='worker-NAME')}",
+            next_step="clear the alarm, then run this command again. If the queues filled up because a worker"
+            f" node is stopped, start it with {cluster.make('cluster-restart', SERVICE='worker-NAME')}",
         )
 
 

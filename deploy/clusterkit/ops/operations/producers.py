@@ -50,8 +50,8 @@ def export(cluster: Cluster, name: str, folder: Path) -> list[Path]:
         client.connect(path=path)
     except ClusterkitError as error:
         raise ClusterUnreachableError(
-            f"producer {name!r} cannot connect to cluster {cluster.name!r} yet: {error}",
-            next_step=cluster.make("cluster-up"),
+            f"nothing was exported: producer {name!r} cannot connect to cluster {cluster.name!r}: {error}",
+            next_step=f"if the producer is new or the cluster is stopped, run {cluster.make('cluster-up')}",
         ) from error
     file = ClusterFile.load(path)
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)

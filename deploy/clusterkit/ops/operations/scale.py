@@ -117,7 +117,7 @@ def _check_resizable(cluster: Cluster, name: str) -> None:
     pool, size = nodes[name].pool, nodes[name].concurrency
     if isinstance(size, Sizes):
         raise BadInputError(
-            f"worker node {name!r} sets its own concurrency, between {size.min} and {size.max},"
+            f"worker node {name!r} autoscales its concurrency between {size.min} and {size.max},"
             " so this command cannot give it a fixed size",
             next_step="change min and max of the node's `concurrency` in the inventory,"
             " or replace them with one number, then run"

@@ -69,8 +69,8 @@ def share(cluster: Cluster, console: Console) -> bool:
 def _check(cluster: Cluster) -> None:
     if not cluster.tls:
         raise BadInputError(
-            f"cluster {cluster.name!r} runs on this machine only, and cannot be shared",
-            next_step="select a cluster that has `service_backend: systemd`",
+            f"cluster {cluster.name!r} runs on this machine only, so it cannot be shared with a team",
+            next_step="use CLUSTER=NAME to select a cluster on remote hosts (`service_backend: systemd`)",
         )
     keystore.password(cluster).encrypt(b"")  # a password command may prompt, or fail
 
@@ -131,8 +131,9 @@ def _has_example_hosts(inventory: Path) -> bool:
 def _copy_inventory(old: Path, new: Path) -> None:
     if _has_example_hosts(new) and not _has_example_hosts(old):  # not replaced: its settings may be edited
         raise PreflightError(
-            f"{new} still has the example hosts of `clusterkit init`; nothing was changed",
-            next_step=f"delete that folder and run the command again, which then copies {old}",
+            f"cannot copy the cluster's inventory to {new}: that folder already exists,"
+            " with the example hosts of `clusterkit init`; nothing was changed",
+            next_step=f"delete {new}, then run the command again to copy {old} there",
         )
     if new.exists():
         if (old / loader.VAULT_FILE).exists() and not (new / loader.VAULT_FILE).exists():
@@ -141,7 +142,10 @@ def _copy_inventory(old: Path, new: Path) -> None:
             write_private(new / loader.SCALED_FILE, (old / loader.SCALED_FILE).read_bytes())
         return
     if not old.is_dir():
-        raise NoClusterError(f"the inventory {old} does not exist", next_step=f"copy the inventory to {new}")
+        raise NoClusterError(
+            f"cannot move the cluster: its inventory folder is no longer at {old}",
+            next_step=f"find that folder, copy it to {new}, then run the command again",
+        )
     _copy_shared_file(old, new)
     partial = new.with_name(f".{new.name}.part")
     shutil.rmtree(partial, ignore_errors=True)
@@ -165,7 +169,8 @@ def _copy_shared_file(old: Path, new: Path) -> None:
         shutil.copymode(source, target)
     elif target.read_bytes() != source.read_bytes():
         raise PreflightError(
-            f"the inventory extends {source}, which differs from {target}; nothing was changed",
+            f"cannot copy {source}, which the inventory extends:"
+            f" {target} already exists and differs; nothing was changed",
             next_step=f"make the two files equal, or rename {source} and update `extends`",
         )
 
@@ -191,8 +196,8 @@ def _copy_state(old: Path, cluster: Cluster) -> None:
 def _check_same(old: Path, cluster: Cluster) -> None:
     if secrets.ensure(old / PASSWORDS_FILE).erlang_cookie != secrets.of(cluster).erlang_cookie:
         raise PreflightError(
-            f"{old} was not moved: {secrets.store(cluster).path} holds the secrets of another cluster"
-            f" that is also named {cluster.name!r}",
+            f"cannot move the cluster from {old}: this repository already has another cluster"
+            f" named {cluster.name!r}, whose secrets are in {secrets.store(cluster).path}",
             next_step="move the cluster to a repository that has no cluster of that name",
         )
 

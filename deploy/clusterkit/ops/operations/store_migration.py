@@ -87,7 +87,7 @@ def wait_for_replica(store: redis.Redis) -> None:
         if not pipeline.execute()[-1]:
             raise NotConfirmedError(
                 "no replica of the result store confirmed the latest write"
-                f" within {_REPLICA_TIMEOUT_MS / 1000:g} s; the replicas may be down or lagging"
+                f" within {_REPLICA_TIMEOUT_MS / 1000:g} s; check whether the replicas are down or lagging"
             )
 
 

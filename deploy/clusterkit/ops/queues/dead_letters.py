@@ -161,8 +161,8 @@ def replay(
             for dead in map(DeadLetter.of, reader.messages(reader.ready)):
                 if interrupted():
                     raise InterruptedByUserError(
-                        f"replayed {replayed.number} of {found.matched} {selection.source.noun}s;"
-                        " the rest were kept",
+                        f"interrupted: replayed {replayed.number} of {found.matched}"
+                        f" {selection.source.noun}s; the rest are still in the queue",
                         next_step="run the same command to resume",
                     )
                 if not _is_selected(dead, selection, found):
@@ -247,14 +247,14 @@ def drop(cluster: Cluster, selection: Selection, found: Survey, path: Path, repo
         if not dropped:
             raise
         raise type(error)(
-            f"{error}; {path} has up to {dropped} messages that were backed up before this error."
-            " The last of them may not have been removed from the queue",
+            f"{error}; the command stopped after dropping at most {dropped} messages."
+            f" Every dropped message is saved in {path}; some saved messages may also still be in the queue",
             next_step=error.next_step,
         ) from error
     if interrupted() and dropped < found.matched:
         raise InterruptedByUserError(
-            f"dropped {dropped} of {found.matched} {selection.source.noun}s (saved in {path});"
-            " the rest were kept",
+            f"interrupted: dropped {dropped} of {found.matched} {selection.source.noun}s (saved in {path});"
+            " the rest are still in the queue",
             next_step="run the same command to drop the rest; to undo, run"
             f" {cluster.make('queue-load', FILE=path)}",
         )

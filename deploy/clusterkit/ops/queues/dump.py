@@ -54,7 +54,7 @@ def dump(cluster: Cluster, queue: str, path: Path, report: Report) -> int:
     if _INTERNAL_QUEUES.fullmatch(queue):
         raise BadInputError(
             f"cannot dump {queue!r}: it is an internal Celery queue whose messages are in transit",
-            next_step=f"run {cluster.make('cluster-status')} to list the queues",
+            next_step=f"choose one of the app's queues: {cluster.make('cluster-status')} lists them",
         )
     with connected(cluster) as connection:
         check_queue(connection, queue)
@@ -67,7 +67,7 @@ def dump(cluster: Cluster, queue: str, path: Path, report: Report) -> int:
             taken = _drain(reader, file, interrupted, report)
     if interrupted():
         raise InterruptedByUserError(
-            f"saved {taken} messages in {path}; the rest are still in queue {queue}",
+            f"interrupted: saved {taken} messages in {path}; the rest are still in queue {queue}",
             next_step="dump the rest to another file",
         )
     return taken
@@ -126,7 +126,7 @@ def load(cluster: Cluster, path: Path, queue: str, report: Report, *, force: boo
         raise BadInputError(
             f"{path} is truncated because the command that wrote it was killed; its last messages may also"
             f" still be in queue {summary.queue} of cluster {summary.cluster!r}",
-            next_step="check that queue; FORCE=1 loads the file anyway, but tasks may run twice",
+            next_step="if it is safe for those tasks to run twice, repeat this command with FORCE=1",
         )
     queue = queue or summary.queue
     if queue != summary.queue:  # dropped dead letters and failed tasks may return to their own queue
@@ -146,7 +146,8 @@ def load(cluster: Cluster, path: Path, queue: str, report: Report, *, force: boo
                     continue
                 if interrupted():
                     raise InterruptedByUserError(
-                        f"loaded {number - 1} of {summary.messages} messages from {path} into queue {queue}",
+                        f"interrupted: loaded {number - 1} of {summary.messages} messages from {path}"
+                        f" into queue {queue}",
                         next_step="run the same command to resume",
                     )
                 publisher.publish(message if queue == DEAD_LETTERS else message.without_deaths(), queue)
@@ -205,8 +206,10 @@ class _Progress:
             saved, confirmed = None, 0
         if saved != self._identity:
             raise BadInputError(
-                f"an earlier command was loading {self._file} into another cluster or queue",
-                next_step=f"rerun that command, or delete its progress file {self.path} to load all messages",
+                f"cannot load {self._file}: its progress file is from a load into another cluster or queue,"
+                " belongs to a different dump, or is damaged",
+                next_step="to resume the earlier load, use the same cluster and queue as before;"
+                f" to start again from the first message, delete {self.path}",
             )
         return confirmed
 

@@ -74,8 +74,8 @@ def remove(cluster: Cluster, queue: str, to: str, report: Callable[[str], None])
 def _check_names(cluster: Cluster, queue: str, to: str) -> None:
     if queue in cluster.queues and cluster.derivation:
         raise BadInputError(
-            f"cannot remove queue {queue!r} while the queues are derived from the app"
-            " (the inventory has no `queues` setting)",
+            f"cannot remove queue {queue!r}: the next deployment would recreate it, because queues are"
+            " derived from the app when the inventory has no `queues` setting",
             next_step=f"list the other queues in the inventory's `queues`, run {cluster.make('cluster-up')},"
             " then repeat this command",
         )
@@ -108,7 +108,7 @@ def _check_not_paused(cluster: Cluster, queue: str, to: str) -> None:
         raise BadInputError(
             f"cannot remove a paused queue; {pause}",
             next_step=f"run {cluster.make('queue-resume', QUEUE=queue)}, then repeat this command."
-            f" The tasks will move to queue {to}: if they must not run yet, pause {to} first",
+            f" Removal moves the waiting tasks to queue {to}: if they must not run yet, pause {to} first",
         )
 
 
@@ -118,8 +118,9 @@ def _check_unused(cluster: Cluster, connection: Connection, queue: str) -> None:
         if not channel.queue_declare(queue, passive=True).consumer_count:
             return
     raise BadInputError(
-        f"a worker node is still consuming from queue {queue}, or running a task from it",
-        next_step=f"run {cluster.make('cluster-up')} if the inventory changed, then wait for running tasks",
+        f"cannot remove queue {queue}: a worker node is still consuming from it, or running one of its tasks",
+        next_step=f"run {cluster.make('cluster-up')} so that the workers stop consuming from the queue,"
+        " wait for its running tasks to finish, then repeat this command",
     )
 
 
@@ -153,8 +154,9 @@ def _wait_until_empty(cluster: Cluster, broker: Broker, queue: str) -> None:
         if time.monotonic() > deadline:
             left = found.ready + found.unacknowledged
             raise BadInputError(
-                f"queue {queue} was not deleted: it still has {left} messages, plus {found.held}"
-                " dead-lettered messages that the dead-letter queue has not accepted yet",
-                next_step=f"run {cluster.make('cluster-status')} to find the cause, then repeat this command",
+                f"queue {queue} was not deleted, because it is not empty: it still has {left} messages,"
+                f" plus {found.held} that are waiting to move to the dead-letter queue",
+                next_step="repeat this command; if it fails again, check whether the dead-letter queue is"
+                f" full or missing: {cluster.make('cluster-status')}",
             )
         time.sleep(1)

@@ -66,7 +66,7 @@ def empty(
         while (message := reader.next(_IDLE_TIMEOUT)) or reader.left():
             if interrupted():
                 raise InterruptedByUserError(
-                    f"moved {moved} messages; the rest are still in queue {queue}",
+                    f"interrupted: moved {moved} messages; the rest are still in queue {queue}",
                     next_step="run the same command to resume",
                 )
             if message:
@@ -146,7 +146,8 @@ class Shovel:
         queue = name if name in self._new.queues else self._routes.get(name, name)
         if queue not in self._new.queues:  # the broker would accept it, but could not route it when due
             raise BadInputError(
-                f"a delayed task needs queue {queue!r}: add the queue to the inventory of {self._new.name!r}"
+                f"a delayed task needs queue {queue!r}, which cluster {self._new.name!r} does not have:"
+                f" add the queue to that cluster's inventory, then run {self._new.make('cluster-up')}"
             )
         return queue
 

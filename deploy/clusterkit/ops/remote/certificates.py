@@ -180,9 +180,8 @@ def require(cluster: Cluster) -> None:
     """Raise PreflightError if ``cluster`` does not use TLS, and so has no certificates."""
     if not cluster.tls:
         raise PreflightError(
-            f"cluster {cluster.name!r} has no certificates: it does not use TLS, because it is"
-            " private to this machine (other machines cannot connect)",
-            next_step="select a cluster that uses TLS with CLUSTER=NAME",
+            f"cluster {cluster.name!r} has no certificates: it is private to this machine and uses no TLS",
+            next_step="no action is needed; if you meant another cluster, pass CLUSTER=NAME",
         )
 
 

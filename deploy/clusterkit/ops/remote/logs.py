@@ -100,7 +100,9 @@ def _checked(outcome: playbook.Outcome, service: str, console: Console) -> dict[
     if service and service not in slots.union(known):
         raise BadInputError(
             f"there is no log for service {service!r}. {did_you_mean(service, known)}",
-            next_step=f"services: {', '.join(known) or 'none; the cluster was never started'}",
+            next_step=f"choose one of these services: {', '.join(known)}"
+            if known
+            else "no logs were found at all; check that the cluster is deployed and reachable",
         )
     return found
 

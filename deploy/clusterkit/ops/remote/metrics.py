@@ -105,5 +105,8 @@ def export(cluster: Cluster, folder: Path) -> Path:
             path.touch(mode=0o600)
             path.write_text(content, encoding="utf-8")
     except OSError as error:
-        raise BadInputError(f"{folder}: {error.strerror}", next_step="choose a writable folder") from error
+        raise BadInputError(
+            f"cannot write the Prometheus files to {folder}: {error.strerror}",
+            next_step="choose a writable folder",
+        ) from error
     return config

@@ -301,7 +301,7 @@ def nodes(
             connection.release()
     except (OperationalError, *connection.connection_errors, *connection.channel_errors) as error:
         raise ClusterUnreachableError(
-            f"cannot query the worker nodes: {error}",
+            f"cannot query the worker nodes through the broker: {error}",
             next_step="check that the broker is running and reachable from this machine",
         ) from error
     finally:

@@ -69,7 +69,8 @@ class BrokerUpgrade:
             return None
         except (ValueError, TypeError, KeyError) as error:
             raise PreflightError(
-                f"cannot read the progress of the broker upgrade from {_path(cluster)}: {error}",
+                f"a RabbitMQ upgrade is unfinished, and its progress file {_path(cluster)} is corrupt:"
+                f" {error}",
                 next_step="correct the JSON in that file, then run"
                 f" `{cluster.make('broker-upgrade')}` to resume the upgrade",
             ) from error
@@ -95,8 +96,9 @@ def refuse(cluster: Cluster) -> None:
     """Refuse to continue, by raising `PreflightError`, while an upgrade of all brokers is unfinished."""
     if BrokerUpgrade.load(cluster):
         raise PreflightError(
-            f"the brokers of cluster {cluster.name!r} are being upgraded, and clients are blocked",
-            next_step=f"run `{cluster.make('broker-upgrade')}` to finish the upgrade",
+            f"cannot run this command: cluster {cluster.name!r} has an unfinished RabbitMQ upgrade, and"
+            " clients may be unable to connect until it finishes",
+            next_step=f"resume the upgrade with `{cluster.make('broker-upgrade')}` if it was interrupted",
         )
 
 

@@ -50,7 +50,8 @@ def marks(cluster: Cluster) -> tuple[DrainMark, ...]:
     except (ValueError, TypeError, AttributeError) as error:
         raise PreflightError(
             f"cannot read which hosts are drained from {_path(cluster)}: {error}",
-            next_step="repair the file, or delete it if no host is drained",
+            next_step="repair the JSON in the file. Delete the file only if no host is drained:"
+            " without it, the next deployment starts workers on drained hosts",
         ) from error
     return tuple(mark for mark in found if mark.host in cluster.hosts)
 

@@ -159,7 +159,10 @@ class Agent:
 
     def _require_lock(self) -> None:
         if self._lock is None:
-            raise OSError("write refused: this command does not hold the cluster lock on this host")
+            raise OSError(
+                "cannot save to this host: this command lost or never got the lock that prevents concurrent"
+                " changes; run it again when no other command is changing the cluster"
+            )
 
     def _replace(self, path: Path, content: bytes) -> None:
         self._require_lock()

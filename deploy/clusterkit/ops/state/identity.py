@@ -45,7 +45,7 @@ def check_inventory(cluster: Cluster) -> None:
         raise PreflightError(
             f"cluster {cluster.name!r} was deployed from the inventory {cluster.root / owner},"
             f" not from {cluster.directory}; nothing was changed",
-            next_step="to deploy a second cluster, give its inventory folder another name."
+            next_step="to deploy a second cluster, rename its inventory folder, which sets the cluster name."
             " If you only moved the inventory, delete the record of its old location:"
             f" rm {quote(str(record))}",
         )
@@ -98,7 +98,8 @@ def check_hosts(cluster: Cluster, host_cas: Mapping[str, str]) -> None:
         raise PreflightError(
             "no host was changed; these hosts were deployed from another checkout:",
             [f"{host}: the CA certificate {cluster.home}/ca.pem matches none in {pki}" for host in foreign],
-            next_step=f"run {cluster.make('cluster-share')} in that checkout, commit, and run git pull here;"
+            next_step=f"run {cluster.make('cluster-share')} in that checkout to encrypt the cluster's"
+            " secrets into vault.yml, commit and push that file, then run git pull here;"
             f" if that checkout is lost, see {keystore.GUIDE}",
         )
     if known != recorded:
@@ -133,7 +134,8 @@ def _check_home(cluster: Cluster) -> None:
             f" its Erlang cookie is not the one in {cluster.state_dir}; nothing was changed",
             next_step="run the command in the other checkout, or restore its backup here."
             " To create a separate cluster, set another `home` in the inventory."
-            f" If the other checkout and its backups are lost: rm {quote(str(path))}",
+            f" If the other checkout and its backups are lost, delete the cookie to pass this check:"
+            f" rm {quote(str(path))}",
         )
 
 

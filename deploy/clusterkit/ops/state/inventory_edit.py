@@ -87,7 +87,5 @@ def _reloaded(cluster: Cluster, node: str, key: str, value: int) -> Cluster:
     changed = loader.load(cluster.directory, cluster.root)
     actual = next(getattr(one, key) for one in changed.worker_nodes if one.name == node)
     if actual != value:
-        raise InventoryError(
-            f"`{key}: {value}` was written, but the reloaded inventory has `{key}: {actual}`"
-        )
+        raise InventoryError(f"the edit was undone, because the inventory then gave {actual}, not {value}")
     return drain_marks.without(changed)

@@ -315,9 +315,9 @@ def refuse_new_password_in_ci(cluster: Cluster) -> None:
         raise PreflightError(
             f"a CI job cannot write a new password to {path_of(cluster)}: the change would be lost with the"
             " runner, and every clone would be out of date",
-            next_step=f"run {cluster.make('cluster-share')} on your machine with the same clusterkit"
-            f" version as the job, then commit {VAULT_FILE}. If the job was rotating a password,"
-            " run its command on your machine instead",
+            next_step="to rotate a password, run the job's command on your machine. Otherwise a new user"
+            f" needs a password: generate it with {cluster.make('cluster-share')} on your machine, using"
+            f" the job's clusterkit version. In both cases, commit {VAULT_FILE}",
         )
 
 
@@ -357,9 +357,9 @@ def _migrate(cluster: Cluster) -> None:
         if earlier["passwords"].get("erlang_cookie") != passwords.get("erlang_cookie"):
             raise PreflightError(
                 f"{path} and {cluster.state_dir / PASSWORDS_FILE} hold the secrets of different clusters",
-                next_step=f"read {cluster.home}/rabbitmq/.erlang.cookie on a broker host, and compare it"
-                " with erlang_cookie in both files (use `ansible-vault view` if a file is encrypted)."
-                " Move the file that does not match out of the project, then run the command again",
+                next_step=f"keep the file whose erlang_cookie equals {cluster.home}/rabbitmq/.erlang.cookie"
+                " on a broker host (use `ansible-vault view` if a file is encrypted)."
+                " Move the other file out of the project, then run the command again",
             )
         # A host may have received the interrupted run's `sealed`, which only this key can read.
         content |= {"key": earlier["key"], "revision": earlier["revision"] + 1}
@@ -390,14 +390,16 @@ def _load(cluster: Cluster) -> _Sealed:
     if not sealed and _is_deployed(cluster):
         raise PreflightError(
             f"cluster {cluster.name!r} was not deployed with the secrets in {path_of(cluster)}",
-            next_step=f"run {cluster.make('cluster-share')} in the checkout that deployed it",
+            next_step=f"run {cluster.make('cluster-share')} in the checkout that deployed the cluster, to"
+            f" write the deployed secrets to {VAULT_FILE}; commit that file, then pull it here",
         )
     sealed = sealed or _Sealed(content)
     if _is_outdated(content, sealed):
         raise PreflightError(
             f"{path_of(cluster)} is out of date: the passwords or the CA of cluster {cluster.name!r} were"
             " changed since it was written",
-            next_step=f"git pull; if the change was never committed: {cluster.make('cluster-share')}",
+            next_step=f"git pull; if the change was never committed, run {cluster.make('cluster-share')}"
+            " to recover the current file from the hosts",
         )
     return replace(sealed, vault=content)
 
@@ -467,9 +469,9 @@ def _read_sealed(cluster: Cluster, key: str) -> _Sealed | None:
         return _Sealed(**json.loads(zlib.decompress(_cipher(key).decrypt(stored))))
     except (InvalidToken, ValueError):
         raise PreflightError(
-            f"{path_of(cluster)} does not match the hosts of cluster {cluster.name!r}: the cluster was taken"
-            " over or recreated with other secrets",
-            next_step=f"git pull; if the new {VAULT_FILE} is lost, see {GUIDE}",
+            f"{path_of(cluster)} does not match the hosts of cluster {cluster.name!r}: the cluster's secrets"
+            " were replaced, or the cluster was recreated",
+            next_step=f"git pull to get the new {VAULT_FILE}; if that file is lost, see {GUIDE}",
         ) from None
 
 

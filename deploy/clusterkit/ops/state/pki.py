@@ -319,7 +319,7 @@ def _read(content: Mapping[str, Any], store: SecretFile | keystore.Section) -> _
     if step not in get_args(Step) or (other is not None) != (step in {"trust", "issue"}):
         raise store.damaged("the CA rotation's saved `step` is invalid, or does not match the stored CAs")
     if not isinstance(hosts, dict):
-        raise store.damaged("the value of hosts is not a mapping of host names to certificates")
+        raise store.damaged("its `hosts` entry is not a mapping of host names to certificates")
     return _State(
         step,
         _certificate(content.get(_CA_FIELD), "the CA", store),

@@ -255,9 +255,10 @@ class Heartbeat:
         """Raise `DeployError` if this command no longer holds the cluster lock on a majority of hosts."""
         if reason := self._lost or self._problem():
             raise DeployError(
-                f"stopped, because the lock of cluster {self._quorum.cluster.name!r} was lost: {reason}",
-                next_step=f"check {self._quorum.cluster.make('cluster-audit')} for other commands, then run"
-                " this command again to resume",
+                f"this command stopped partway, because the lock of cluster {self._quorum.cluster.name!r}"
+                f" was lost: {reason}",
+                next_step=f"once the hosts respond, check with {self._quorum.cluster.make('cluster-audit')}"
+                " whether someone else has changed the cluster, then run this command again to resume",
             )
 
     @contextlib.contextmanager

@@ -68,7 +68,8 @@ class Servers:
         except (OSError, ValueError, KeyError, TypeError) as error:
             raise PreflightError(
                 f"cannot read {path}, which records where RabbitMQ and Valkey are installed: {error}",
-                next_step=f"repair the file, or delete the cluster with {cluster.make('cluster-destroy')}",
+                next_step="fix the file's permissions or JSON, or restore it from a backup. As a last resort,"
+                f" delete the cluster and its data with {cluster.make('cluster-destroy')}",
             ) from error
 
     def save(self, cluster: Cluster) -> None:

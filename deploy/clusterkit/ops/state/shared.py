@@ -150,9 +150,10 @@ def fetch(cluster: Cluster, release_id: str) -> None:
                 archives.Store(_quorum(cluster).responsive(_GRACE)).download(index, path)
             except (LinkError, ValueError) as error:
                 raise ReleaseError(
-                    f"cannot download release {release_id} from the hosts: {error}",
-                    next_step=f"check the brokers with {cluster.make('cluster-status')}, or build a release"
-                    f" with {cluster.make('cluster-release')}",
+                    f"cannot download release {release_id} from the broker hosts, which store the release"
+                    f" archives: {error}",
+                    next_step=f"check that those hosts are up ({cluster.make('cluster-status')}) and retry,"
+                    f" or build and deploy a new release with {cluster.make('cluster-release')}",
                 ) from None
 
 
@@ -254,17 +255,18 @@ def _check_view(quorum: Quorum, view: View) -> None:
     # If the hosts that replied are blank, the only copy may be on a host that did not.
     if not quorum.suffices(view.locked, newest) or (view.problems and not newest):
         raise PreflightError(
-            f"nothing was changed; cannot lock cluster {name!r} on {voters}:",
+            f"nothing was changed; cannot lock cluster {name!r} against concurrent changes, because too few"
+            f" of the hosts that keep the lock ({voters}) are usable:",
             view.reasons(),
-            next_step="each host needs SSH access with a key, passwordless sudo and Python 3.11 or later."
-            f" If these hosts are gone for good, see {RECOVERY}",
+            next_step="fix the listed hosts: each needs SSH access with a key, passwordless sudo and"
+            f" Python 3.11 or later. If these hosts are gone for good, see {RECOVERY}",
         )
     if view.standbys and not newest and not os.environ.get(OVERRIDE):
         raise PreflightError(
-            f"the deployment state of cluster {name!r} is missing on {voters}, but {min(view.standbys)} has"
-            " a copy",
-            next_step="if you trust that host, run the command once with the environment variable"
-            f" {OVERRIDE}={min(view.standbys)}: {RECOVERY}",
+            f"the deployment state of cluster {name!r} (such as its release history) is missing on"
+            f" {voters}, but {min(view.standbys)} has a copy",
+            next_step=f"unless {min(view.standbys)} may be compromised, restore from its copy: run the"
+            f" command once with the environment variable {OVERRIDE}={min(view.standbys)}; see {RECOVERY}",
         )
 
 
@@ -361,7 +363,7 @@ class _Holder:
         except ValidationError as error:
             raise DeployError(
                 f"{summary} {error.errors()[0]['msg']}",
-                next_step=f"check the named file in {self._cluster.state_dir} or in the inventory;"
+                next_step=f"correct that file (in {self._cluster.state_dir} or the inventory) and retry;"
                 " task names and `app_source` must not contain `{{` or `{%`",
             ) from None
         text = state.model_dump_json()

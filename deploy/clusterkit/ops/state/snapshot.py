@@ -68,7 +68,7 @@ class Snapshot(Model):
                 valid = False
             if not valid:
                 raise ValueError(
-                    f"the deployment state file {name!r} has an unknown name, or malformed or unsafe content"
+                    f"the file {name!r} is malformed, has unsafe text, or is not a deployment state file"
                 )
         return self
 

@@ -65,7 +65,7 @@ class SecretFile:
         """Return the error to raise for invalid content; ``reason`` must not quote the content."""
         return PreflightError(
             f"cannot read {self.description} from {self.path}: {reason}",
-            next_step="restore the file from a backup: the running cluster accepts only the secrets it had",
+            next_step="restore the file from a backup: the running cluster would reject new secrets",
         )
 
     def _stored(self) -> bytes | None:
@@ -75,8 +75,8 @@ class SecretFile:
                 if mode & _READABLE_BY_OTHERS:
                     raise PreflightError(
                         f"{self.path} has mode {mode:04o}: other users may have read {self.description}",
-                        next_step=f"chmod 600 {self.path} ; if the cluster has never been deployed,"
-                        " you can instead delete the file to get new secrets",
+                        next_step=f"chmod 600 {self.path} ; or, only if the cluster has never been deployed,"
+                        " delete the file so that new secrets are generated",
                     )
                 return file.read()
         except FileNotFoundError:
@@ -101,7 +101,7 @@ class SecretFile:
         if content in (None, {}):
             raise self.damaged("it is empty")
         if not isinstance(content, dict):
-            raise self.damaged("it is not a mapping")
+            raise self.damaged("it is not a mapping of YAML keys to values")
         return content
 
 

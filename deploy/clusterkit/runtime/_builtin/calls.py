@@ -107,8 +107,9 @@ def check(app: Celery, function: str) -> None:
     # The advice is part of the message: a worker's error reaches the caller without its `next_step`.
     if module not in allowed(app):
         raise NotCallableError(
-            f"workers do not call {function}: its module is not opted in. To let every producer call the"
-            f" module's public functions, add {module!r} to app.conf.{SETTING} and deploy the app"
+            f"workers do not call {function}: remote calls to its module are not allowed. To let every"
+            f" producer call the module's public functions, add {module!r} to app.conf.{SETTING}"
+            " and deploy the app"
         )
     if name.startswith("_"):
         raise NotCallableError(
@@ -142,7 +143,7 @@ def resolve(app: Celery, function: str) -> Callable[..., Any]:
     ):
         raise NotCallableError(
             f"workers do not call {function}: it is not a function, or is not defined in {module} itself."
-            " For an imported function, name the module that defines it"
+            " Pass a function, named by the module that defines it and not by one that imports it"
         )
     call: Callable[..., Any] = maybe_evaluate(found)
     return call

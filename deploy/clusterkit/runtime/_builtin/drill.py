@@ -84,7 +84,8 @@ class ExecutionLog:
             replies = commands.execute()
         if confirmed and not replies[-1]:
             raise NotConfirmedError(
-                "no replica of the result store confirmed the write that logs this task run"
+                "no replica of the result store confirmed a write by a drill's test task; retrying."
+                " If this continues after the drill, check that the replicas are running"
             )
 
 

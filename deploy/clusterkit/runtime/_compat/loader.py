@@ -89,8 +89,8 @@ def _route(  # noqa: PLR0913, PLR0917 - Celery's signature
     queue = router.app.loader.bindings.resolve(options, route) or router.app.conf.task_default_queue
     if queue not in router.queues:
         raise UnroutableError(
-            f"queue {queue!r} is not among the exported queues ({', '.join(router.queues)})",
-            "add the queue to the cluster's inventory, then regenerate this program's settings"
+            f"queue {queue!r} is not among this program's configured queues ({', '.join(router.queues)})",
+            "correct the name, or add the queue to the cluster's inventory and regenerate the settings"
             " with `make producer-export`",
         )
     merged = lpmerge({} if isinstance(route, str) else route, options)

@@ -62,7 +62,8 @@ class Patch:
         for requirement in self.requires:
             if not _is_met(requirement):
                 raise ClusterkitError(
-                    f"cannot apply the patch {self.function}: the installed library has no {requirement}",
+                    f"an installed library is incompatible with clusterkit: it has no {requirement},"
+                    f" which clusterkit's patch {self.function} needs",
                     next_step=f"install the versions that the patch was written for: {self.versions}",
                 )
 

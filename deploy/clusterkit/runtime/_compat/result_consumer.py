@@ -111,8 +111,9 @@ class ResultConsumer(_Consumer):
                 if not is_shared and limit is not None and outage >= limit:
                     self._lost_since = time.monotonic()  # the next wait gets the full timeout
                     raise redis.exceptions.ConnectionError(
-                        "stopped waiting for the task's result (the task is not cancelled):"
-                        f" the result store has been unreachable for {outage:.0f} s: {short_message(error)}"
+                        "cannot get the task's result: the result store has been unreachable for"
+                        f" {outage:.0f} s ({short_message(error)}). The task is not cancelled;"
+                        " call get() again when the result store is back"
                     ) from error
                 return False
             self._lost_since = None

@@ -66,9 +66,10 @@ def require_quorum_queues() -> None:
     """Raise `BadInputError` if the installed Celery cannot consume from a quorum queue."""
     if not (_DETECTS_QUORUM_QUEUES or hasattr(kombu.Connection, "qos_semantics_matches_spec")):
         raise BadInputError(
-            f"Celery {celery.__version__} with kombu {kombu.__version__} cannot use quorum queues: they"
-            " reject a global prefetch count, and clusterkit cannot stop this version from setting one",
-            next_step=f"use {describe_tested()}, if necessary with `dependency_overrides` in the inventory",
+            f"Celery {celery.__version__} with kombu {kombu.__version__} cannot consume from the"
+            " cluster's queues: it sets a global prefetch count, which quorum queues reject",
+            next_step=f"require {describe_tested()} in your app; if a dependency pins another version,"
+            " override it with `dependency_overrides` in the inventory",
         )
 
 

@@ -52,8 +52,8 @@ def check(choices: Mapping[str, Any], serializers: Collection[str], *, app_backe
     used: dict[str, str] = choices["serializers"]
     if "auth" in used.values():
         raise BadInputError(
-            "the app signs its messages (serializer auth), but workers must also accept unsigned JSON",
-            next_step="remove setup_security() from the app; the broker authenticates every producer",
+            "the app signs its messages (serializer auth), which clusterkit does not support",
+            next_step="remove setup_security() from the app; the broker already authenticates every producer",
         )
     if lines := [f"{what}: {name}" for what, name in used.items() if name not in serializers]:
         names = ", ".join(sorted({*serializers, *used.values()}))
@@ -68,8 +68,9 @@ def check(choices: Mapping[str, Any], serializers: Collection[str], *, app_backe
             next_step="correct the name, or add the serializer's package to the app's dependencies",
         )
     if app_backend and choices["result_backend"] in {"", "disabled", "rpc"}:
-        found = "rpc, whose reply queues are not allowed" if choices["result_backend"] == "rpc" else "not set"
+        found = "rpc, which is not supported" if choices["result_backend"] == "rpc" else "not set"
         raise BadInputError(
             f"the inventory has `result_backend: app`, but the app's result_backend is {found}",
-            next_step="remove `result_backend: app` from the inventory, or set a backend in the app",
+            next_step="remove `result_backend: app` from the inventory, or give the app a result_backend"
+            " such as Redis or a database",
         )

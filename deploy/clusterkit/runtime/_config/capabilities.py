@@ -94,6 +94,6 @@ def parts(version: str) -> tuple[int, int, int]:
     """Parse a server or package version such as ``4.0.5-6+deb13u2``. Raise ValueError if it is invalid."""
     match = _VERSION.match(version)
     if not match:
-        raise ValueError(f"{version!r} is not a RabbitMQ version")
+        raise ValueError(f"{version!r} is not a RabbitMQ version: expected a number such as 4.0.5")
     major, minor, patch = match.groups(default="0")
     return int(major), int(minor), int(patch)

@@ -98,12 +98,12 @@ class ClusterFile:
             return cls(**known | tuples)
         except FileNotFoundError as error:
             raise NoClusterError(
-                f"cluster file {path} does not exist",
+                f"cannot read the cluster's addresses and credentials: {path} does not exist",
                 next_step="check the path, or run make cluster-up to write the file",
             ) from error
         except (ValueError, TypeError, KeyError, AttributeError) as error:
             raise BadInputError(
-                f"{path} is not a valid cluster file: {type(error).__name__}: {error}",
+                f"{path} is not a valid cluster file (connection settings): {type(error).__name__}: {error}",
                 next_step="run make cluster-up to rewrite the file",
             ) from error
 

@@ -73,8 +73,8 @@ def current() -> Profile:
         return PROFILES["default" if name == "latency" else name]
     except KeyError:
         raise BadInputError(
-            f"${PROFILE_VARIABLE} is {name!r}, which is not a profile",
-            next_step=f"use one of {', '.join(PROFILES)}",
+            f"${PROFILE_VARIABLE} is {name!r}, which is not a known queue profile",
+            next_step=f"set it to one of {', '.join(PROFILES)}",
         ) from None
 
 

@@ -139,7 +139,8 @@ def _check_bodies_run(app: Celery) -> None:
     names = [name for name, task in sorted(app.tasks.items()) if async_tasks.is_async(task)]
     if names and versions.DEGRADED:
         raise BadInputError(
-            f"these async tasks need a tested version of Celery (docs/versions.md): {', '.join(names)}",
+            "clusterkit is not tested with the app's Celery version (docs/versions.md),"
+            f" so it cannot run these async tasks: {', '.join(names)}",
             next_step=f"use {versions.describe_tested()} in the app,"
             " or rewrite these tasks as plain functions that call asyncio.run(...)",
         )

@@ -102,8 +102,8 @@ class Control(celery.app.control.Control):
             except AccessRefused as error:
                 raise NotAllowedError(
                     f"broker user {live.userid!r} may not send control commands ({command})",
-                    next_step="use operator.json, which is next to client.json; to revoke tasks, revoker.json"
-                    " is enough (docs/howto/revoke.md)",
+                    next_step="connect with the credentials file operator.json, which is next to client.json;"
+                    " to revoke tasks, revoker.json is enough (docs/howto/revoke.md)",
                 ) from error
 
     @contextlib.contextmanager

@@ -244,7 +244,7 @@ class Pipeline:
         why = f"it cannot be reached: {self._problem}" if unreachable else blocked
         raise PublishTimeoutError(
             f"the broker confirmed nothing for {self._timeout:g} s: {why};"
-            f" the {len(self.unconfirmed)} unconfirmed messages may still run",
+            f" the {len(self.unconfirmed)} unconfirmed messages may still run; resending can duplicate them",
             next_step="run make cluster-status to check for alarms and full queues",
         ) from self._problem
 

@@ -132,7 +132,7 @@ class Reader:
             if message is None:
                 raise ClusterUnreachableError(
                     f"the broker delivered {count} of {number} messages from queue {self._queue}, then none"
-                    f" for {_DELIVERY_TIMEOUT:g} s; changes made so far are kept",
+                    f" for {_DELIVERY_TIMEOUT:g} s; the command stopped partway",
                     next_step="check make cluster-status, then run the same command to resume",
                 )
             yield message
@@ -172,9 +172,8 @@ class SoleReader(Reader):
         while not self._take_turn():
             if time.monotonic() > deadline:
                 raise BadInputError(
-                    f"another command is reading {self._queue} (or Flower's Failures page is), and only one"
-                    " reader at a time can see all messages",
-                    next_step="wait for that reader to finish, then try again",
+                    f"queue {self._queue} is in use by another command or by Flower's Failures page",
+                    next_step="wait for that command to finish or the page to load, then try again",
                 )
             time.sleep(random.uniform(0.05, POLL_INTERVAL))  # noqa: S311 - jitter separates two readers
         return self
@@ -262,8 +261,8 @@ class Publisher:
         except amqp.exceptions.ChannelError as error:
             raise BadInputError(
                 f"the broker cannot route to queue {queue!r}: {error}",
-                next_step="check that make cluster-status lists the queue; make cluster-up declares"
-                " the inventory's queues",
+                next_step="run make cluster-status; if the queue is missing, check that it is in the"
+                " inventory, then run make cluster-up to declare it",
             ) from error
         except (TimeoutError, amqp.exceptions.ConnectionError) as error:
             raise PublishTimeoutError(

@@ -162,8 +162,8 @@ class Backend(EncodingBackend):
             # The tracer's own write for `task_track_started`; a running task may report STARTED too.
             if state == states.STARTED and isinstance(result, dict) and result.keys() == {"pid", "hostname"}:
                 raise Reject(
-                    "the task did not start: its soft time limit expired while the worker was writing"
-                    " the state STARTED to the result store",
+                    "the task did not start and is requeued: its soft time limit expired while the worker"
+                    " waited for the result store. If this repeats, check the result store's health",
                     requeue=True,
                 ) from error
             if state not in {states.SUCCESS, states.FAILURE, states.RETRY}:  # a progress update

@@ -81,7 +81,9 @@ def limit_waits(connection: Connection, consumer: _Consumer) -> None:
 
     def on_timeout() -> None:
         _disconnect(consumer)
-        raise RecoverableConnectionError(f"the broker has not answered for {_REPLY_TIMEOUT:g} s")
+        raise RecoverableConnectionError(
+            f"the broker has not answered for {_REPLY_TIMEOUT:g} s; reconnecting"
+        )
 
     limit_reply_wait(connection, _REPLY_TIMEOUT, on_timeout)
 

@@ -285,7 +285,7 @@ class Consumer(Lifecycle):
         if isinstance(self.event_dispatcher, GreenDispatcher):
             self.event_dispatcher.reconnect_if_stuck()
         if not connection.connected or connection.connection is not self._loop_connection:
-            raise RecoverableConnectionError("the connection that tasks arrive on was lost")
+            raise RecoverableConnectionError("the worker lost its broker connection and will reconnect")
 
     def _cancel_timed_out(self, tag: str) -> None:
         """Cancel the running tasks that exceeded RabbitMQ's consumer timeout: the broker redelivers them.

@@ -263,7 +263,7 @@ class Keeper:
         if self._is_still_blocked():
             raise BlockedError("the broker has a memory or disk alarm")
         if not self._backoff.is_over():
-            raise BlockedError("skipped the copy to celery.failed, because a recent copy timed out")
+            raise BlockedError("the broker timed out, so saving failed tasks is paused; check the broker")
         give_up_at = time.monotonic() + TIMEOUT
         for is_last in (self._connection is None, True):  # an idle connection may be dead
             try:

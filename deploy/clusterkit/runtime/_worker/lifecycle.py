@@ -245,11 +245,14 @@ class Lifecycle(BaseConsumer):
             except BaseException as error:
                 if isinstance(error, Exception) or failures.is_termination(error):
                     raise
-                raise failures.TaskExitedError(f"the task raised {safe_repr(error)}") from error
+                raise failures.TaskExitedError(
+                    f"the task raised {safe_repr(error)}, which counts as a failure;"
+                    " change the task to return, or to raise a subclass of Exception"
+                ) from error
             if type(result) in _LAZY:  # with `ignore_result`, Celery would report a success
                 raise TypeError(
-                    f"the task returned {result!r}, but Celery does not await coroutines or iterate"
-                    " generators; await a coroutine in an `async def` task, or convert a generator to a list"
+                    f"the task returned {result!r}, which Celery does not run. If it is a coroutine, make the"
+                    " task `async def` and await the coroutine. If it is a generator, return a list instead"
                 )
             return result
 
@@ -559,8 +562,8 @@ def check_immediate(message: Any, name: str) -> None:
     is_special = get("eta") or get("expires") or get("compression") or any(get("timelimit") or ())
     if is_special or get("task") != name or isinstance(message.payload, dict):
         raise ValueError(
-            "the worker's main process must decode this message: it has an ETA, an expiry, compression,"
-            " a time limit, a dict body or an unexpected task name"
+            "no action is needed: the worker decodes this message in its main process, because the message"
+            " has an ETA, an expiry, compression, a time limit, a dict body or an unexpected task name"
         )
 
 

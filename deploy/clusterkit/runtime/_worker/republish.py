@@ -56,7 +56,10 @@ class Delay:
         old = request.message.headers
         deliveries = (old.get(DELIVERIES) or 0) + (old.get("x-delivery-count") or 0)
         if deliveries > _MAX_DELIVERIES:
-            raise DeliveredTooOftenError(f"the task was redelivered {deliveries} times")
+            raise DeliveredTooOftenError(
+                f"the task was redelivered {deliveries} times, and the limit is {_MAX_DELIVERIES};"
+                " search the worker logs for its id to see why it never finished"
+            )
         if request.expires:  # return in time to report the expiry
             seconds = min(seconds, request.expires.timestamp() - time.time() + 1)
         self._boundary, self._request, self._reason = boundary, request, reason

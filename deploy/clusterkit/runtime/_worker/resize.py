@@ -72,7 +72,7 @@ def read(path: Path) -> int | Bounds:
         concurrency = json.loads(path.read_text(encoding="utf-8"))["concurrency"]
     except (OSError, ValueError, TypeError, KeyError) as error:
         raise BadInputError(
-            f"{path}: the concurrency cannot be read: {error!r}", next_step=next_step
+            f"cannot read the worker's concurrency from {path}: {error!r}", next_step=next_step
         ) from error
     if isinstance(concurrency, dict):
         return Bounds(**concurrency)

@@ -75,8 +75,8 @@ def _share(task: Any, lease: leases.Lease, result: Any) -> None:
     encoded = b"\n".join(map(str_to_bytes, dumps(result, task.app.conf.result_serializer)))
     if len(encoded) > _MAX_RESULT:
         raise ValueError(
-            f"the task's result is too large for its duplicate calls to reuse: {len(encoded):,} bytes"
-            f" (the limit is {_MAX_RESULT:,})"
+            f"the task succeeded, but its result is too large for duplicate calls to reuse: {len(encoded):,}"
+            f" bytes (the limit is {_MAX_RESULT:,}). Make the task return a smaller result"
         )
     if store := backend.store_of(task.app):
         leases.share(store.fail_fast_client, lease, encoded)

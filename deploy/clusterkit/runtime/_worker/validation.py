@@ -315,10 +315,10 @@ def check(message: Message) -> None:
     payload = message.payload
     if "task" in headers:
         if "id" not in headers:
-            raise MalformedTaskError("header id is missing from the task message")
+            raise MalformedTaskError("the task id is missing: the producer must set the message header 'id'")
         if isinstance(payload, dict):  # a hybrid of protocols 1 and 2
             if "args" not in payload:
-                raise MalformedTaskError("the task message's body is an object without args, a required key")
+                raise MalformedTaskError("the message body has no 'args' key: the producer must send one")
             _check_protocol_1(payload)
         else:
             _check_protocol_2(payload)
@@ -378,7 +378,9 @@ def _simplify(fields: dict[str, Any]) -> None:
 
 def _check_protocol_2(body: Any) -> None:
     if not isinstance(body, (list, tuple)) or len(body) != BODY_PARTS:
-        raise MalformedTaskError(f"the body must be [args, kwargs, embed], not {_kind(body)}")
+        raise MalformedTaskError(
+            f"the producer must send [args, kwargs, embed] as the body, not {_kind(body)}"
+        )
     args, kwargs, embed = body
     _raise_for("", _first_problem(_PARTS, {"args": args, "kwargs": kwargs, "embed": embed}))
     _raise_for("in the third part of the body,", _first_problem(_EMBED, embed or {}))

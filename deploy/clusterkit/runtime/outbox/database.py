@@ -83,7 +83,8 @@ def find(location: str) -> Any:
     if not hasattr(found, "begin") or hasattr(found, "sync_engine"):
         raise BadInputError(
             f"{location!r} is a {type(found).__name__}, and the outbox needs an engine",
-            next_step="name an engine from sqlalchemy.create_engine(); async engines are not supported",
+            next_step="set `outbox` in the inventory to an engine from sqlalchemy.create_engine();"
+            " async engines are not supported",
         )
     return found
 

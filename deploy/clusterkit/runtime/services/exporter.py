@@ -73,7 +73,8 @@ class Broker:
             response = connection.getresponse()
             if response.status not in (HTTPStatus.OK, *accepted):
                 raise HTTPException(
-                    f"RabbitMQ's HTTP API answered GET {path} with {response.status} {response.reason}"
+                    f"RabbitMQ's HTTP API answered GET {path} with {response.status} {response.reason};"
+                    f" see the RabbitMQ log on {self._host} for the cause"
                 )
             found: list[dict[str, Any]] = json.load(response)
         return found

@@ -230,8 +230,9 @@ def retry(app: Celery, file: ClusterFile, source: Source, name: str, sent: str) 
             # Flower does not know the release's tasks. A worker dead-letters an unknown one.
             if reason := Destination({dead.task}, file.queues).skip_reason(dead):
                 raise BadInputError(
-                    f"cannot retry {name!r}: {reason}",
-                    next_step="use make failed-retry for a failed task, or make dlq-replay for a dead letter",
+                    f"this page cannot retry {source.noun} {name!r}: {reason}",
+                    next_step="use the command line, which accepts TO=QUEUE and FORCE=yes: make failed-retry"
+                    " for a failed task, or make dlq-replay for a dead letter",
                 )
             is_sent |= results.resend(dead, dead.queue, publisher, reader)
     return is_sent

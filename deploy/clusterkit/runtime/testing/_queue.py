@@ -183,8 +183,9 @@ class TaskQueue:
             _deliver(self._waiting.pop(next(iter(self._waiting))), propagate=propagate)
         if self._waiting:
             raise AssertionError(
-                f"the tasks have sent more than {limit} further tasks; next: {next(iter(self._waiting))}\n"
-                "If no task retries or sends itself forever, pass a higher limit= to drain()."
+                f"drain() gave up: the tasks have sent more than {limit} further tasks;"
+                f" next: {next(iter(self._waiting))}\n"
+                "Look for a task that retries or sends itself forever, or pass a higher limit= to drain()."
             )
 
     def _send(self, signature: Signature) -> Message:

@@ -72,7 +72,7 @@ def test_refuses_arguments_that_are_not_a_json_list(text: str) -> None:
     ["clusterkit.comparison.calls", "nowhere:function", "clusterkit.comparison.calls:nothing", "a b:c"],
 )
 def test_refuses_a_function_that_cannot_be_imported(name: str) -> None:
-    with pytest.raises(BadInputError, match=r"module:function|cannot be used"):
+    with pytest.raises(BadInputError, match=r"module:function|cannot import the function"):
         workloads.own(name, "[]", None)
 
 

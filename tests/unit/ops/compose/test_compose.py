@@ -318,7 +318,7 @@ def test_images_use_the_debian_release_of_the_existing_data(
 def test_rejects_debian_release_that_differs_from_the_data(
     data: str, requested: ComposeRelease, project_with_data: Callable[[str], compose._Compose]
 ) -> None:
-    with pytest.raises(PreflightError, match=f"the servers of {requested} may not read it") as caught:
+    with pytest.raises(PreflightError, match=f"the server versions in {requested} may not read it") as caught:
         project_with_data(data).release(requested)
     assert "make compose-down VOLUMES=1" in str(caught.value.next_step)
 

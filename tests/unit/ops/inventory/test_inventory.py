@@ -499,7 +499,7 @@ MISTAKES = {
     "a misspelt part of a git URL": (
         {"app_source": "app_source: git+https://git.example/app#subdir=jobs"},
         (
-            "7: app_source: 'git+https://git.example/app#subdir=jobs': unknown 'subdir' after #."
+            "7: app_source: 'git+https://git.example/app#subdir=jobs': unknown option 'subdir' after #."
             " Did you mean 'subdirectory'?"
         ),
     ),
@@ -1158,7 +1158,12 @@ HOSTS_MISTAKES = {
     ),
     "a range backwards": (
         ("monitors: {hosts: {h1: }}", "monitors: {hosts: {'h[3:1]': }}"),
-        [("hosts.yml:5: monitors.hosts.h[3:1]: expands to 0 hosts: use an ascending range such as h[1:3]")],
+        [
+            (
+                "hosts.yml:5: monitors.hosts.h[3:1]: expands to 0 hosts:"
+                " use an ascending range of 1 to 1000 hosts, like h[1:3]"
+            )
+        ],
     ),
     "a range of letters": (
         ("monitors: {hosts: {h1: }}", "monitors: {hosts: {'h[a:c]': }}"),

@@ -139,7 +139,7 @@ def test_missing_data_keeps_clients_blocked_and_prevents_restarts(
     with pytest.raises(ClusterUnhealthyError, match=r"(?s)still blocked.*user worker"):
         broker_full_stop.upgrade(cluster, WANTED, QUIET, gate_timeout=9)
     assert "broker_open" not in handed.names
-    with pytest.raises(PreflightError, match="being upgraded"):
+    with pytest.raises(PreflightError, match="unfinished RabbitMQ upgrade"):
         brokers.restart(cluster, "", QUIET)
     left = BrokerUpgrade.load(cluster)
     assert left

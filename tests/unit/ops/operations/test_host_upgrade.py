@@ -241,7 +241,9 @@ def test_requires_the_running_release_for_the_new_python(
     prepare.running_release(five, targets, Progress("", [], QUIET))
     built["shop"] = "r2"
     with pytest.raises(
-        ReleaseError, match=r"cannot rebuild the running release r1 for Python 3\.14: shop has changed"
+        ReleaseError,
+        match=r"running release r1 must be rebuilt for the hosts' Python 3\.14,"
+        " but its source shop has changed",
     ):
         prepare.running_release(five, targets, Progress("", [], QUIET))
     kept = five.state_dir / "builds" / "r1-cp314-x86_64.tar"

@@ -30,5 +30,7 @@ def test_export_rejects_a_producer_that_is_not_deployed(inventory: Inventory, tm
     inventory.settings(producers="producers: [{name: web}]")
     with pytest.raises(ClusterUnreachableError, match="producer 'web' cannot connect") as refused:
         producers.export(inventory.load(), "web", tmp_path / "out")
-    assert refused.value.next_step == "make cluster-up CLUSTER=test"
+    assert refused.value.next_step == (
+        "if the producer is new or the cluster is stopped, run make cluster-up CLUSTER=test"
+    )
     assert not (tmp_path / "out").exists()

@@ -18,7 +18,7 @@ from clusterkit.runtime.errors import BadInputError
         ("cpuu", "Did you mean 'cpu'", ""),
         ("io", "the threads pool, which cannot be resized", "then run make cluster-up CLUSTER=test"),
         ("one", "the solo pool, which cannot be resized", "add hosts or nodes"),
-        ("own", "sets its own concurrency, between 2 and 16", "change min and max"),
+        ("own", "autoscales its concurrency between 2 and 16", "change min and max"),
     ],
 )
 def test_rejects_a_node_that_cannot_be_resized_without_changes(

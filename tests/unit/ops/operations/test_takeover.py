@@ -43,7 +43,7 @@ def test_needs_a_vault_password_but_not_the_old_one(
     monkeypatch.setenv(PASSWORD_VARIABLE, "a new password")
     operation.check(cluster)
     monkeypatch.delenv(PASSWORD_VARIABLE)
-    with pytest.raises(PreflightError, match="choose a vault password"):
+    with pytest.raises(PreflightError, match="no Ansible Vault password is set"):
         operation.check(cluster)
 
 

@@ -126,7 +126,8 @@ def test_drop_names_its_file_after_losing_the_connection(
     path = tmp_path / "dropped"
     dead.queued = [dead_letter(number) for number in range(1, 6)]
     dead.before = lose
-    with pytest.raises(ClusterUnreachableError, match=f"is down; {path} has up to 2 messages") as error:
+    expected = f"is down; the command stopped after dropping at most 2 messages.* saved in {path};"
+    with pytest.raises(ClusterUnreachableError, match=expected) as error:
         drop(cluster, dead, path)
     assert error.value.next_step == "check it"
     assert tags(dead.queued) == [1, 2, 3, 4, 5], "unsynced messages stay in the queue"

@@ -403,7 +403,7 @@ def swap_keys(content: dict[str, Any]) -> None:
             lambda content: content["hosts"]["h1"].update(certificate="-----BEGIN CERTIFICATE-----"),
             "certificate or key of h1 cannot be read",
         ),
-        (lambda content: content.update(hosts=[]), "hosts is not a mapping"),
+        (lambda content: content.update(hosts=[]), "`hosts` entry is not a mapping"),
         (lambda content: content.update(step="trust"), "`step` is invalid, or does not match the stored CAs"),
         (lambda content: content.update(step="later"), "`step` is invalid, or does not match the stored CAs"),
         (lambda content: content.clear(), "it is empty"),

@@ -38,7 +38,7 @@ def test_refuses_a_celery_that_cannot_turn_off_the_global_prefetch_count() -> No
         "del kombu.Connection.qos_semantics_matches_spec\n"
         "del celery.app.defaults.DEFAULTS['worker_detect_quorum_queues']"
     )
-    assert "cannot use quorum queues: they reject a global prefetch count" in done.stderr
+    assert "cluster's queues: it sets a global prefetch count, which quorum queues reject" in done.stderr
 
 
 def test_documentation_explains_each_suspended_guarantee() -> None:

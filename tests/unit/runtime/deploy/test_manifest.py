@@ -306,7 +306,7 @@ def test_an_async_call_method_is_refused(app: Celery) -> None:
 def test_async_tasks_are_refused_in_degraded_mode(app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
     app.task(name="waits", shared=False)(fetch)
     monkeypatch.setattr("clusterkit.runtime._compat.versions.DEGRADED", True)
-    with pytest.raises(BadInputError, match=r"need a tested version of Celery.*: waits"):
+    with pytest.raises(BadInputError, match=r"not tested with the app's Celery version.*: waits"):
         manifest(app)
 
 

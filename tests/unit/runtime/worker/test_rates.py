@@ -123,4 +123,5 @@ def test_gives_up_on_a_rate_limited_task_after_too_many_redeliveries() -> None:
     rate.schedule.starts = [time.time()]
     request = Request(**{task_keys.DELIVERIES: 20, "x-delivery-count": 1})
     limiter.submit(request, rate)
-    assert settled == [(request, "the task was redelivered 21 times")]
+    advice = "search the worker logs for its id to see why it never finished"
+    assert settled == [(request, f"the task was redelivered 21 times, and the limit is 20; {advice}")]

@@ -177,7 +177,7 @@ def test_the_body_cannot_override_fields_that_the_worker_sets(name: str) -> None
         (message([[], {}, "embed"], **HEADERS), "embed must be an object"),
         (message([[], {}, {}], task="shop.ping"), "id is missing"),
         (message({"task": "shop.ping"}), "id is missing"),
-        (message({"kwargs": {}}, **HEADERS), "an object without args"),
+        (message({"kwargs": {}}, **HEADERS), "body has no 'args' key"),
         (message({"args": None}, **HEADERS), "args must be a list"),
         (message({"args": [], "kwargs": []}, **HEADERS), "kwargs must be an object"),
         (message({**HEADERS, "args": {"a": 1}}), "args must be a list"),

@@ -84,7 +84,7 @@ def _check_git_url(value: str) -> None:
     if not _GIT_URL.fullmatch(value):
         raise ValueError(f"invalid git URL {value!r}: use git+https://server/project@tag (or git+ssh)")
     for key in parse_qs(url.fragment, keep_blank_values=True).keys() - _GIT_KEYS:
-        raise ValueError(f"{value!r}: unknown {key!r} after #. {did_you_mean(key, _GIT_KEYS)}")
+        raise ValueError(f"{value!r}: unknown option {key!r} after #. {did_you_mean(key, _GIT_KEYS)}")
 
 
 AppLocation = Annotated[str, BeforeValidator(joined), AfterValidator(checked_source)]

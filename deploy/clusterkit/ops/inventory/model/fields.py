@@ -89,7 +89,8 @@ def _kit_version(value: Any) -> str:
 
 def _outbox(value: str) -> str:
     if value and not _OUTBOX.fullmatch(value):
-        hint = "Did you mean 'django'?" if value.lower() == "django" else "Use django or module:engine"
+        forms = "Use django, or the import path of a SQLAlchemy engine, such as myapp.database:engine"
+        hint = "Did you mean 'django'?" if value.lower() == "django" else forms
         raise ValueError(f"invalid outbox database {value!r}. {hint}")
     return value
 
