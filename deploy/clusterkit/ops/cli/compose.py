@@ -144,7 +144,7 @@ def _load(name: str) -> Cluster:
         raise BadInputError(
             f"cluster {cluster.name!r} is not a Compose project: its service_backend is"
             f" {cluster.service_backend}",
-            next_step=f"use the `cluster` commands instead, such as make cluster-up CLUSTER={name}",
+            next_step=f"make cluster-up CLUSTER={name}",
         )
     print_warnings(cluster)
     return cluster

@@ -156,7 +156,7 @@ def _verify_results(trial: _Trial, plain: _Trial) -> None:
     try:
         trial.digests = trial.child.request("digests", _TIMEOUT)["digests"]
     except ChildError as error:
-        trial.problem = f"a result is not JSON: {error}"
+        trial.problem = f"cannot compare the results as JSON: {error}"
         return
     if len(trial.digests) != len(plain.digests):
         trial.problem = f"{len(trial.digests)} results, not the plain loop's {len(plain.digests)}"

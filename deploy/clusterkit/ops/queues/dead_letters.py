@@ -135,11 +135,10 @@ def replay(
     skipped unless ``to`` is set.
 
     Raises:
-        BadInputError: ``to`` is an internal queue.
+        BadInputError: the target queue is internal or missing.
         UnknownTaskError: all matching messages were skipped.
-        ClusterUnreachableError, PublishTimeoutError, BadInputError, InterruptedByUserError: the connection
-            was lost, a queue is full or missing, publishers are blocked, another command is reading, or
-            Ctrl-C was pressed. The remaining messages stay in the dead-letter queue.
+        ClusterkitError: the replay stopped early, for example because the connection was lost or the target
+            queue is full. The remaining messages stay in the dead-letter queue.
     """
     check_destination(cluster, to)
     file = _file(cluster)

@@ -91,7 +91,7 @@ def test_refuses_deployments_while_unfinished(cluster: Cluster) -> None:
 
 def test_refuses_to_run_in_a_ci_job(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GITHUB_ACTIONS", "true")
-    with pytest.raises(PreflightError, match="this CI job"):
+    with pytest.raises(PreflightError, match="a CI job cannot replace"):
         operation.check(cluster)
 
 
