@@ -105,6 +105,8 @@ def connect(
         UnknownTaskError: The deployed release has none of the tasks of `app`.
         ClusterUnreachableError: The broker or the result store did not respond.
     """
+    if isinstance(app, str):
+        raise TypeError(f"connect() takes a Celery app first; did you mean connect(cluster={app!r})?")
     named = path or (None if cluster else os.environ.get(CONFIG_VARIABLE))
     file = ClusterFile.load(named or find_file(cluster or os.environ.get("CLUSTER") or DEFAULT_CLUSTER))
     if app:

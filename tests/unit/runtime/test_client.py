@@ -198,3 +198,8 @@ def test_find_file_accepts_group_write_only_for_the_owners_private_group(checkou
     os.chown(checkout / ".cluster", -1, grp.getgrnam("users").gr_gid)
     with pytest.raises(NoClusterError, match="writable by other users"):
         client.find_file("unit")
+
+
+def test_connect_explains_a_cluster_name_that_was_passed_as_the_app() -> None:
+    with pytest.raises(TypeError, match=r"did you mean connect\(cluster='local'\)"):
+        client.connect("local")
