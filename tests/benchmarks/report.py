@@ -28,14 +28,13 @@ def number(value: float) -> str:
 
 def columns(table: Table) -> dict[str, Callable[[Row], str]]:
     """Map each column heading to the function that formats its cell."""
-    reference = table.rows[0].name.partition(",")[0]
     found: dict[str, Callable[[Row], str]] = {table.unit: lambda row: number(row.value)}
     if any(row.samples > 1 for row in table.rows):
         found["lowest to highest"] = lambda row: f"{number(row.lowest)} to {number(row.highest)}"
     if any(row.ratio is not None for row in table.rows):
-        found[f"{reference} / this"] = lambda row: "" if row.ratio is None else f"{row.ratio:.2f}"
-    found["CPU us"] = lambda row: number(row.cpu) if row.cpu else "-"
-    found["broker us"] = lambda row: number(row.broker)
+        found["first row / this row"] = lambda row: "" if row.ratio is None else f"{row.ratio:.2f}"
+    found[f"CPU µs {table.cpu_of}"] = lambda row: number(row.cpu) if row.cpu else "-"
+    found[f"broker CPU µs {table.cpu_of}"] = lambda row: number(row.broker)
     for group, names in _groups(table.rows[0].metrics).items():
         found[group] = _group(names)
     return found
@@ -64,7 +63,7 @@ def _metric(value: float) -> str:
 def terminal(table: Table) -> RichTable:
     """Return the table for printing in a terminal."""
     shown = columns(table)
-    found = new_table(f"{table.title}, medians of {_repeats(table)}", "system", *shown, right=tuple(shown))
+    found = new_table(f"{table.title}, {_repeats(table)}", "system", *shown, right=tuple(shown))
     for row in table.rows:
         found.add_row(row.name, *(cell(row) for cell in shown.values()))
     return found
@@ -90,7 +89,7 @@ def markdown(table: Table, picture: str) -> str:
             for row in table.rows
         ),
         "",
-        f"Medians of {_repeats(table)}; measured in {table.seconds:.0f} s. {' '.join(table.notes)}",
+        f"{_repeats(table).capitalize()}; the benchmark took {table.seconds:.0f} s. {' '.join(table.notes)}",
     ]
     return "\n".join(lines)
 
@@ -98,7 +97,9 @@ def markdown(table: Table, picture: str) -> str:
 def _repeats(table: Table) -> str:
     runs = min(row.samples for row in table.rows)
     what = "run" if all(row.ratio is None for row in table.rows) else "pair of runs"
-    return f"{runs} {what if runs == 1 else what.replace('pair', 'pairs')}"
+    if (runs, what) == (1, "run"):
+        return "each row is a single run"
+    return f"medians of {runs} {what if runs == 1 else what.replace('pair', 'pairs')}"
 
 
 def svg(table: Table) -> str:

@@ -83,7 +83,7 @@ class Table:
     logarithmic: bool = False
     """Whether the chart of the main value uses a logarithmic scale."""
     cpu_of: str = "per task"
-    """The denominator of the CPU time, for the chart's label."""
+    """The denominator of the CPU time, for column headings and the chart's label."""
 
     def to_json(self) -> dict[str, Any]:
         """Return the table as JSON-serialisable values."""

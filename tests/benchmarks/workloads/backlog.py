@@ -53,8 +53,9 @@ WORKLOAD = Series(
     notes=(
         "One worker node with default settings and one process per core.",
         (
-            "Head is the second 10 % of the tasks and tail the last 10 %. Memory is the peak of a sample"
-            " taken after every 10 %."
+            "`head` is the rate while the queue is nearly full, over the 10 % of the tasks that follow the"
+            " warm-up. `tail` is the rate over the last 10 %. Memory use is read after every 10 % of the"
+            " tasks, and the MiB columns show the highest reading."
         ),
         *drain.COUNTED,
     ),

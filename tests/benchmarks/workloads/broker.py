@@ -34,7 +34,7 @@ def _measure(system: System, scene: Scene, quick: bool) -> Sample:
 WORKLOAD = Workload(
     name="broker",
     title="Broker CPU time per message",
-    unit="us",
+    unit="total broker CPU µs",
     contenders=tuple(
         Contender(name, lacks, functools.partial(_measure, systems.raw(name, way)))
         for name, way, lacks in (

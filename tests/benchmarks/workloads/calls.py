@@ -77,8 +77,14 @@ WORKLOAD = Workload(
         *as_written(),
     ),
     notes=(
-        f"{_CHUNK:,} calls per message or job, one worker process per core.",
-        f"Without a chunksize, clusterkit runs {_COUNT:,} calls and the standard library {_FEW:,}.",
+        (
+            f"Each system has one worker process per core. Calls are submitted in chunks of {_CHUNK:,}"
+            " (`chunksize`), except in the `no chunksize` rows."
+        ),
+        (
+            "Without a chunksize, `ProcessPoolExecutor` sends each call separately and is slow, so that"
+            f" row is measured with {_FEW:,} calls instead of {_COUNT:,}."
+        ),
         *NOTES,
     ),
 )

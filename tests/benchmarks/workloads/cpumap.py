@@ -19,5 +19,8 @@ WORKLOAD = Workload(
     title=f"Map of {cpu.COUNT} calls that compute for 10 ms",
     unit="calls/s",
     contenders=calls.contenders(lambda name: lambda scene, quick: _measured(name, scene, quick)),
-    notes=(f"{_CHUNK} calls per message or job, one worker process per core.", *calls.NOTES),
+    notes=(
+        f"Each system has one worker process per core. Calls are submitted in chunks of {_CHUNK}.",
+        *calls.NOTES,
+    ),
 )

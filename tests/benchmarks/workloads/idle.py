@@ -124,13 +124,14 @@ _QUICK: Final = (*CROWDS[:2], Crowd(KIT, 40, simulated=True), Crowd(DEFAULT, 40,
 
 _NOTES: Final = (
     (
-        "Each node has one process and consumes one queue. One more connection consumes all events, like"
-        " Flower."
+        "Each worker node has one pool process and listens on one empty queue. A separate client"
+        " receives all Celery events, as Flower would."
     ),
-    "Messages/s is the total published and delivered. CPU times are per node and second.",
+    "`messages/s` is the sum of `published/s` and `delivered/s`.",
     (
-        "Simulated nodes share one process. They use the real libraries for connections, consumers, control"
-        " queues and heartbeats, but discard what they receive. Their CPU time is not measured."
+        "In the `simulated` rows, a single process imitates all the nodes: it opens real connections,"
+        " consumers and control queues and sends heartbeats, but discards the messages that it"
+        " receives. That process's CPU time is not measured."
     ),
 )
 WORKLOAD: Final = Series(
@@ -141,5 +142,5 @@ WORKLOAD: Final = Series(
     least=tuple(crowd.contender for crowd in _QUICK),
     notes=_NOTES,
     logarithmic=True,
-    cpu_of="per node and second",
+    cpu_of="per node per second",
 )

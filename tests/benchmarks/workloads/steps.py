@@ -64,18 +64,22 @@ _CONTENDERS = tuple(
 WORKLOAD = Series(
     name="steps",
     title="CPU time per task, by step",
-    unit="us",
+    unit="total worker CPU µs",
     contenders=_CONTENDERS,
     least=_CONTENDERS,
     notes=(
         (
-            "CPU microseconds per task for one node with default settings: in total, in the main process,"
-            " and by step. The sampling profiler itself slows the node down."
+            "All values are CPU microseconds per task. One worker node with default settings runs under a"
+            " sampling profiler, which slows it down. `main process` is the part of the total that is not"
+            " spent in child processes."
         ),
         (
-            "read: frames and headers. check: validating the message and decoding its arguments. request:"
-            " Celery's bookkeeping in the main process. pool: the round trip to a process or greenlet."
-            " tracer: Celery's wrapper around the task. loop: polling, timers and everything else."
+            "The steps are `read` (parsing AMQP frames and headers), `check` (validating the message and"
+            " decoding its arguments), `request` (Celery's bookkeeping in the main process), `pool`"
+            " (passing the task to a process or greenlet and getting the reply), `tracer` (Celery's wrapper"
+            " around the task), `task` (the task's own code), `result` (storing the result), `events`"
+            " (sending task events), `log` (logging), `acks` (acknowledging the message) and `loop`"
+            " (polling, timers and everything else)."
         ),
     ),
 )

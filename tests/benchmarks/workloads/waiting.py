@@ -38,9 +38,10 @@ WORKLOAD = Workload(
             " lines), sends no task events, and prefetches two messages per slot, as dramatiq does."
         ),
         (
-            "With gevent, Celery 5.7 polls its event connection for up to 0.1 s after each message, so it"
-            f" gets {_FEW} tasks and the others {_MANY:,}. `Celery, no heartbeat` avoids that connection"
-            " with `--without-gossip --without-mingle --without-heartbeat`."
+            "With gevent, Celery 5.7 is slow because it polls its broker connection for events for up to"
+            f" 0.1 s after each message. To keep the run short, the `Celery` row is measured with {_FEW}"
+            f" tasks, and the other rows with {_MANY:,}. `Celery, no heartbeat` avoids the polling with"
+            " `--without-gossip --without-mingle --without-heartbeat`."
         ),
         *drain.COUNTED,
     ),

@@ -26,6 +26,7 @@ def test_markdown_has_a_line_for_each_system_with_its_ratio_and_guarantees() -> 
     text = report.markdown(table(), "images/x.svg")
     assert "| a <peer> | 1,500 | 2.00 | 80.0 | 10.0 | early |" in text
     assert "| kit | 3,000 |" in text
+    assert "| first row / this row | CPU µs per task | broker CPU µs per task |" in text
     assert "![Drain: a bar for each system](images/x.svg)" in text
 
 
@@ -70,8 +71,8 @@ def test_shows_range_only_for_several_runs() -> None:
 
 def test_systems_without_pairs_have_no_ratio() -> None:
     alone = replace(table(), rows=(row("kit", [Sample(1, 2, 3)]),))
-    assert "kit / this" not in report.columns(alone)
-    assert "Medians of 1 run;" in report.markdown(alone, "x.svg")
+    assert "first row / this row" not in report.columns(alone)
+    assert "Each row is a single run;" in report.markdown(alone, "x.svg")
 
 
 def test_replaces_only_the_text_between_markers() -> None:

@@ -26,7 +26,10 @@ if TYPE_CHECKING:
 
 @contextlib.contextmanager
 def plain(function: str, at_once: int, _: dict[str, Any]) -> Iterator[Map]:  # noqa: ARG001 - one at a time
-    """Yield a function that takes a list of argument lists and calls `function` with each, in a loop."""
+    """Yield a map-like function that runs `function` ("module:name") on many inputs, one after another.
+
+    This is the benchmark's baseline without concurrency, so `at_once` (the pool size) is ignored.
+    """
     found = comparison.resolve(function)
     yield lambda calls: [found(*arguments) for arguments in calls]
 

@@ -163,7 +163,8 @@ def running_release(cluster: Cluster, targets: set[release.Target], progress: Pr
         pythons = ", ".join(sorted({target.python for target in targets}))
         raise ReleaseError(
             f"the running release {current.id} must be rebuilt for the hosts' Python {pythons},"
-            f" but its source {current.source} has changed or is not the inventory's app_source",
+            f" but its source {current.source} has changed or is not the inventory's app_source,"
+            f" so the rebuild produced a different release ({built.id}) from the one that the hosts run",
             next_step=f"deploy the current source with {cluster.make('cluster-release')},"
             " then repeat this command",
         )

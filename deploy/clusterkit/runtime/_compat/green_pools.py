@@ -127,4 +127,8 @@ def patch_subprocess_fork() -> None:
 def _raise_in_child(parent: int) -> None:
     if os.getpid() != parent:
         sys.unraisablehook = lambda _: None  # Python would print the error, which is expected
-        raise RuntimeError("a forked subprocess must not switch greenlets: it would run the worker's tasks")
+        raise RuntimeError(
+            "an os.register_at_fork hook blocked in a new subprocess and was interrupted, because gevent"
+            " would otherwise run the worker's tasks in that subprocess. The subprocess still starts;"
+            " to avoid this error, remove blocking calls from the after_in_child hook"
+        )

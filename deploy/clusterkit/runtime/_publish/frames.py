@@ -57,7 +57,10 @@ class Captured:
     args_body: Any
 
     def to_message(self, number: int) -> Message:
-        """Encode this message for bulk publishing. ``number`` is the caller's index for the message."""
+        """Return this task message with its AMQP properties and body encoded as bytes, ready to publish.
+
+        ``number`` is the task's position in a bulk submission. It identifies the task if publishing fails.
+        """
         return Message(
             number,
             self.content.properties["correlation_id"],

@@ -45,7 +45,11 @@ class _Consumer(Connected, PoolOwner, Settling, Protocol):
 
 
 class ErrorBoundary:
-    """Passes the requests of ``consumer`` to its pool, and rejects a message if handling it raises."""
+    """Keeps an unexpected error in the worker's handling of one task from stopping the whole worker.
+
+    It wraps the calls that pass tasks from Celery's ``consumer`` to the pool. If such a call raises, only
+    that task's message is requeued or dead-lettered. Broker connection errors still propagate.
+    """
 
     def __init__(self, consumer: _Consumer, rejections: Recorder) -> None:
         self._consumer, self._rejections = consumer, rejections

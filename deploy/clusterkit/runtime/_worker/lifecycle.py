@@ -410,7 +410,11 @@ def is_stopping() -> bool:
 
 
 class Shared(NamedTuple):
-    """The worker settings that a pool process needs to parse a batch of messages and build their events."""
+    """Settings that the worker's main process sends to a pool process with each batch of task messages.
+
+    Short tasks go to the pool several at a time, still encoded. The pool process uses these settings to
+    decode the messages and to build Celery's monitoring events, such as ``task-succeeded``.
+    """
 
     accept: Collection[str] | None
     with_events: Collection[str]
