@@ -89,7 +89,8 @@ def suite(tmp_path_factory: pytest.TempPathFactory, scratch_store_port: int) -> 
     fetch = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--no-binary=:all:", wanted]
     subprocess.run(fetch, cwd=folder, check=True)
     with tarfile.open(next(folder.glob("celery-*.tar.gz"))) as archive:
-        archive.extractall(folder, filter="data")
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
+        archive.extractall(folder)  # noqa: S202 - filtered above
     source = next(path for path in folder.iterdir() if path.is_dir())
     shutil.copytree(PROJECT, folder / "app")
     others = shutil.ignore_patterns("unit", "smoke")

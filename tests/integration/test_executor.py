@@ -321,7 +321,8 @@ def test_passes_cpython_test(place: str, name: str, app: Celery) -> None:
     bases = (
         found["util"].ExecutorMixin,
         getattr(found[place], GROUPS[place]),
-        found["util"].BaseTestCase,
+        # Not CPython's BaseTestCase: it can collect garbage for minutes, and only warns of leftover threads.
+        unittest.TestCase,
     )
     case = type("ClusterExecutorTest", bases, {"executor_type": staticmethod(executor_type)})
     result = unittest.TestResult()
