@@ -90,7 +90,7 @@ def suite(tmp_path_factory: pytest.TempPathFactory, scratch_store_port: int) -> 
     subprocess.run(fetch, cwd=folder, check=True)
     with tarfile.open(next(folder.glob("celery-*.tar.gz"))) as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
-        archive.extractall(folder)  # noqa: S202 - filtered above
+        archive.extractall(folder)  # noqa: S202 - Celery's sdist; unfiltered before 3.11.4
     source = next(path for path in folder.iterdir() if path.is_dir())
     shutil.copytree(PROJECT, folder / "app")
     others = shutil.ignore_patterns("unit", "smoke")

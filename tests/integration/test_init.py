@@ -93,7 +93,7 @@ def test_deploys_celerys_django_example(tool: Path, tmp_path: Path) -> None:
     with tarfile.open(tmp_path / f"{name}.tar.gz") as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
         members = [one for one in archive if "/examples/django/" in one.name]
-        archive.extractall(tmp_path, members)  # noqa: S202 - filtered above
+        archive.extractall(tmp_path, members)  # noqa: S202 - Celery's sdist; unfiltered before 3.11.4
     project = Project(tool, tmp_path / name / "examples/django")
 
     assert "clusterkit init" in project.run("cluster", "up", code=13)
