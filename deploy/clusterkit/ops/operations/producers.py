@@ -7,6 +7,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from amqp.exceptions import AccessRefused
+
 from clusterkit.ops.build import release
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import addresses, cluster_files, plain_celery, producer_guide
@@ -20,7 +22,7 @@ from clusterkit.ops.state.vault import write_private
 from clusterkit.runtime import client
 from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._util.suggest import did_you_mean
-from clusterkit.runtime.errors import BadInputError, ClusterkitError, ClusterUnreachableError
+from clusterkit.runtime.errors import BadInputError, ClusterkitError, ClusterUnreachableError, NoClusterError
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -49,9 +51,13 @@ def export(cluster: Cluster, name: str, folder: Path) -> list[Path]:
     try:
         client.connect(path=path)
     except ClusterkitError as error:
+        next_step = error.next_step
+        # These errors advise a producer's program: to check a path, or to run this very export.
+        if isinstance(error, NoClusterError) or isinstance(error.__cause__, AccessRefused):
+            next_step = f"deploy the producer's credentials with {cluster.make('cluster-up')}"
         raise ClusterUnreachableError(
             f"nothing was exported: producer {name!r} cannot connect to cluster {cluster.name!r}: {error}",
-            next_step=f"if the producer is new or the cluster is stopped, run {cluster.make('cluster-up')}",
+            next_step=next_step,
         ) from error
     file = ClusterFile.load(path)
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)

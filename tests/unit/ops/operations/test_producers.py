@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
+from unittest.mock import Mock
 
 import pytest
+from amqp.exceptions import AccessRefused
 
 from clusterkit.ops.operations import producers
+from clusterkit.runtime import client
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 
 if TYPE_CHECKING:
@@ -30,7 +33,23 @@ def test_export_rejects_a_producer_that_is_not_deployed(inventory: Inventory, tm
     inventory.settings(producers="producers: [{name: web}]")
     with pytest.raises(ClusterUnreachableError, match="producer 'web' cannot connect") as refused:
         producers.export(inventory.load(), "web", tmp_path / "out")
-    assert refused.value.next_step == (
-        "if the producer is new or the cluster is stopped, run make cluster-up CLUSTER=test"
-    )
+    assert refused.value.next_step == "deploy the producer's credentials with make cluster-up CLUSTER=test"
     assert not (tmp_path / "out").exists()
+
+
+@pytest.mark.parametrize(
+    ("cause", "inner", "shown"),
+    [
+        (TimeoutError(), "make cluster-status", "make cluster-status"),
+        (AccessRefused(), "run make producer-export", "make cluster-up CLUSTER=test"),
+    ],
+)
+def test_export_keeps_the_next_step_of_a_connection_error_unless_it_is_to_export(
+    cause: Exception, inner: str, shown: str, inventory: Inventory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    error = ClusterUnreachableError("no connection", next_step=inner)
+    error.__cause__ = cause
+    monkeypatch.setattr(client, "connect", Mock(side_effect=error))
+    with pytest.raises(ClusterUnreachableError, match=r"nothing was exported: .*no connection") as refused:
+        producers.export(inventory.load(), "client", inventory.root / "out")
+    assert refused.value.next_step.endswith(shown)
