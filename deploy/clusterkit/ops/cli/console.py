@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import sys
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import typer
@@ -12,10 +13,13 @@ from rich.console import Console
 from rich.markup import escape
 
 from clusterkit.ops.common import hints
+from clusterkit.ops.common.progress import Progress
 from clusterkit.runtime import errors
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, InterruptedByUserError
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
     from rich.text import Text
 
     from clusterkit.ops.inventory.model import Cluster
@@ -80,6 +84,14 @@ def print_warnings(cluster: Cluster) -> None:
     """Print the inventory's warnings to standard error."""
     for warning in cluster.warnings:
         stderr.print(f"[yellow]warning[/] {escape(str(warning))}", highlight=False, soft_wrap=True)
+
+
+@contextmanager
+def single_phase(title: str, phase: str) -> Iterator[Callable[[str], None]]:
+    """Show the progress of a command with one phase. Yield a function that sets the current activity."""
+    with Progress(title, [phase], stderr) as progress:
+        progress.start(phase)
+        yield progress.doing
 
 
 def confirm(question: str, refusal: BadInputError, declined: str) -> None:

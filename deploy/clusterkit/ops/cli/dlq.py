@@ -11,9 +11,8 @@ import typer
 from rich.table import Table
 from rich.text import Text
 
-from clusterkit.ops.cli.console import confirm, print_json, print_line, stderr, stdout
+from clusterkit.ops.cli.console import confirm, print_json, print_line, single_phase, stderr, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, Yes, command_group, load_deployed
-from clusterkit.ops.common.progress import Progress
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime._queues.dead_message import (
     DEAD,
@@ -211,9 +210,8 @@ def replay_selected(loaded: Cluster, selection: Selection, *, to: str, force: bo
     from clusterkit.ops.state.lock import audited
 
     title = f"cluster {loaded.name}: replay {selection.source.noun}s"
-    with audited(loaded), Progress(title, ["Replay"], stderr) as progress:
-        progress.start("Replay")
-        done = dead_letters.replay(loaded, selection, to=to, force=force, report=progress.doing)
+    with audited(loaded), single_phase(title, "Replay") as doing:
+        done = dead_letters.replay(loaded, selection, to=to, force=force, report=doing)
     for pause in dead_letters.pauses_of(loaded, done.queues):
         warn(f"the tasks will wait, because {pause}")
     if as_json:
@@ -273,9 +271,8 @@ def drop_selected(loaded: Cluster, selection: Selection, *, yes: bool, as_json: 
     dropped = 0
     if found.matched:
         title = f"cluster {loaded.name}: drop {source.noun}s"
-        with audited(loaded), Progress(title, ["Drop"], stderr) as progress:
-            progress.start("Drop")
-            dropped = dead_letters.drop(loaded, selection, found, path, progress.doing)
+        with audited(loaded), single_phase(title, "Drop") as doing:
+            dropped = dead_letters.drop(loaded, selection, found, path, doing)
     if as_json:
         print_json({"dropped": dropped, "file": str(path) if dropped else None})
     elif dropped:

@@ -44,7 +44,7 @@ from clusterkit.ops.cli import (
     takeover,
     upgrade,
 )
-from clusterkit.ops.cli.console import confirm, print_json, print_line, report, stderr, stdout
+from clusterkit.ops.cli.console import confirm, print_json, print_line, report, single_phase, stderr, stdout
 from clusterkit.ops.cli.options import (
     ROOT,
     AllowMissing,
@@ -541,13 +541,11 @@ def bundle(
       clusterkit cluster up --cluster lab --bundle .cluster/bundles/bookworm.tar
     """
     from clusterkit.ops.build import bundle as bundles
-    from clusterkit.ops.common.progress import Progress
     from clusterkit.ops.config import host_requirements
 
     loaded = load(cluster)
-    with Progress(f"bundle for Debian {debian}", ["Packages"], stderr) as progress:
-        progress.start("Packages")
-        made = bundles.build(ROOT, debian, host_requirements.alternatives(loaded), progress.doing)
+    with single_phase(f"bundle for Debian {debian}", "Packages") as doing:
+        made = bundles.build(ROOT, debian, host_requirements.alternatives(loaded), doing)
     megabytes = made.path.stat().st_size // 1_000_000
     if as_json:
         print_json({"path": str(made.path), "megabytes": megabytes, "packages": made.packages})

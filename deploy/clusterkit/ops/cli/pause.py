@@ -7,9 +7,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from rich.text import Text
 
-from clusterkit.ops.cli.console import print_json, print_line, stderr, stdout
+from clusterkit.ops.cli.console import print_json, print_line, single_phase, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, load_deployed
-from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.common.tables import new_table
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
@@ -42,9 +41,8 @@ def pause(
 
     loaded = load_deployed(cluster, containers=True)
     with audited(loaded):
-        with Progress(f"cluster {loaded.name}: pause queue {queue}", ["Pause"], stderr) as progress:
-            progress.start("Pause")
-            outcome = pause.pause(loaded, queue, reason, progress.doing, timeout)
+        with single_phase(f"cluster {loaded.name}: pause queue {queue}", "Pause") as doing:
+            outcome = pause.pause(loaded, queue, reason, doing, timeout)
         _show(loaded, outcome, as_json=as_json)
         outcome.raise_if_unconfirmed(loaded)
 
@@ -69,9 +67,8 @@ def resume(
 
     loaded = load_deployed(cluster, containers=True)
     with audited(loaded):
-        with Progress(f"cluster {loaded.name}: resume queue {queue}", ["Resume"], stderr) as progress:
-            progress.start("Resume")
-            outcome = pause.resume(loaded, queue, progress.doing, timeout)
+        with single_phase(f"cluster {loaded.name}: resume queue {queue}", "Resume") as doing:
+            outcome = pause.resume(loaded, queue, doing, timeout)
         _show(loaded, outcome, as_json=as_json)
         outcome.raise_if_unconfirmed(loaded)
 

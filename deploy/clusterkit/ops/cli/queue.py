@@ -8,10 +8,9 @@ from typing import Annotated
 import typer
 
 from clusterkit.ops.cli import pause
-from clusterkit.ops.cli.console import print_json, print_line, stderr
+from clusterkit.ops.cli.console import print_json, print_line, single_phase
 from clusterkit.ops.cli.options import ClusterName, Json, command_group, load_deployed
 from clusterkit.ops.cli.waiting import locking
-from clusterkit.ops.common.progress import Progress
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
 commands = command_group("Pause, resume, dump, load and remove queues.")
@@ -41,9 +40,8 @@ def dump(
 
     loaded = load_deployed(cluster, containers=True)
     title = f"cluster {loaded.name}: dump queue {queue}"
-    with audited(loaded), Progress(title, ["Dump"], stderr) as progress:
-        progress.start("Dump")
-        taken = dump.dump(loaded, queue, file, progress.doing)
+    with audited(loaded), single_phase(title, "Dump") as doing:
+        taken = dump.dump(loaded, queue, file, doing)
     if as_json:
         print_json({"queue": queue, "file": str(file), "messages": taken})
     else:
@@ -79,9 +77,8 @@ def load_file(
 
     loaded = load_deployed(cluster, containers=True)
     title = f"cluster {loaded.name}: load {file}"
-    with audited(loaded), Progress(title, ["Load"], stderr) as progress:
-        progress.start("Load")
-        done = dump.load(loaded, file, queue, progress.doing, force=force)
+    with audited(loaded), single_phase(title, "Load") as doing:
+        done = dump.load(loaded, file, queue, doing, force=force)
     if as_json:
         print_json(
             {"queue": done.queue, "file": str(file), "messages": done.now, "before": done.before}
@@ -115,9 +112,8 @@ def remove(
 
     loaded = load_deployed(cluster, containers=True)
     title = f"cluster {loaded.name}: remove queue {queue}"
-    with cluster_lock(loaded), Progress(title, ["Move"], stderr) as progress:
-        progress.start("Move")
-        moved = removal.remove(loaded, queue, to, progress.doing)
+    with cluster_lock(loaded), single_phase(title, "Move") as doing:
+        moved = removal.remove(loaded, queue, to, doing)
     if as_json:
         print_json({"queue": queue, "to": to, "messages": moved})
     else:
