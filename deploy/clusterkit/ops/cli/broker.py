@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from clusterkit.ops.build.images import RELEASES, Release
-from clusterkit.ops.cli.console import confirm_steps, print_json, stderr, stdout
+from clusterkit.ops.cli.console import confirm_steps, print_result, stderr
 from clusterkit.ops.cli.options import ClusterName, Json, Yes, load_deployed
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
@@ -40,10 +40,7 @@ def restart(
 
     loaded = load_deployed(cluster)
     done = brokers.restart(loaded, host, stderr, gate_timeout=timeout)
-    if as_json:
-        print_json(done.to_json())
-    else:
-        brokers.show(loaded, done, stdout)
+    print_result(loaded, done, brokers.show, as_json=as_json)
 
 
 @locking
@@ -90,11 +87,6 @@ def upgrade(
             steps = broker_full_stop.steps(loaded, done)
             confirm_steps(steps, "this upgrade stops all brokers", yes=yes)
         switched = broker_full_stop.upgrade(loaded, done, stderr, gate_timeout=timeout, force=force)
-        if as_json:
-            print_json(switched.to_json())
-        else:
-            broker_full_stop.show(loaded, switched, stdout)
-    elif as_json:
-        print_json(done.to_json())
+        print_result(loaded, switched, broker_full_stop.show, as_json=as_json)
     else:
-        brokers.show(loaded, done, stdout)
+        print_result(loaded, done, brokers.show, as_json=as_json)

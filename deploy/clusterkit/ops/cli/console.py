@@ -6,7 +6,7 @@ import json
 import os
 import sys
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import typer
 from rich.console import Console
@@ -27,6 +27,13 @@ if TYPE_CHECKING:
 
 #: Top-level keys of JSON output that hold the kit's own messages, as opposed to the user's data.
 _MESSAGE_KEYS = frozenset({"problems", "warnings", "remarks", "findings", "next_step"})
+
+
+class _Serializable(Protocol):
+    def to_json(self) -> object: ...
+
+
+_Result = TypeVar("_Result", bound=_Serializable)
 
 
 class _HintConsole(Console):
@@ -67,6 +74,16 @@ def _as_typed(value: Any) -> Any:
     if isinstance(value, list | tuple):
         return [_as_typed(one) for one in value]
     return hints.as_typed(value) if isinstance(value, str) else value
+
+
+def print_result(
+    cluster: Cluster, result: _Result, show: Callable[[Cluster, _Result, Console], None], *, as_json: bool
+) -> None:
+    """Print an operation's ``result`` as JSON, or as text by calling ``show``."""
+    if as_json:
+        print_json(result.to_json())
+    else:
+        show(cluster, result, stdout)
 
 
 def report(error: ClusterkitError) -> int:

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from clusterkit.ops.cli.console import print_json, stderr, stdout
+from clusterkit.ops.cli.console import print_json, print_result, stderr, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, load_deployed
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
@@ -41,10 +41,7 @@ def drain(
 
     loaded = load_deployed(cluster)
     done = draining.drain(loaded, host, draining.DrainOptions(reason, timeout, force), stderr)
-    if as_json:
-        print_json(done.to_json())
-    else:
-        draining.show(loaded, done, stdout)
+    print_result(loaded, done, draining.show, as_json=as_json)
 
 
 @locking

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from clusterkit.ops.cli.console import print_json, print_line, stderr, stdout
+from clusterkit.ops.cli.console import print_json, print_line, print_result, stderr, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, load, load_deployed
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.ops.common.errors import ClusterUnhealthyError
@@ -43,10 +43,7 @@ def scale(
 
     loaded = load_deployed(cluster)
     done = scaling.scale(loaded, node, size, stderr, timeout=timeout)
-    if as_json:
-        print_json(done.to_json())
-    else:
-        scaling.show(loaded, done, stdout)
+    print_result(loaded, done, scaling.show, as_json=as_json)
     if not done.complete:
         late = ", ".join(one.node for one in done.nodes if not one.done)
         raise ClusterUnhealthyError(
@@ -131,10 +128,7 @@ def discover(
 
     loaded = load(cluster)
     found = discovery.discover(loaded, seconds)
-    if as_json:
-        print_json(found.to_json())
-    else:
-        discovery.show(loaded, found, stdout)
+    print_result(loaded, found, discovery.show, as_json=as_json)
 
 
 @locking
@@ -172,10 +166,7 @@ def tune(
         stderr.print(f"measuring cluster {loaded.name} for {seconds:g} s", highlight=False)
     found = tuning.tune(loaded, app, seconds=seconds, sample=sample)
     better = [one for one in found.proposals if one.better]
-    if as_json:
-        print_json(found.to_json())
-    else:
-        tuning.show(loaded, found, stdout)
+    print_result(loaded, found, tuning.show, as_json=as_json)
     if apply and better:
         tuning.apply(loaded, found)
     if as_json or not better:

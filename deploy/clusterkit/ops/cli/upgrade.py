@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from clusterkit.ops.build.images import RELEASES, Release
-from clusterkit.ops.cli.console import confirm_steps, print_json, print_line, stderr, stdout
+from clusterkit.ops.cli.console import confirm_steps, print_json, print_line, print_result, stderr, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, Yes, load_deployed
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.ops.common.tables import new_table
@@ -46,10 +46,7 @@ def upgrade(
         steps = host_upgrade.steps(loaded, plan)
         confirm_steps(steps, "this upgrade cannot be undone", yes=yes)
     done = host_upgrade.upgrade(loaded, plan, stderr, force=force)
-    if as_json:
-        print_json(done.to_json())
-    else:
-        host_upgrade.show(loaded, done, stdout)
+    print_result(loaded, done, host_upgrade.show, as_json=as_json)
 
 
 @locking
