@@ -146,7 +146,7 @@ def _load(name: str) -> Cluster:
             f" {cluster.service_backend}",
             next_step=f"make cluster-up CLUSTER={name}",
         )
-    print_warnings(cluster)
+    print_warnings(*cluster.warnings)
     return cluster
 
 

@@ -97,9 +97,9 @@ def print_line(line: object, *, markup: bool = True) -> None:
     stdout.print(line, markup=markup, highlight=False, soft_wrap=True)
 
 
-def print_warnings(cluster: Cluster) -> None:
-    """Print the inventory's warnings to standard error."""
-    for warning in cluster.warnings:
+def print_warnings(*warnings: object) -> None:
+    """Print each warning to standard error. Brackets are not parsed as Rich markup."""
+    for warning in warnings:
         stderr.print(f"[yellow]warning[/] {escape(str(warning))}", highlight=False, soft_wrap=True)
 
 

@@ -9,10 +9,9 @@ from shlex import quote
 from typing import Annotated
 
 import typer
-from rich.markup import escape
 
 from clusterkit.ops.cli import options
-from clusterkit.ops.cli.console import print_json, print_line, stderr
+from clusterkit.ops.cli.console import print_json, print_line, print_warnings
 from clusterkit.ops.cli.options import Json  # noqa: TC001 - typer reads the annotation
 from clusterkit.ops.common import resources
 from clusterkit.ops.inventory.project_root import CLUSTERS
@@ -47,8 +46,7 @@ def init(
     found: dict[str, str | list[str]] = {}
     if one := done.found:
         found = {"app": one.app, "queues": sorted(one.queues + one.sent_to), "python": one.python_note}
-    for warning in done.warnings:
-        stderr.print(f"[yellow]warning[/] {escape(warning)}", highlight=False, soft_wrap=True)
+    print_warnings(*done.warnings)
     if as_json:
         print_json({**found, "files": files, "warnings": done.warnings})
         return

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from clusterkit.ops.cli.console import print_json, print_line, stderr, stdout
+from clusterkit.ops.cli.console import print_json, print_line, print_warnings, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, load_deployed
 from clusterkit.ops.common.tables import new_table
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
@@ -95,8 +95,7 @@ def metrics(
         stdout.print(table)
     for one in samples:
         if one.name == "clusterkit_source_up" and not one.value:
-            line = f"[yellow]warning[/] {rates.source_down_message(loaded, one.labels['source'])}"
-            stderr.print(line, highlight=False, soft_wrap=True)
+            print_warnings(rates.source_down_message(loaded, one.labels["source"]))
 
 
 def _tables(samples: list[Sample]) -> Iterator[Table]:

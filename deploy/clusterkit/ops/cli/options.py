@@ -85,7 +85,7 @@ def load(name: str, *, containers: bool = False, secrets: bool = True) -> Cluste
             f"cluster {cluster.name!r} runs its services directly on this machine, which requires Linux;"
             " on macOS, use `make compose-up` to run a cluster in Docker"
         )
-    print_warnings(cluster)
+    print_warnings(*cluster.warnings)
     return cluster
 
 
