@@ -22,7 +22,6 @@ from clusterkit.ops.common import resources
 from clusterkit.runtime.errors import BadInputError, NoClusterError
 
 if TYPE_CHECKING:
-    from clusterkit.ops.compose.compose import Up
     from clusterkit.ops.inventory.model import Cluster
 
 DEFAULT_CLUSTER = "compose"
@@ -56,6 +55,7 @@ def up(
       clusterkit compose up --variant gevent
       clusterkit compose up --debian forky
     """
+    from clusterkit.ops.cli import views
     from clusterkit.ops.compose import compose, plan
 
     loaded = _load(cluster)
@@ -75,8 +75,11 @@ def up(
                 "probes_ms": done.probes.answers,
             }
         )
-    else:
-        _show(project.cluster, done)
+        return
+    views.show_probes(done.probes, stdout)
+    changes = f"{done.changes} containers started" if done.changes else "no change"
+    summary = f"{changes}, {done.seconds:.0f} s, release {done.release}"
+    views.show_up(project.cluster, summary, "compose-status", stdout)
 
 
 @compose_commands.command()
@@ -148,18 +151,3 @@ def _load(name: str) -> Cluster:
         )
     print_warnings(*cluster.warnings)
     return cluster
-
-
-def _show(cluster: Cluster, done: Up) -> None:
-    from clusterkit.ops.cli import views
-    from clusterkit.ops.config import urls
-
-    views.show_probes(done.probes, stdout)
-    changes = f"{done.changes} containers started" if done.changes else "no change"
-    lines = [
-        *(f"[bold]{name:9}[/] {url}" for name, url in urls.pages(cluster).items()),
-        f"[green]up[/]        {changes}, {done.seconds:.0f} s, release {done.release}",
-    ]
-    for line in lines:
-        print_line(line)
-    views.show_next(cluster, "compose-status", stdout)

@@ -308,17 +308,23 @@ def show_deployed(cluster: Cluster, deployed: Deployed, console: Console) -> Non
         answers = (_answer(deployed.probes, queue, node.name) for queue in node.queues)
         table.add_row(node.name, node.pool, str(node.concurrency), ", ".join(node.queues), ", ".join(answers))
     console.print(table)
-    for name, url in urls.pages(cluster).items():
-        _print(console, name, url)
     changes = f"{deployed.changes} changes" if deployed.changes else "no change"
-    _print(console, "up", f"{changes}, {deployed.seconds:.0f} s, release {deployed.release}", "green")
-    show_next(cluster, "cluster-status", console)
+    summary = f"{changes}, {deployed.seconds:.0f} s, release {deployed.release}"
+    show_up(cluster, summary, "cluster-status", console)
 
 
 def _answer(probes: Probes, queue: str, node: str) -> str:
     if (milliseconds := probes.answers[queue].get(node)) is not None:
         return f"{milliseconds:.0f} ms"
     return "paused" if queue in probes.paused else "busy with tasks"
+
+
+def show_up(cluster: Cluster, summary: str, status: str, console: Console) -> None:
+    """Print the URLs, a deployment's ``summary`` and next commands, including the make target ``status``."""
+    for name, url in urls.pages(cluster).items():
+        _print(console, name, url)
+    _print(console, "up", summary, "green")
+    show_next(cluster, status, console)
 
 
 def show_next(cluster: Cluster, status: str, console: Console) -> None:
