@@ -1,4 +1,4 @@
-"""The commands ``clusterkit broker restart`` and ``clusterkit broker upgrade``, which act on RabbitMQ."""
+"""The ``clusterkit broker`` commands, which restart, upgrade, remove and replace RabbitMQ nodes."""
 
 from __future__ import annotations
 
@@ -8,17 +8,21 @@ from typing import Annotated
 import typer
 
 from clusterkit.ops.build.images import RELEASES, Release
-from clusterkit.ops.cli.console import confirm_steps, print_result, stderr
-from clusterkit.ops.cli.options import ClusterName, Json, Yes, load_deployed
+from clusterkit.ops.cli.console import confirm_steps, print_line, print_result, stderr
+from clusterkit.ops.cli.options import ClusterName, Json, Yes, command_group, load_deployed
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
+commands = command_group("Restart, upgrade, remove and replace RabbitMQ nodes.")
+
+BrokerHost = Annotated[str, typer.Argument(help="Host name from the inventory.")]
 Timeout = Annotated[
     int,
     typer.Option("--timeout", min=1, help="Seconds to wait until each broker can be stopped safely."),
 ]
 
 
+@commands.command()
 @locking
 def restart(
     host: Annotated[str, typer.Option(help="Restart only the broker on this host.")] = "",
@@ -43,6 +47,7 @@ def restart(
     print_result(loaded, done, brokers.show, as_json=as_json)
 
 
+@commands.command()
 @locking
 def upgrade(
     cluster: ClusterName = DEFAULT_CLUSTER,
@@ -90,3 +95,43 @@ def upgrade(
         print_result(loaded, switched, broker_full_stop.show, as_json=as_json)
     else:
         print_result(loaded, done, brokers.show, as_json=as_json)
+
+
+@commands.command()
+@locking
+def remove(host: BrokerHost, cluster: ClusterName = DEFAULT_CLUSTER) -> None:
+    """Remove a broker host from the RabbitMQ cluster.
+
+    Removes the host's queue replicas, membership and data, even if the host is down. Fails without changes if
+    the remaining brokers cannot run without that host.
+
+    \b
+    Examples:
+      clusterkit broker remove h5 --cluster lab   # then remove h5 from the group brokers
+    """
+    from clusterkit.ops.operations import brokers
+
+    loaded = load_deployed(cluster)
+    brokers.remove(loaded, host, stderr)
+    print_line(
+        f"{host} is no longer a broker of {loaded.name}; remove it from the group brokers in"
+        f" {loaded.directory / 'hosts.yml'}"
+    )
+
+
+@commands.command()
+@locking
+def replace(host: BrokerHost, cluster: ClusterName = DEFAULT_CLUSTER) -> None:
+    """Prepare a broker that lost its data to rejoin as a new node.
+
+    Removes the old node from the RabbitMQ cluster. The next `cluster up` adds the host as a new node.
+
+    \b
+    Examples:
+      clusterkit broker replace h3 --cluster lab && clusterkit cluster up --cluster lab
+    """
+    from clusterkit.ops.operations import brokers
+
+    loaded = load_deployed(cluster)
+    brokers.remove(loaded, host, stderr)
+    print_line(f"removed {host} from the RabbitMQ cluster. To rejoin it: {loaded.make('cluster-up')}")

@@ -26,10 +26,10 @@ if TYPE_CHECKING:
 
 DEFAULT_CLUSTER = "compose"
 
-compose_commands = command_group("Run the cluster with Docker Compose.")
+commands = command_group("Run the cluster with Docker Compose.")
 
 
-@compose_commands.command()
+@commands.command()
 @locking
 def up(
     variant: Annotated[
@@ -82,7 +82,7 @@ def up(
     views.show_up(project.cluster, summary, "compose-status", stdout)
 
 
-@compose_commands.command()
+@commands.command()
 def status(cluster: OwnClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:
     """Show containers, worker nodes, queues and problems.
 
@@ -104,7 +104,7 @@ def status(cluster: OwnClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> 
     raise_for_problems(found)
 
 
-@compose_commands.command()
+@commands.command()
 @locking
 def down(
     volumes: Annotated[

@@ -128,20 +128,17 @@ def _main(
 
 
 cluster_commands = command_group("Deploy, inspect, scale and stop a cluster.")
-broker_commands = command_group("Restart, upgrade, remove and replace RabbitMQ nodes.")
 app.add_typer(cluster_commands, name="cluster")
-app.add_typer(broker_commands, name="broker")
+app.add_typer(broker.commands, name="broker")
 app.add_typer(failed.commands, name="failed")
 app.add_typer(dlq.commands, name="dlq")
 app.add_typer(queue.commands, name="queue")
 app.add_typer(secrets.commands, name="secrets")
 app.add_typer(producer.commands, name="producer")
 app.add_typer(lab.commands, name="lab")
-app.add_typer(compose.compose_commands, name="compose")
+app.add_typer(compose.commands, name="compose")
 app.command()(init.init)
 app.command()(init.schema)
-broker_commands.command()(broker.restart)
-broker_commands.command()(broker.upgrade)
 
 
 # The help lists commands in order of registration, each with the first sentence of its docstring.
@@ -480,49 +477,6 @@ def destroy(cluster: ClusterName = DEFAULT_CLUSTER, yes: Yes = False) -> None:
     print_line(f"cluster {loaded.name} was destroyed")
     if had_vault:
         print_line(f"commit the deletion of {keystore.path_of(loaded)}", markup=False)
-
-
-BrokerHost = Annotated[str, typer.Argument(help="Host name from the inventory.")]
-
-
-@broker_commands.command("remove")
-@locking
-def remove_broker(host: BrokerHost, cluster: ClusterName = DEFAULT_CLUSTER) -> None:
-    """Remove a broker host from the RabbitMQ cluster.
-
-    Removes the host's queue replicas, membership and data, even if the host is down. Fails without changes if
-    the remaining brokers cannot run without that host.
-
-    \b
-    Examples:
-      clusterkit broker remove h5 --cluster lab   # then remove h5 from the group brokers
-    """
-    from clusterkit.ops.operations import brokers
-
-    loaded = load_deployed(cluster)
-    brokers.remove(loaded, host, stderr)
-    print_line(
-        f"{host} is no longer a broker of {loaded.name}; remove it from the group brokers in"
-        f" {loaded.directory / 'hosts.yml'}"
-    )
-
-
-@broker_commands.command("replace")
-@locking
-def replace_broker(host: BrokerHost, cluster: ClusterName = DEFAULT_CLUSTER) -> None:
-    """Prepare a broker that lost its data to rejoin as a new node.
-
-    Removes the old node from the RabbitMQ cluster. The next `cluster up` adds the host as a new node.
-
-    \b
-    Examples:
-      clusterkit broker replace h3 --cluster lab && clusterkit cluster up --cluster lab
-    """
-    from clusterkit.ops.operations import brokers
-
-    loaded = load_deployed(cluster)
-    brokers.remove(loaded, host, stderr)
-    print_line(f"removed {host} from the RabbitMQ cluster. To rejoin it: {loaded.make('cluster-up')}")
 
 
 @app.command()

@@ -9,11 +9,6 @@ from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 commands = command_group("List the app's secrets, without their values.")
 
 
-@commands.callback()
-def _group() -> None:
-    pass  # without a callback, typer turns a group with one command into that command
-
-
 @commands.command("list")
 def list_secrets(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:
     """List each secret's source, services and last change.
