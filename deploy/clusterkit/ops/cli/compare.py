@@ -65,12 +65,8 @@ def compare(
             print_line(directory / file)
     if found.problems:
         raise ComparisonError(
-            "\n  ".join(
-                [
-                    f"{len(found.problems)} run(s) failed or returned different results than the plain loop:",
-                    *found.problems,
-                ]
-            ),
+            f"{len(found.problems)} run(s) failed or returned different results than the plain loop:",
+            found.problems,
             next_step=f"see {directory / report.PAGE} and make cluster-logs CLUSTER={cluster}",
         )
 

@@ -9,12 +9,12 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
-from rich.table import Table
 from rich.text import Text
 
 from clusterkit.ops.cli import dlq
 from clusterkit.ops.cli.console import print_json, print_line, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, Yes, command_group, load_deployed
+from clusterkit.ops.common.tables import new_table
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime._queues.dead_message import FAILURES, HIDDEN, DeadLetter, Groups, Selection, readable
 from clusterkit.runtime.errors import BadInputError
@@ -83,9 +83,7 @@ def list_failed(
 
 
 def _print_table(columns: Sequence[str], rows: Iterable[dict[str, Any]]) -> None:
-    table = Table(header_style="dim", box=None, padding=(0, 2, 0, 0))
-    for column in columns:
-        table.add_column(column, no_wrap=column in {"id", "time", "last"}, overflow="fold")
+    table = new_table("", *columns, whole=("id", "time", "last"))
     for row in rows:
         table.add_row(*(Text(_cell(column, readable(str(row[column])))) for column in columns))
     stdout.print(table)

@@ -49,7 +49,7 @@ class ReleaseError(ClusterkitError):
     exit_code = 8
 
 
-class ComparisonError(ClusterkitError):
+class ComparisonError(_ProblemsError):
     """In `make compare`, a benchmark failed or returned different results than a plain Python loop."""
 
     exit_code = 15

@@ -8,7 +8,6 @@ import json
 import os
 import re
 import time
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Self
 
@@ -26,10 +25,12 @@ from clusterkit.runtime._config.x_death import DEAD_LETTERS
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from pathlib import Path
 
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.queues.transport import Message
+    from clusterkit.runtime._queues.replay import Report
 
 #: The number of messages to sync to disk before acknowledging them.
 _BATCH: Final = 500
@@ -37,8 +38,6 @@ _BATCH: Final = 500
 _IDLE_TIMEOUT: Final = 1.0
 #: Celery's internal queues, whose messages are meaningless in any other queue.
 _INTERNAL_QUEUES: Final = re.compile(r"celery_delayed_.*|celeryev.*|.*pidbox")
-
-Report = Callable[[str], None]
 
 
 def dump(cluster: Cluster, queue: str, path: Path, report: Report) -> int:
