@@ -6,7 +6,7 @@ import re
 import sys
 import textwrap
 from pathlib import Path
-from typing import TYPE_CHECKING, get_args, get_origin
+from typing import TYPE_CHECKING
 
 from clusterkit.ops.cli import make, patch_table
 from clusterkit.ops.common import errors as ops_errors
@@ -33,7 +33,6 @@ from clusterkit.runtime.services.metrics import METRICS
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
-    from pydantic.fields import FieldInfo
 
     from clusterkit.ops.inventory.model import Cluster
 
@@ -286,13 +285,9 @@ def _default(model: type[BaseModel], name: str) -> str:
     if model is Ports:
         return f"`port_base` + {PORT_OFFSETS[name]}"
     field = model.model_fields[name]
-    if field.is_required() or field.default in ((), {}):
-        return "" if not field.is_required() or _filled_in(field) else "required"
-    return "" if field.default is None else f"`{field.default}`"
-
-
-def _filled_in(field: FieldInfo) -> bool:
-    return field.annotation is Ports or Ports in get_args(get_origin(field.annotation) and field.annotation)
+    if field.is_required():
+        return "" if field.annotation is Ports else "required"  # the loader fills in the ports
+    return "" if field.default in (None, (), {}) else f"`{field.default}`"
 
 
 def _one_line(text: str | None) -> str:
@@ -340,14 +335,9 @@ def _permissions() -> str:
             "| permission | pattern |",
             "| --- | --- |",
             f"| tags | {', '.join(user.tags) or 'none'} |",
-        ]
-        rows += [
-            f"| {name} | {_expression(value)} |"
-            for name, value in (
-                ("configure", user.configure),
-                ("write", user.write),
-                ("read", user.read),
-            )
+            f"| configure | {_expression(user.configure)} |",
+            f"| write | {_expression(user.write)} |",
+            f"| read | {_expression(user.read)} |",
         ]
         rows += [
             f"| routing keys on `{exchange}` | {_expression(key)} |"
