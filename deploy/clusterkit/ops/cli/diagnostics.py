@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from dataclasses import asdict
 from typing import Annotated
 
 import typer
@@ -36,7 +37,7 @@ def doctor(
     loaded = load_deployed(cluster)
     found = doctor.examine(loaded, stderr, drift=drift)
     if as_json:
-        print_json({"cluster": loaded.name, "findings": [finding.to_json() for finding in found]})
+        print_json({"cluster": loaded.name, "findings": [asdict(finding) for finding in found]})
     else:
         views.show_findings(loaded, found, stdout)
     problems = [finding for finding in found if finding.severity is not Severity.NOTE]

@@ -44,18 +44,14 @@ def foreign_policy(facts: Facts) -> Iterator[Symptom]:
             foreign.setdefault(("operator policy", operators), []).append(name)
     for (kind, policy), names in foreign.items():
         shown = next(queue for queue in facts.queues if queue["name"] == names[0])
+        more = f" and {len(names) - 1} more" if len(names) > 1 else ""
         yield Symptom(
-            f"the {kind} {policy!r} overrides clusterkit's settings for {_describe_queues(names)}",
+            f"the {kind} {policy!r} overrides clusterkit's settings for queue {names[0]}{more}",
             f"{names[0]}: {json.dumps(shown.get('effective_policy_definition', {}))}",
             facts.cluster.make("cluster-up") + " removes it"
             if kind == "policy"
             else facts.on_host("brokers", f"rabbitmqctl clear_operator_policy {policy}"),
         )
-
-
-def _describe_queues(names: list[str]) -> str:
-    more = f" and {len(names) - 1} more" if len(names) > 1 else ""
-    return f"queue {names[0]}{more}"
 
 
 @rule(Severity.DANGER, "https://www.rabbitmq.com/docs/quorum-queues#availability")

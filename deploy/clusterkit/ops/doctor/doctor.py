@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any, Final
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.doctor import broker, facts, retention, workers
@@ -55,10 +55,6 @@ class Finding:
     seen: str
     source: str
     fix: str
-
-    def to_json(self) -> dict[str, Any]:
-        """Return the finding as JSON-compatible values."""
-        return asdict(self)
 
 
 def examine(cluster: Cluster, console: Console, *, drift: bool = False) -> list[Finding]:

@@ -190,7 +190,11 @@ def _query_workers(
     cluster: Cluster, app: Celery, brokers: list[Response], queues: list[Response]
 ) -> dict[str, dict[str, Any]]:
     """Query every worker node that has a control queue, including nodes not in the inventory."""
-    listening = _control_queues(queues)
+    listening = [
+        queue
+        for queue in queues
+        if "@" in queue["name"] and queue["name"].endswith(_CONTROL_QUEUE) and queue.get("consumers")
+    ]
     commands = ("stats", "active_queues", "active", "reserved", "registered")
     # During a resource alarm the broker blocks control commands like any other publish.
     if not listening or any(node.get("mem_alarm") or node.get("disk_free_alarm") for node in brokers):
@@ -209,14 +213,6 @@ def _query_workers(
     finally:
         connection.collect()  # Unlike release(), this does not wait for an unreachable broker.
     return replies
-
-
-def _control_queues(queues: list[Response]) -> list[str]:
-    return [
-        queue["name"].removesuffix(_CONTROL_QUEUE)
-        for queue in queues
-        if "@" in queue["name"] and queue["name"].endswith(_CONTROL_QUEUE) and queue.get("consumers")
-    ]
 
 
 def _query_store(cluster: Cluster) -> dict[str, Any]:

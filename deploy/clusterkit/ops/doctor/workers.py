@@ -164,8 +164,6 @@ def unknown_node(facts: Facts) -> Iterator[Symptom]:
 def settings_not_applied(facts: Facts) -> Iterator[Symptom]:
     """Report worker nodes whose settings differ from the inventory because a change was not deployed."""
     for worker in facts.nodes:
-        if worker.wanted is None:
-            continue
         differ = [
             f"{name} {has}, inventory {wants}"
             for name, has, wants in _compared_settings(facts.cluster, worker)
@@ -180,9 +178,10 @@ def settings_not_applied(facts: Facts) -> Iterator[Symptom]:
 
 
 def _compared_settings(cluster: Cluster, worker: Worker) -> Iterator[tuple[str, float | None, float | None]]:
-    """Yield (setting, the running node's value, the inventory's value)."""
+    """Yield (setting, the running node's value, the inventory's value), if the inventory has the node."""
     wanted, pool = worker.wanted, worker.stats["pool"]
-    assert wanted  # noqa: S101 - checked by the caller
+    if wanted is None:
+        return
     if not isinstance(wanted.concurrency, Sizes):  # Both values vary on a self-sizing node.
         if wanted.concurrency != "auto":
             yield "concurrency", worker.slots, wanted.concurrency
