@@ -28,7 +28,7 @@ class SkipError(Exception):
 
     def __init__(self, reason: str, detail: str = "") -> None:
         super().__init__(f"{reason}{detail}")
-        self.reason, self.detail = reason, detail
+        self.reason = reason
 
 
 class OutOfTimeError(Exception):

@@ -221,7 +221,7 @@ def replay_selected(loaded: Cluster, selection: Selection, *, to: str, force: bo
         _show_replayed(done, selection.source)
 
 
-def _show_replayed(done: Replayed, source: Source = DEAD) -> None:
+def _show_replayed(done: Replayed, source: Source) -> None:
     for queue, number in sorted(done.queues.items()):
         print_line(f"{number} replayed to queue {queue}", markup=False)
     for why, number in done.left.items():
@@ -283,7 +283,7 @@ def drop_selected(loaded: Cluster, selection: Selection, *, yes: bool, as_json: 
         print_line(f"no {source.noun}s match")
 
 
-def _confirm_drop(cluster: Cluster, found: Survey, source: Source = DEAD, *, yes: bool) -> None:
+def _confirm_drop(cluster: Cluster, found: Survey, source: Source, *, yes: bool) -> None:
     if yes:
         return
     question = f"Drop {found.matched} of {found.total} {source.noun}s of cluster {cluster.name!r}?"

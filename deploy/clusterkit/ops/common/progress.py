@@ -39,9 +39,6 @@ class _Phase:
     changes: int = 0
     doing: str = ""
 
-    def seconds(self, now: float) -> float:
-        return 0.0 if self.started is None else (self.finished or now) - self.started
-
 
 class Progress:
     """A context manager that displays the progress of ``phases``, given in the order they run.
@@ -90,8 +87,7 @@ class Progress:
     ) -> None:
         self.idle()
         self._closed.set()
-        if self._current:
-            self._finish_phase(failed=kind is not None)
+        self._finish_phase(failed=kind is not None)
         if self._live:
             self._live.stop()
         else:
@@ -218,7 +214,7 @@ class Progress:
     def _row(self, phase: _Phase, now: float) -> tuple[RenderableType, ...]:
         if phase.started is None:
             return Text(" "), Text(phase.name, style="dim"), Text(""), Text("")
-        took = Text(f"{phase.seconds(now):.1f} s")
+        took = Text(f"{(phase.finished or now) - phase.started:.1f} s")
         if phase.finished is None:
             return self._spinner, Text(phase.name, style="bold"), took, _one_line(phase.doing, "cyan")
         if phase.failed:

@@ -53,12 +53,13 @@ class Waits:
     def finish(self, host: str) -> None:
         """Record that ``host``'s step finished."""
         self._steps.pop(host, None)
-        self._forget()
+        running = {(step.task, step.hint) for step in self._steps.values()}
+        self._reported = Counter({key: times for key, times in self._reported.items() if key in running})
 
     def clear(self) -> None:
         """Forget all running steps."""
         self._steps.clear()
-        self._forget()
+        self._reported.clear()
 
     def slow(self, now: float) -> list[Wait]:
         """Return the steps that have been running for at least 3 s."""
@@ -79,10 +80,6 @@ class Waits:
             first = found.setdefault(key, Wait((), step.task, now - step.started, step.hint))
             found[key] = Wait((*first.hosts, host), step.task, first.seconds, step.hint)
         return found
-
-    def _forget(self) -> None:
-        running = {(step.task, step.hint) for step in self._steps.values()}
-        self._reported = Counter({key: times for key, times in self._reported.items() if key in running})
 
 
 def _due_at(times: int) -> float:

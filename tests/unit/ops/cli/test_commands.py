@@ -22,7 +22,7 @@ from clusterkit.ops.queues.transport import Message
 from clusterkit.ops.remote.models import NodeStatus
 from clusterkit.ops.state import lock, secrets
 from clusterkit.ops.state.vault import VAULT_VARIABLE, Vault
-from clusterkit.runtime._queues.dead_message import DeadLetter
+from clusterkit.runtime._queues.dead_message import DEAD, DeadLetter
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, NoClusterError
 from tests.unit.ops.conftest import Inventory
 
@@ -110,9 +110,9 @@ def test_failed_commands_refuse_a_missing_or_invalid_selection(
 
 def test_dlq_drop_requires_yes_without_a_terminal(inventory: Inventory) -> None:
     with pytest.raises(BadInputError, match="Drop 3 of 9 dead letters of cluster 'test'") as refusal:
-        dlq._confirm_drop(inventory.load(), Survey(9, matched=3), yes=False)
+        dlq._confirm_drop(inventory.load(), Survey(9, matched=3), DEAD, yes=False)
     assert "repeat the command with YES=yes" in refusal.value.next_step
-    dlq._confirm_drop(inventory.load(), Survey(9, matched=3), yes=True)
+    dlq._confirm_drop(inventory.load(), Survey(9, matched=3), DEAD, yes=True)
 
 
 def test_drill_requires_drills_enabled(call: Call) -> None:
@@ -165,7 +165,7 @@ def test_dlq_shows_arguments_unless_redacted(
 
 def test_dlq_replay_reports_skipped_messages_with_reason(capsys: pytest.CaptureFixture[str]) -> None:
     dlq._show_replayed(
-        Replayed(Counter(cpu=2), Counter({"queue old is not in the inventory: --to QUEUE": 1}))
+        Replayed(Counter(cpu=2), Counter({"queue old is not in the inventory: --to QUEUE": 1})), DEAD
     )
     assert capsys.readouterr().out.splitlines() == [
         "2 replayed to queue cpu",
