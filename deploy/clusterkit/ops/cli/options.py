@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 ROOT = project_root.find()
 
 
-#: The most recently loaded cluster. `main` adds its name to the hints of errors.
+#: The most recently loaded cluster. `main.execute` adds its name to the hints of errors.
 loaded: list[Cluster] = []
 
 

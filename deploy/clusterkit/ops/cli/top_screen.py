@@ -91,7 +91,7 @@ class Section(Vertical):
 
     def show(self, rows: Sequence[Any], longest: int) -> None:
         """Render ``rows``. ``longest``, the length of the longest name in all tables, aligns the columns."""
-        width = self.size.width - 1  # a scroll bar has the last
+        width = self.size.width - 1  # the scroll bar takes one column
         self.query_one(".heading", Static).update(self._table.heading(self._by, width, longest))
         lines = [self._table.line(row, width, longest) for row in self._table.sorted(rows, self._by)]
         self.query_one(".rows", Static).update(Text("\n").join(lines))

@@ -44,10 +44,7 @@ class Waits:
         return bool(self._steps)
 
     def start(self, host: str, task: str, now: float, hint: str = "") -> None:
-        """Record that ``host`` started the deployment step named ``task`` at time ``now``.
-
-        ``hint`` is an explanation to show to the user if the step is slow.
-        """
+        """Record that ``host`` started the step ``task``. ``hint`` is shown if the step is slow."""
         self._steps[host] = _Step(task, hint, now)
 
     def finish(self, host: str) -> None:
@@ -83,8 +80,5 @@ class Waits:
 
 
 def _due_at(times: int) -> float:
-    """Return when to next tell the user that a deployment step is still running, in seconds from its start.
-
-    ``times`` is the number of such reminders already shown.
-    """
+    """Return the age, in seconds, at which a slow step is reported again after ``times`` reports."""
     return sum(_PAUSES[: times + 1]) + max(0, times + 1 - len(_PAUSES)) * _PAUSES[-1]

@@ -76,10 +76,7 @@ def _app_traceback(error: Exception, source: str) -> str:
 
 
 def main() -> None:
-    """Import Celery in advance, then run the service named on the command line when told to start.
-
-    The parent process gives the signal to start by writing a line to this process's standard input.
-    """
+    """Import Celery, wait for a line on standard input, then run the service named in the arguments."""
     # If `make dev` is killed, the kernel sends SIGTERM: a warm shutdown.
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, int(signal.SIGTERM))
     kind, *arguments = sys.argv[1:]

@@ -28,14 +28,11 @@ class Severity(StrEnum):
 
 @dataclass(frozen=True)
 class Symptom:
-    """One problem that a diagnostic rule reports: its description, the observed values and a fix."""
+    """A problem (``what``), the values that show it, and the command or inventory change that fixes it."""
 
     what: str
-    """Description of the problem."""
     seen: str
-    """The observed values that show it."""
     fix: str
-    """The command or inventory change that fixes it."""
 
 
 @dataclass(frozen=True)

@@ -54,7 +54,6 @@ class Survey:
 
     total: int
     matched: int = 0
-    """The number of messages that match the selection."""
     names: frozenset[str] = frozenset()
     """The full message names (usually task ids) that match the prefixes in the selection."""
     skipped: Counter[str] = field(default_factory=Counter)

@@ -125,6 +125,7 @@ def _check_unused(cluster: Cluster, connection: Connection, queue: str) -> None:
 
 
 def _names(cluster: Cluster, queue: str, bindings: list[dict[str, Any]]) -> set[str]:
+    """Return ``queue`` and the names of earlier removed queues whose messages are routed to ``queue``."""
     keys = {
         one["routing_key"] for one in bindings if (one["source"], one["destination"]) == (EXCHANGE, queue)
     }
