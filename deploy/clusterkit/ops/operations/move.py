@@ -262,24 +262,35 @@ def stop(old: Cluster, console: Console) -> None:
     try:
         down.down(old, console)
     except ClusterkitError as error:
-        error.next_step = f"the move is complete; run {old.make('cluster-down')} to stop the old cluster"
+        # The error's own advice may be to repeat the command, which must not be read as repeating the move.
+        fallback = f". If that command fails too: {error.next_step}" if error.next_step else ""
+        error.next_step = (
+            f"the move is complete; run {old.make('cluster-down')} to stop the old cluster{fallback}"
+        )
         raise
 
 
 @contextlib.contextmanager
 def _resumable(old: Cluster, new: Cluster) -> Iterator[None]:
-    """Make Ctrl-C or a `ClusterkitError` in the block tell the user to rerun the command to resume."""
-    advice = "nothing is lost; run the same command to resume"
+    """Add how to resume the move to the next step of a `ClusterkitError` or Ctrl-C in the block."""
+    resume = "run the same command to resume"
     try:
         yield
     except KeyboardInterrupt:
         raise InterruptedByUserError(
-            f"interrupted while moving cluster {old.name!r} to {new.name!r}", next_step=advice
+            f"interrupted while moving cluster {old.name!r} to {new.name!r}",
+            next_step=f"nothing is lost; {resume}",
         ) from None
+    except InterruptedByUserError as error:  # there is nothing to fix first
+        error.next_step = f"nothing is lost; {resume}"
+        raise
     except ClusterkitError as error:
-        error.next_step = (
-            advice if isinstance(error, InterruptedByUserError) else f"{advice}; {_status_advice(old, new)}"
-        )
+        advice = ["nothing is lost", error.next_step]
+        if (status := _status_advice(old, new)) != error.next_step:
+            advice.append(status)
+        if "to resume" not in error.next_step:
+            advice.append(resume)
+        error.next_step = "; ".join(filter(None, advice))
         raise
 
 

@@ -1,4 +1,4 @@
-"""Moving results and the schedule between two databases of a real result store."""
+"""Moving to another cluster: results and the schedule (in a real result store), checks and errors."""
 
 from __future__ import annotations
 
@@ -8,15 +8,17 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from redbeat.decoder import RedBeatJSONEncoder
 from resultstore import Store, running
 
+from clusterkit.ops.common.errors import DeployError
 from clusterkit.ops.config import cluster_files
 from clusterkit.ops.operations import move, schedule, store_migration
 from clusterkit.ops.operations.schedule import ScheduleEntry
-from clusterkit.ops.remote import session
+from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.remote.management import Queue
 from clusterkit.ops.state import secrets
 from clusterkit.runtime._config import counters
@@ -24,10 +26,14 @@ from clusterkit.runtime._config.failure_record import FAILED
 from clusterkit.runtime._config.schedule_keys import LOCK, STATICS
 from clusterkit.runtime._store import revokes
 from clusterkit.runtime._store.connection import NotConfirmedError
+from clusterkit.runtime.errors import ClusterkitError, InterruptedByUserError
 from tests.unit.ops.conftest import Inventory
+from tests.unit.ops.operations.test_playbook_variables import QUIET
 
 RESULT, CHORD = "celery-task-meta-1", "celery-taskset-meta-1"
 DAY = 86_400
+RESUME = "run the same command to resume"
+STATUS = "check both clusters with make cluster-status CLUSTER=test and make cluster-status CLUSTER=test"
 
 
 @pytest.fixture(scope="module")
@@ -142,3 +148,34 @@ def test_new_cluster_needs_room_for_the_failed_tasks(
     cluster = inventory.load()
     found = "".join(move._no_room_for_failed_tasks(cluster, cluster, broker(source)))
     assert problem in found if problem else not found
+
+
+@pytest.mark.parametrize(
+    ("error", "advice"),
+    [
+        (DeployError("failed", next_step="check the host key"), f"check the host key; {STATUS}; {RESUME}"),
+        (DeployError("failed", next_step=f"wait, then {RESUME}"), f"wait, then {RESUME}; {STATUS}"),
+        (DeployError("failed", next_step=STATUS), f"{STATUS}; {RESUME}"),
+        (DeployError("failed"), f"{STATUS}; {RESUME}"),
+        (InterruptedByUserError("interrupted", next_step="run the command again to resume"), RESUME),
+        (KeyboardInterrupt(), RESUME),
+    ],
+)
+def test_failed_move_keeps_the_next_step_and_says_how_to_resume(
+    inventory: Inventory, monkeypatch: pytest.MonkeyPatch, error: BaseException, advice: str
+) -> None:
+    monkeypatch.setattr(playbook, "run", Mock(side_effect=error))
+    cluster = inventory.load()
+    with pytest.raises(ClusterkitError) as raised:
+        move.move(cluster, cluster, QUIET)
+    assert raised.value.next_step == f"nothing is lost; {advice}"
+
+
+def test_failed_stop_keeps_the_next_step_and_says_that_the_move_is_complete(
+    inventory: Inventory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(playbook, "run", Mock(side_effect=DeployError("failed", next_step="check the key")))
+    with pytest.raises(DeployError) as raised:
+        move.stop(inventory.load(), QUIET)
+    assert raised.value.next_step.startswith("the move is complete; run make cluster-down")
+    assert raised.value.next_step.endswith("If that command fails too: check the key")
