@@ -76,7 +76,8 @@ def steps(cluster: Cluster, state: BrokerUpgrade) -> str:
 RabbitMQ {state.before} -> {state.after} on {", ".join(cluster.group("brokers"))}
 These versions cannot run side by side, so all brokers stop at once:
   1. copy the packages to the hosts, and check that all brokers are healthy
-  2. block clients for 1 to 3 minutes: they wait or retry, and running tasks may run twice
+  2. block clients for minutes: 2 to 3 in most tests, up to 7 on overloaded hosts, longer with more data.
+     Clients wait or retry, and running tasks may run twice
   3. migrate the metadata store from Mnesia to Khepri. This cannot be undone
   4. stop all brokers, copy their data, upgrade their packages, start them
   5. verify all queues, messages, users, policies and bindings, then unblock clients.

@@ -74,6 +74,10 @@ def test_requires_a_backup_from_the_last_24_hours(
     assert broker_full_stop.plan(cluster, offers, "forky") == WANTED
 
 
+def test_prompt_states_the_longest_measured_downtime(cluster: Cluster) -> None:
+    assert "up to 7 on overloaded hosts, longer with more data" in broker_full_stop.steps(cluster, WANTED)
+
+
 def test_rejects_a_local_cluster() -> None:
     local = loader.load("local", Path(__file__).resolve().parents[4])
     with pytest.raises(PreflightError, match="uses this machine's packages"):
