@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.state import audit, shared
+from clusterkit.ops.state.vault import write_private
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -80,9 +81,7 @@ def _write(cluster: Cluster, found: dict[str, DrainMark]) -> None:
         host: {name: value for name, value in asdict(one).items() if name != "host"}
         for host, one in found.items()
     }
-    partial = _path(cluster).with_suffix(".part")
-    partial.write_text(json.dumps(content, indent=1) + "\n", encoding="utf-8")
-    partial.rename(_path(cluster))
+    write_private(_path(cluster), (json.dumps(content, indent=1) + "\n").encode())
     shared.push(cluster)
 
 

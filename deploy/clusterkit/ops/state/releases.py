@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final, Literal
 
 from clusterkit.ops.inventory import omitted
 from clusterkit.ops.state import audit, shared
+from clusterkit.ops.state.vault import write_private
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -180,9 +181,7 @@ class Record:
 
     def _write(self, entries: list[ReleaseEntry]) -> None:
         self.entries = entries[-_MAX_ENTRIES:]
-        partial = self._path.with_suffix(".part")
-        partial.write_text(json.dumps([asdict(entry) for entry in self.entries], indent=1), encoding="utf-8")
-        partial.replace(self._path)
+        write_private(self._path, json.dumps([asdict(entry) for entry in self.entries], indent=1).encode())
         self._on_write()
 
 

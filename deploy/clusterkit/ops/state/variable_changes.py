@@ -12,6 +12,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING
 
 from clusterkit.ops.state import app_environment
+from clusterkit.ops.state.vault import write_private
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -59,10 +60,7 @@ class VariableChanges:
 
     def save(self) -> None:
         """Save hashes of the app's environment variables, so that the next deployment can detect changes."""
-        partial = self.path.with_suffix(".part")
-        partial.touch(mode=0o600)
-        partial.write_text(json.dumps(self.now, indent=1) + "\n", encoding="utf-8")
-        partial.rename(self.path)
+        write_private(self.path, (json.dumps(self.now, indent=1) + "\n").encode())
 
 
 def compare(cluster: Cluster, found: AppEnvironment, secrets: Secrets) -> VariableChanges:
