@@ -73,19 +73,8 @@ class Backup:
 
     def to_bytes(self) -> bytes:
         """Serialize the backup to JSON, unencrypted."""
-        return json.dumps(
-            {
-                "format": FORMAT,
-                "cluster": self.cluster,
-                "made": self.made.isoformat(),
-                "inventory": _encode(self.inventory),
-                "state": _encode(self.state),
-                "definitions": self.definitions,
-                "schedule": [asdict(entry) for entry in self.schedule],
-                "modes": self.modes,
-                "shared": _encode(self.shared),
-            }
-        ).encode()
+        files = {name: _encode(getattr(self, name)) for name in ("inventory", "state", "shared")}
+        return json.dumps({"format": FORMAT, **asdict(self), "made": self.made.isoformat(), **files}).encode()
 
     @classmethod
     def from_bytes(cls, plain: bytes, path: Path) -> Backup:

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import ipaddress
 import secrets
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, Literal, get_args
@@ -118,12 +118,7 @@ class Pki:
 
     def to_ansible(self) -> dict[str, Any]:
         """Return the CA bundle and the hosts' certificates and keys as Ansible variables."""
-        return {
-            "ca": self.ca,
-            "hosts": {
-                name: {"certificate": host.certificate, "key": host.key} for name, host in self.hosts.items()
-            },
-        }
+        return {"ca": self.ca, "hosts": {name: asdict(host) for name, host in self.hosts.items()}}
 
     @property
     def ca_expiry(self) -> datetime:
@@ -303,14 +298,10 @@ def _initial_state(path: Path, ca_path: Path, now: datetime) -> _State:
 def _to_yaml(state: _State) -> dict[str, Any]:
     return {
         "step": state.step,
-        _CA_FIELD: _entry(state.ca),
-        "other": state.other and _entry(state.other),
-        "hosts": {name: _entry(host) for name, host in state.hosts.items()},
+        _CA_FIELD: asdict(state.ca),
+        "other": state.other and asdict(state.other),
+        "hosts": {name: asdict(host) for name, host in state.hosts.items()},
     }
-
-
-def _entry(certificate: Certificate) -> dict[str, str]:
-    return {"certificate": certificate.certificate, "key": certificate.key}
 
 
 def _read(content: Mapping[str, Any], store: SecretFile | keystore.Section) -> _State:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 import string
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Literal, get_args
 
 from clusterkit.ops.state import keystore
@@ -56,13 +56,7 @@ class Secrets:
 
     def to_ansible(self) -> dict[str, Any]:
         """Return the secrets as Ansible variables."""
-        return {
-            "broker": dict(self.broker),
-            "results": dict(self.results),
-            "flower": dict(self.flower),
-            "erlang_cookie": self.erlang_cookie,
-            "metrics": dict(self.metrics),
-        }
+        return asdict(self)
 
 
 def of(cluster: Cluster) -> Secrets:
