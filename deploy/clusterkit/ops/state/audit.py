@@ -98,11 +98,6 @@ class AuditEntry:
             self.code = error.exit_code if isinstance(error, ClusterkitError) else 1
             self.error = summary(error)
 
-    def changed(self, hosts: Iterable[str] = (), release: str = "") -> None:
-        """Record that the command changed ``hosts`` and, if ``release`` is given, deployed that release."""
-        self.hosts = sorted({*self.hosts, *hosts})
-        self.release = release or self.release
-
 
 _FIELDS = {one.name for one in fields(AuditEntry)}
 
@@ -218,12 +213,11 @@ def entries(cluster: Cluster, last: int) -> list[AuditEntry]:
 
 def last(cluster: Cluster, command: str) -> AuditEntry | None:
     """Return the latest successful entry of ``command``, such as `cluster backup`, or None."""
-    with contextlib.suppress(FileNotFoundError):
-        for line in reversed(path(cluster).read_text(encoding="utf-8").splitlines()):
-            # The substring test avoids parsing most lines, which is slower.
-            entry = AuditEntry.from_json(line) if command in line else None
-            if entry and entry.outcome == "ok" and entry.command.startswith(command):
-                return entry
+    for line in reversed(lines(cluster)):
+        # The substring test avoids parsing most lines, which is slower.
+        entry = AuditEntry.from_json(line) if command in line else None
+        if entry and entry.outcome == "ok" and entry.command.startswith(command):
+            return entry
     return None
 
 

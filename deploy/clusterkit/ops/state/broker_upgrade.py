@@ -16,8 +16,6 @@ from clusterkit.ops.state import shared
 from clusterkit.ops.state.vault import write_private
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from clusterkit.ops.inventory.model import Cluster
 
 FILE = "broker-upgrade.json"
@@ -61,16 +59,16 @@ class BrokerUpgrade:
         Raises:
             PreflightError: the file that records the upgrade is corrupt.
         """
+        path = cluster.state_dir / FILE
         try:
-            content = json.loads(_path(cluster).read_text(encoding="utf-8"))
+            content = json.loads(path.read_text(encoding="utf-8"))
             held, left = content.pop("held"), content.pop("left", None)
             return cls(**content, held=_holdings(held), left=left and _holdings(left))
         except FileNotFoundError:
             return None
         except (ValueError, TypeError, KeyError) as error:
             raise PreflightError(
-                f"a RabbitMQ upgrade is unfinished, and its progress file {_path(cluster)} is corrupt:"
-                f" {error}",
+                f"a RabbitMQ upgrade is unfinished, and its progress file {path} is corrupt: {error}",
                 next_step="correct the JSON in that file, then run"
                 f" `{cluster.make('broker-upgrade')}` to resume the upgrade",
             ) from error
@@ -81,14 +79,14 @@ class BrokerUpgrade:
         ``held`` lists the brokers' queues and message counts. The caller must hold the cluster lock.
         """
         found = replace(self, stage=stage, held=held or self.held, since=self.since or time.time())
-        write_private(_path(cluster), json.dumps(asdict(found)).encode())
+        write_private(cluster.state_dir / FILE, json.dumps(asdict(found)).encode())
         shared.push(cluster)
         return found
 
 
 def forget(cluster: Cluster) -> None:
     """Delete the record of an upgrade that has finished or was rolled back."""
-    _path(cluster).unlink(missing_ok=True)
+    (cluster.state_dir / FILE).unlink(missing_ok=True)
     shared.push(cluster)
 
 
@@ -104,7 +102,3 @@ def refuse(cluster: Cluster) -> None:
 
 def _holdings(written: dict[str, Any]) -> Holdings:
     return Holdings(tuple(written["declared"]), written["messages"])
-
-
-def _path(cluster: Cluster) -> Path:
-    return cluster.state_dir / FILE

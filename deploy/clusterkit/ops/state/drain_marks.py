@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
@@ -12,7 +12,7 @@ from clusterkit.ops.state import audit, shared
 from clusterkit.ops.state.vault import write_private
 
 if TYPE_CHECKING:
-    from pathlib import Path
+    from collections.abc import Iterable
 
     from clusterkit.ops.inventory.model import Cluster
 
@@ -33,10 +33,6 @@ class DrainMark:
         return f"{self.host} is drained since {self.since[:19].replace('T', ' ')} by {self.who}{reason}"
 
 
-def _path(cluster: Cluster) -> Path:
-    return cluster.state_dir / FILE
-
-
 def marks(cluster: Cluster) -> tuple[DrainMark, ...]:
     """Return the record (who, when and why) of each drained host that is still in the inventory.
 
@@ -44,13 +40,13 @@ def marks(cluster: Cluster) -> tuple[DrainMark, ...]:
         PreflightError: `drained.json` is corrupt. Ignoring the file would start workers on drained hosts.
     """
     try:
-        content: dict[str, Any] = json.loads(_path(cluster).read_text(encoding="utf-8"))
+        content: dict[str, Any] = json.loads((cluster.state_dir / FILE).read_text(encoding="utf-8"))
         found = [DrainMark(host, **values) for host, values in content.items()]
     except FileNotFoundError:
         return ()
     except (ValueError, TypeError, AttributeError) as error:
         raise PreflightError(
-            f"cannot read which hosts are drained from {_path(cluster)}: {error}",
+            f"cannot read which hosts are drained from {cluster.state_dir / FILE}: {error}",
             next_step="repair the JSON in the file. Delete the file only if no host is drained:"
             " without it, the next deployment starts workers on drained hosts",
         ) from error
@@ -61,27 +57,25 @@ def mark(cluster: Cluster, host: str, reason: str) -> DrainMark:
     """Record ``host`` as drained and return the record; keep an existing record. Needs the cluster lock."""
     found = {one.host: one for one in marks(cluster)}
     new = DrainMark(host, datetime.now().astimezone().isoformat(timespec="seconds"), audit.person(), reason)
-    _write(cluster, {**found, host: found.get(host, new)})
-    return found.get(host, new)
+    found.setdefault(host, new)
+    _write(cluster, found.values())
+    return found[host]
 
 
 def unmark(cluster: Cluster, host: str) -> None:
     """Record that ``host`` is no longer drained. The caller must hold the cluster lock."""
-    _write(cluster, {one.host: one for one in marks(cluster) if one.host != host})
+    _write(cluster, [one for one in marks(cluster) if one.host != host])
 
 
 def forget_gone(cluster: Cluster) -> None:
     """Delete the drain records of hosts that are no longer in the inventory. Needs the cluster lock."""
-    if _path(cluster).exists():
-        _write(cluster, {one.host: one for one in marks(cluster)})
+    if (cluster.state_dir / FILE).exists():
+        _write(cluster, marks(cluster))
 
 
-def _write(cluster: Cluster, found: dict[str, DrainMark]) -> None:
-    content = {
-        host: {name: value for name, value in asdict(one).items() if name != "host"}
-        for host, one in found.items()
-    }
-    write_private(_path(cluster), (json.dumps(content, indent=1) + "\n").encode())
+def _write(cluster: Cluster, found: Iterable[DrainMark]) -> None:
+    content = {one.host: {"since": one.since, "who": one.who, "reason": one.reason} for one in found}
+    write_private(cluster.state_dir / FILE, (json.dumps(content, indent=1) + "\n").encode())
     shared.push(cluster)
 
 

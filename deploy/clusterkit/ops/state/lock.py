@@ -210,7 +210,8 @@ def add_to_audit(hosts: Iterable[str] = (), release: str = "", hooks: Iterable[d
     """Add hosts, a release or hook results to this command's audit entry, if it holds the cluster lock."""
     entry = _entry.get()
     if entry:
-        entry.changed(hosts, release)
+        entry.hosts = sorted({*entry.hosts, *hosts})
+        entry.release = release or entry.release
         entry.hooks += hooks
 
 

@@ -186,7 +186,9 @@ def rotate(
     Normally, a new CA signs certificates only after all hosts trust it (see `advance`). If the old CA has
     expired, the new CA signs them immediately. Raises the same errors as `ensure`.
     """
-    return _change(_ca_rotated if ca else _certificates_rotated, directory, identities, now)
+    return _change(
+        _ca_rotated if ca else lambda state, _: replace(state, hosts={}), directory, identities, now
+    )
 
 
 def renew(
@@ -247,10 +249,6 @@ class _State:
         if self.step == "trust" and self.other:
             return _State("issue", self.other, Certificate(self.ca.certificate))
         return replace(self, step="drop" if self.step == "issue" else "settled", other=None)
-
-
-def _certificates_rotated(state: _State, _: datetime) -> _State:
-    return replace(state, hosts={})
 
 
 def _ca_rotated(state: _State, now: datetime) -> _State:

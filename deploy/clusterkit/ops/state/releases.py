@@ -78,7 +78,7 @@ class Record:
     @property
     def current(self) -> ReleaseEntry | None:
         """The latest release that reached all hosts."""
-        return next((entry for entry in reversed(self.entries) if entry.complete), None)
+        return next(reversed(self._completed()), None)
 
     @property
     def unfinished(self) -> ReleaseEntry | None:
@@ -110,9 +110,7 @@ class Record:
         Search the history backwards for a release that reached all hosts, skipping the one deployed last.
         """
         newest = self.entries[-1].id if self.entries else ""
-        return next(
-            (entry for entry in reversed(self.entries) if entry.complete and entry.id != newest), None
-        )
+        return next((entry for entry in reversed(self._completed()) if entry.id != newest), None)
 
     def find(self, release_id: str) -> ReleaseEntry | None:
         """Return the newest history entry for ``release_id``, or None."""
@@ -121,8 +119,7 @@ class Record:
     def start(self, entry: ReleaseEntry) -> None:
         """Record that the rollout of ``entry`` has started."""
         self._before = self.entries
-        self._drop_unfinished()
-        self._write([*self.entries, replace(entry, complete=False)])
+        self._write([*self._completed(), replace(entry, complete=False)])
 
     def complete(self) -> None:
         """Record that the started rollout has reached every host."""
@@ -130,7 +127,7 @@ class Record:
 
     def is_new(self, release_id: str) -> bool:
         """Return whether no rollout of this release has ever reached all hosts."""
-        return all(entry.id != release_id for entry in self.entries if entry.complete)
+        return all(entry.id != release_id for entry in self._completed())
 
     def needs_hooks(self, release_id: str, hooks: list[str]) -> bool:
         """Return whether deploying ``release_id`` must run ``hooks``, the pre- and post-release commands.
@@ -159,8 +156,7 @@ class Record:
         known = self.current if not self.unfinished else None
         if known and (known.id, known.pinned) == (release_id, False):
             return
-        self._drop_unfinished()
-        self._write([*self.entries, new_entry(release_id, how, source, tasks)])
+        self._write([*self._completed(), new_entry(release_id, how, source, tasks)])
 
     def discard_unfinished(self) -> None:
         """Remove the newest release from the history if it reached only some hosts.
@@ -168,16 +164,15 @@ class Record:
         Call this once all hosts are running the last fully deployed release again.
         """
         if self.unfinished:
-            self._drop_unfinished()
-            self._write(self.entries)
+            self._write(self._completed())
 
     def update_tasks(self, tasks: dict[str, str | None]) -> None:
         """Replace the task name -> queue mapping of the newest history entry with ``tasks``."""
         if self.entries and self.entries[-1].tasks != tasks:
             self._write([*self.entries[:-1], replace(self.entries[-1], tasks=tasks)])
 
-    def _drop_unfinished(self) -> None:
-        self.entries = [entry for entry in self.entries if entry.complete]
+    def _completed(self) -> list[ReleaseEntry]:
+        return [entry for entry in self.entries if entry.complete]
 
     def _write(self, entries: list[ReleaseEntry]) -> None:
         self.entries = entries[-_MAX_ENTRIES:]

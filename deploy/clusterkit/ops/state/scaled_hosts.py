@@ -18,12 +18,12 @@ from clusterkit.ops.state.vault import write_private
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
-    from pathlib import Path
 
     from clusterkit.ops.inventory.model import Cluster
 
 #: Seconds after which the observation of the previous run is discarded.
 _STALE_AFTER: Final = 2 * 3_600
+_UNFINISHED, _SPARE, _FAILED = "autoscale.unfinished", "autoscale.spare", "autoscale.failed"
 _HEADER: Final = (
     "# Written by `make cluster-autoscale`. To take a host out: make cluster-autoscale REMOVE=...\n"
 )
@@ -48,7 +48,7 @@ def write(cluster: Cluster, hosts: Mapping[str, str]) -> None:
 def unfinished(cluster: Cluster) -> list[str]:
     """Return the hosts whose addition or removal is incomplete; their machines may still exist."""
     try:
-        return _unfinished(cluster).read_text(encoding="utf-8").split()
+        return (cluster.state_dir / _UNFINISHED).read_text(encoding="utf-8").split()
     except FileNotFoundError:
         return []
 
@@ -59,23 +59,24 @@ def start(cluster: Cluster, hosts: Iterable[str]) -> None:
     Call `finish` afterwards. Otherwise the next autoscaler run treats these hosts as leftovers of an
     interrupted run, and destroys them.
     """
-    write_private(_unfinished(cluster), "\n".join(dict.fromkeys([*unfinished(cluster), *hosts])).encode())
+    names = dict.fromkeys([*unfinished(cluster), *hosts])
+    write_private(cluster.state_dir / _UNFINISHED, "\n".join(names).encode())
     shared.push(cluster)
 
 
 def finish(cluster: Cluster, hosts: Iterable[str]) -> None:
     """Record that the addition or removal of ``hosts`` is complete."""
     if left := set(unfinished(cluster)).difference(hosts):
-        write_private(_unfinished(cluster), "\n".join(sorted(left)).encode())
+        write_private(cluster.state_dir / _UNFINISHED, "\n".join(sorted(left)).encode())
     else:
-        _unfinished(cluster).unlink(missing_ok=True)
+        (cluster.state_dir / _UNFINISHED).unlink(missing_ok=True)
     shared.push(cluster)
 
 
 def spare_for(cluster: Cluster, host: str) -> float:
     """Return the number of seconds for which the autoscaler has continuously found ``host`` unneeded."""
     try:
-        named, since, last = _spare(cluster).read_text(encoding="utf-8").split()
+        named, since, last = (cluster.state_dir / _SPARE).read_text(encoding="utf-8").split()
     except (FileNotFoundError, ValueError):
         return 0.0
     now = time.time()
@@ -85,29 +86,19 @@ def spare_for(cluster: Cluster, host: str) -> float:
 def record_spare(cluster: Cluster, host: str) -> None:
     """Record that the autoscaler found ``host`` unneeded. An empty name means all hosts are needed."""
     now = time.time()
-    _spare(cluster).write_text(host and f"{host} {now - spare_for(cluster, host)} {now}", encoding="utf-8")
+    text = host and f"{host} {now - spare_for(cluster, host)} {now}"
+    (cluster.state_dir / _SPARE).write_text(text, encoding="utf-8")
 
 
 def seconds_since_failure(cluster: Cluster) -> float:
     """Return the seconds since the last attempt to add hosts failed, or infinity if it did not fail."""
-    return time.time() - _failed(cluster).stat().st_mtime if _failed(cluster).exists() else math.inf
+    path = cluster.state_dir / _FAILED
+    return time.time() - path.stat().st_mtime if path.exists() else math.inf
 
 
 def record_join(cluster: Cluster, *, failed: bool) -> None:
     """Record whether the latest attempt to add hosts failed."""
     if failed:
-        _failed(cluster).touch()
+        (cluster.state_dir / _FAILED).touch()
     else:
-        _failed(cluster).unlink(missing_ok=True)
-
-
-def _unfinished(cluster: Cluster) -> Path:
-    return cluster.state_dir / "autoscale.unfinished"
-
-
-def _spare(cluster: Cluster) -> Path:
-    return cluster.state_dir / "autoscale.spare"
-
-
-def _failed(cluster: Cluster) -> Path:
-    return cluster.state_dir / "autoscale.failed"
+        (cluster.state_dir / _FAILED).unlink(missing_ok=True)

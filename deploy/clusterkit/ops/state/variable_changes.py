@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.state.app_environment import AppEnvironment
     from clusterkit.ops.state.secrets import Secrets
 
+_FILE = "variables.json"
 #: Service -> variable name -> (digest of the value, ISO 8601 time at which it was first deployed).
 Digests = dict[str, dict[str, tuple[str, str]]]
 
@@ -65,7 +66,7 @@ class VariableChanges:
 
 def compare(cluster: Cluster, found: AppEnvironment, secrets: Secrets) -> VariableChanges:
     """Return how the app's environment variables, ``found``, differ from those last deployed."""
-    before = _read(_path(cluster))
+    before = _read(cluster.state_dir / _FILE)
     times = {
         (name, digest): since for variables in before.values() for name, (digest, since) in variables.items()
     }
@@ -79,7 +80,7 @@ def compare(cluster: Cluster, found: AppEnvironment, secrets: Secrets) -> Variab
         service: {name: entry(name, value) for name, value in variables.items()}
         for service, variables in found.services.items()
     }
-    return VariableChanges(_path(cluster), before, now)
+    return VariableChanges(cluster.state_dir / _FILE, before, now)
 
 
 @dataclass(frozen=True)
@@ -99,7 +100,7 @@ class Secret:
 
 def secrets_of(cluster: Cluster) -> list[Secret]:
     """Return the secrets declared for ``cluster``, sorted by name, without reading their values."""
-    deployed = _read(_path(cluster))
+    deployed = _read(cluster.state_dir / _FILE)
     users: dict[tuple[str, str], list[str]] = {}
     for service, variables in app_environment.declared(cluster).items():
         for name, declaration in variables.items():
@@ -109,10 +110,6 @@ def secrets_of(cluster: Cluster) -> list[Secret]:
         Secret(name, source, tuple(services), deployed.get(services[0], {}).get(name, ("", ""))[1])
         for (name, source), services in sorted(users.items())
     ]
-
-
-def _path(cluster: Cluster) -> Path:
-    return cluster.state_dir / "variables.json"
 
 
 def _read(path: Path) -> Digests:
