@@ -38,6 +38,9 @@ if TYPE_CHECKING:
     from clusterkit.ops.remote.discover import HostResources, NodeUse
     from clusterkit.runtime._config.profiles import Profile
 
+    #: For each host of a worker node: its task run times in seconds, its resource usage, and the host.
+    Measured = list[tuple[list[float], NodeUse, HostResources]]
+
 #: The number of tasks that a worker node must finish to get a recommendation.
 MIN_TASKS: Final = 20
 #: Seconds of work to prefetch per slot so that it never waits for the broker: a few dozen round trips.
@@ -50,21 +53,6 @@ _POLL_INTERVAL: Final = 0.05  # seconds
 _INSPECT_TIMEOUT: Final = 5.0  # seconds
 #: The maximum number of processes per core, for I/O-bound tasks.
 MAX_PER_CORE: Final = 8
-
-
-@dataclass
-class Durations:
-    """Run time statistics, in seconds, for the tasks of one worker node on one host."""
-
-    count: int = 0
-    total: float = 0.0
-    longest: float = 0.0
-
-    def add(self, seconds: float) -> None:
-        """Record one task's run time."""
-        self.count += 1
-        self.total += seconds
-        self.longest = max(self.longest, seconds)
 
 
 @dataclass(frozen=True)
@@ -152,16 +140,10 @@ class Watch:
         self.finished.setdefault(logical(event["hostname"]), []).append(ran)
         self.in_flight.discard(event["uuid"])
 
-    def durations(self, node: str, host: HostResources) -> Durations:
-        """Return run time statistics for the tasks that the worker ``node`` completed on ``host``.
-
-        Only tasks that succeeded between ``host.start`` and ``host.end`` are counted.
-        """
-        found = Durations()
-        for when, seconds in self.finished.get(f"{node}@{host.name}", ()):
-            if host.start <= when <= host.end:
-                found.add(seconds)
-        return found
+    def durations(self, node: str, host: HostResources) -> list[float]:
+        """Return the run time in seconds of each task that ``node`` completed while ``host`` was measured."""
+        finished = self.finished.get(f"{node}@{host.name}", ())
+        return [seconds for when, seconds in finished if host.start <= when <= host.end]
 
 
 def tune(cluster: Cluster, app: Celery, *, seconds: float, sample: Sample | None = None) -> Tuning:
@@ -188,7 +170,7 @@ def tune(cluster: Cluster, app: Celery, *, seconds: float, sample: Sample | None
             for use in host.nodes
             if use.name == node.name
         ]
-        count = sum(one.count for one, _, _ in measured)
+        count = sum(len(one) for one, _, _ in measured)
         if count < MIN_TASKS:
             unknown[node.name] = count
         else:
@@ -242,12 +224,10 @@ def feed(app: Celery, sample: Sample, watch: Watch) -> None:
             )
 
 
-def propose(
-    node: WorkerNode, measured: list[tuple[Durations, NodeUse, HostResources]], profile: Profile
-) -> Proposal:
+def propose(node: WorkerNode, measured: Measured, profile: Profile) -> Proposal:
     """Recommend settings for ``node`` from its task run times and resource usage on each of its hosts."""
-    count = sum(durations.count for durations, _, _ in measured)
-    total = sum(durations.total for durations, _, _ in measured)
+    run_times = [seconds for durations, _, _ in measured for seconds in durations]
+    count, total = len(run_times), sum(run_times)
     mean = total / count
     share = min(sum(use.cores * host.seconds for _, use, host in measured) / max(total, 0.001), 1.0)
     slots = min(use.slots for _, use, _ in measured)
@@ -258,13 +238,13 @@ def propose(
     elif node.pool == "solo":
         better, why = 1, "the solo pool runs one task at a time"
     else:
-        better, why = _slots(measured)
+        better, why = _slots(slots, measured)
     return Proposal(
         node.name,
         node.pool,
         count,
         round(mean, 4),
-        round(max(durations.longest for durations, _, _ in measured), 3),
+        round(max(run_times), 3),
         round(share, 2),
         slots,
         better,
@@ -279,10 +259,8 @@ def prefetch_for(mean: float) -> int:
     return min(max(math.ceil(_PREFETCH_SECONDS / max(mean, 0.0001)), 1), _MAX_PREFETCH)
 
 
-def _processes(
-    node: WorkerNode, share: float, measured: list[tuple[Durations, NodeUse, HostResources]]
-) -> tuple[int, str]:
-    per_core = min(1 / max(share, 1 / MAX_PER_CORE), MAX_PER_CORE)
+def _processes(node: WorkerNode, share: float, measured: Measured) -> tuple[int, str]:
+    per_core = 1 / max(share, 1 / MAX_PER_CORE)
     found = []
     for _, use, host in measured:
         others = sum(other.cores for other in host.nodes if other.name != use.name)
@@ -304,10 +282,9 @@ def _processes(
     return better, why
 
 
-def _slots(measured: list[tuple[Durations, NodeUse, HostResources]]) -> tuple[int, str]:
-    """Return the recommended concurrency for a thread or greenlet pool, and the reason for it."""
-    slots = min(use.slots for _, use, _ in measured)
-    busiest = max(durations.total / host.seconds / use.slots for durations, use, host in measured)
+def _slots(slots: int, measured: Measured) -> tuple[int, str]:
+    """Return the recommended concurrency for a thread or greenlet pool of size ``slots``, and the reason."""
+    busiest = max(sum(durations) / host.seconds / use.slots for durations, use, host in measured)
     cores = max(use.cores for _, use, _ in measured)
     if cores >= FULL:
         return slots, f"its single process uses {cores:.1f} cores: add another node rather than more slots"

@@ -34,15 +34,12 @@ def use(pool: Any = "prefork", slots: int = 2, cores: float = 2.0, memory: int =
     return NodeUse("cpu", pool, slots, cores, memory, slots + 1 if pool == "prefork" else 1)
 
 
-def ran(count: int, seconds: float) -> tune.Durations:
-    durations = tune.Durations()
-    for _ in range(count):
-        durations.add(seconds)
-    return durations
+def ran(count: int, seconds: float) -> list[float]:
+    return [seconds] * count
 
 
 def proposed(
-    durations: tune.Durations, of: HostResources, pool: str = "prefork", max_cores: int | None = None
+    durations: list[float], of: HostResources, pool: str = "prefork", max_cores: int | None = None
 ) -> tune.Proposal:
     node: Any = SimpleNamespace(
         name="cpu", pool=pool, concurrency="auto", prefetch_multiplier=1, max_cores=max_cores
