@@ -146,11 +146,8 @@ class Autoscaler:
         if not self._dry_run:
             scaled_hosts.record_spare(self._cluster, decision.spare)
         self._remove(decision.remove)
-        if (
-            decision.add
-            and not force
-            and (wait := _COOLDOWN - scaled_hosts.seconds_since_failure(self._cluster)) > 0
-        ):
+        wait = _COOLDOWN - scaled_hosts.seconds_since_failure(self._cluster)
+        if decision.add and not force and wait > 0:
             raise PreflightError(
                 f"{decision.why}, but a new host failed to join, so scale-out is paused for {wait:.0f} s",
                 next_step="run make cluster-audit to see the failure, or"
@@ -211,16 +208,13 @@ class Autoscaler:
             *scaled_hosts.unfinished(self._cluster)
         }
         added = set(self._cluster.scaled_hosts) - drained
-        unresponsive = added and added - self._reporting()
+        unresponsive = added and added - {name.partition("@")[2] for name in demand.reports(self._cluster)}
         if not unresponsive:
             return []
         unreachable = {
             service.host for service in session.services(self._cluster) if service.state in NO_ANSWER
         }
         return sorted(unresponsive & unreachable) if unreachable.issubset(self._cluster.scaled_hosts) else []
-
-    def _reporting(self) -> set[str]:
-        return {name.partition("@")[2] for name in demand.reports(self._cluster)}
 
     @contextlib.contextmanager
     def _locked(self) -> Iterator[None]:
@@ -289,11 +283,9 @@ class Autoscaler:
         )
 
     def _remove(self, hosts: Sequence[str], *, unfinished: bool = False) -> None:
-
         def wanted() -> list[str]:
-            return list(
-                dict.fromkeys([*hosts, *(scaled_hosts.unfinished(self._cluster) if unfinished else ())])
-            )
+            leftovers = scaled_hosts.unfinished(self._cluster) if unfinished else []
+            return list(dict.fromkeys([*hosts, *leftovers]))
 
         if self._dry_run or not wanted():
             self._result.removed += wanted()

@@ -238,9 +238,9 @@ def conflicts(
 ) -> list[Path]:
     """Return the existing inventory, secrets and certificate paths that differ from ``backup``."""
     found = []
-    if not keep_inventory and directory.exists() and _inventory_files(directory) != backup.inventory:
-        found.append(directory)
     if not keep_inventory:
+        if directory.exists() and _inventory_files(directory) != backup.inventory:
+            found.append(directory)
         shared = {directory.parent / name: content for name, content in backup.shared.items()}
         found += [path for path, content in shared.items() if path.exists() and path.read_bytes() != content]
     if not _is_same_cluster(backup, state_dir):
@@ -337,9 +337,7 @@ def _files(directory: Path) -> Files:
 def _state_files(state_dir: Path) -> Files:
     path = state_dir / _SECRETS
     found = {_SECRETS: path.read_bytes()} if path.exists() else {}
-    if (state_dir / _PKI).is_dir():
-        found |= {f"{_PKI}/{name}": content for name, content in _files(state_dir / _PKI).items()}
-    return found
+    return found | {f"{_PKI}/{name}": content for name, content in _files(state_dir / _PKI).items()}
 
 
 def _write_inventory(backup: Backup, directory: Path) -> None:

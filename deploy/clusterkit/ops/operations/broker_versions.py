@@ -161,19 +161,15 @@ def _host_problems(offer: Offer, *, allow_untested: bool) -> list[str]:
     if offer.order == "older":
         older = f"{offer.candidate} is older than the installed {offer.installed}"
         return [f"{offer.host}: {older}: RabbitMQ does not support downgrades"]
-    untested = [] if allow_untested else _untested(offer)
+    untested = []
+    if _is_untested(offer) and not allow_untested:
+        name = _name(parts(offer.candidate))
+        untested = [f"{name} {_NEWER}; set `allow_untested: true` in the inventory to use it anyway"]
     return [f"{offer.host}: {line}" for line in _path_problems(offer) or untested or _erlang_problems(offer)]
 
 
 def _is_untested(offer: Offer) -> bool:
     return parts(offer.candidate)[:2] > NEWEST_TESTED
-
-
-def _untested(offer: Offer) -> list[str]:
-    if not _is_untested(offer):
-        return []
-    name = _name(parts(offer.candidate))
-    return [f"{name} {_NEWER}; set `allow_untested: true` in the inventory to use it anyway"]
 
 
 def _path_problems(offer: Offer) -> list[str]:

@@ -6,7 +6,7 @@ The safety checks before and after each restart are in tasks/restart.yml of the 
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.build import broker_packages, bundle
@@ -136,13 +136,8 @@ def upgrade(
         variables["broker_version"] = next(iter(waiting.values())).candidate
         done = _result(tuple(waiting), _run(cluster, variables, progress), progress.seconds)
         packages = tuple(
-            BrokerRestart(
-                broker.host,
-                _old_version(waiting[broker.host]),
-                waiting[broker.host].candidate,
-                broker.seconds,
-            )
-            for broker in done.turns
+            replace(one, before=_old_version(waiting[one.host]), after=waiting[one.host].candidate)
+            for one in done.turns
         )
         return RestartResult(packages, done.repairs, progress.seconds, kept)
 

@@ -213,7 +213,7 @@ def undrain(cluster: Cluster, host: str, console: Console) -> Deployed:
             next_step=f"if the host's services are stopped, start them with {cluster.make('cluster-up')}",
         )
     with cluster_lock(cluster):
-        inventory = loader.load(str(cluster.directory), cluster.root)
+        inventory = loader.load(cluster.directory, cluster.root)
         result = up.up(drain_marks.without(inventory, but=host), console, keep_release=True)
         drain_marks.unmark(cluster, host)
         scaled_hosts.finish(cluster, [host])  # the autoscaler may have been removing it
@@ -274,10 +274,7 @@ def _wait_for_tasks(
 def _wait_for_exit(cluster: Cluster, host: str, progress: Progress, timeout: float | None) -> None:
     """Wait for the host's worker processes to exit, including those left from a previous release."""
     start = time.monotonic()
-    while True:
-        left = [service.name for service in _services(cluster, host) if service.name.startswith(_WORKER)]
-        if not left:
-            return
+    while left := [service.name for service in _services(cluster, host) if service.name.startswith(_WORKER)]:
         progress.doing(f"waiting for {', '.join(left)} to exit")
         if timeout is not None and time.monotonic() - start >= max(timeout, _EXIT_TIMEOUT):
             raise WaitTimeoutError(

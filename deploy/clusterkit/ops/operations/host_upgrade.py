@@ -92,26 +92,22 @@ def plan(cluster: Cluster, release: str, console: Console, *, force: bool = Fals
     broker_upgrade.refuse(cluster)
     in_progress = _in_progress(cluster, release)
     # Include the nodes of a host that this upgrade drained: it is back before the next host is drained.
-    cluster = addresses.resolved(loader.load(str(cluster.directory), cluster.root))
+    cluster = addresses.resolved(loader.load(cluster.directory, cluster.root))
     phases = [*(playbook.phases(cluster, _AWAIT) if in_progress else ()), prepare.PREFLIGHT]
     phases += [*playbook.phases(cluster, _OFFERS), prepare.BUILD]
     with (
         cluster_lock(cluster),
         Progress(f"cluster {cluster.name}: check hosts", phases, console) as progress,
     ):
+        base = session.base_variables(cluster)
         if in_progress:
-            playbook.run(
-                cluster,
-                _AWAIT,
-                {**session.base_variables(cluster), "hosts_interrupted": in_progress},
-                progress,
-            )
+            playbook.run(cluster, _AWAIT, {**base, "hosts_interrupted": in_progress}, progress)
         else:
             _check_health(cluster)
         facts = prepare.check_hosts(cluster, progress)
         skipped = skipped_hosts(cluster, release)
         candidates = [host for host in cluster.hosts if host not in skipped]
-        variables = {**session.base_variables(cluster), "hosts_to_check": candidates, "host_release": release}
+        variables = {**base, "hosts_to_check": candidates, "host_release": release}
         found = playbook.run(cluster, _OFFERS, variables, progress).of(playbook.Task.QUERY_PACKAGE)
         due = [host for host in candidates if found[host]["order"] != "same" or host in in_progress]
         reasons = problems(
@@ -236,7 +232,7 @@ def upgrade(cluster: Cluster, planned: Plan, console: Console, *, force: bool = 
 
 def _upgrade_host(cluster: Cluster, host: str, release: str, console: Console, *, force: bool) -> None:
     # Reload: the previous host is no longer drained.
-    cluster = addresses.resolved(drain_marks.without(loader.load(str(cluster.directory), cluster.root)))
+    cluster = addresses.resolved(drain_marks.without(loader.load(cluster.directory, cluster.root)))
     reason = _REASON.format(release)
     # An interrupted run may have drained it.
     if any(

@@ -335,9 +335,8 @@ def _broadcast_revokes(cluster: Cluster, store: redis.Redis) -> None:
             name for name in map(bytes.decode, entries) if not name.startswith((revokes.RUNS, revokes.ABORT))
         ]
         control.broadcast("revoke", {"task_id": names, revokes.ALREADY_STORED: True})
-    if unresponsive := _unresponsive_nodes(
-        cluster
-    ):  # nodes handle commands in order, so a reply confirms the revokes
+    # Nodes handle commands in order, so a reply confirms the revokes.
+    if unresponsive := _unresponsive_nodes(cluster):
         raise ClusterUnhealthyError(
             f"some worker nodes of cluster {cluster.name!r} are not responding: {', '.join(unresponsive)}."
             " The move cannot continue until they confirm that they received the list of revoked tasks."
