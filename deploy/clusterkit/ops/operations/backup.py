@@ -29,7 +29,7 @@ from clusterkit.ops.operations import definitions, schedule, up
 from clusterkit.ops.operations.schedule import ScheduleEntry
 from clusterkit.ops.remote import session
 from clusterkit.ops.state import keystore, secrets
-from clusterkit.ops.state.lock import cluster_lock
+from clusterkit.ops.state.lock import cluster_lock, locked_progress
 from clusterkit.ops.state.vault import ENCRYPTED, write_private
 from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._store.connection import RETRY_TIMEOUT, store_client
@@ -137,7 +137,7 @@ def create(cluster: Cluster, path: Path, vault: Vault, console: Console) -> Back
     if path.exists():
         raise BadInputError(f"{path} already exists", next_step="choose another file name")
     phases = ["Definitions", "Schedule", "Files", "Encrypt"]
-    with cluster_lock(cluster), Progress(f"cluster {cluster.name}: backup", phases, console) as progress:
+    with locked_progress(cluster, "backup", phases, console) as progress:
         progress.start("Definitions")
         with session.administrator(cluster) as broker:
             found = broker.definitions()

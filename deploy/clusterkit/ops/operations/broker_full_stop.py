@@ -12,19 +12,19 @@ from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.common.errors import ClusterUnhealthyError, PreflightError
-from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import addresses
 from clusterkit.ops.operations import definitions
 from clusterkit.ops.operations.extra_vars import for_brokers
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state import audit, broker_upgrade
 from clusterkit.ops.state.broker_upgrade import BrokerUpgrade, Holdings
-from clusterkit.ops.state.lock import cluster_lock
+from clusterkit.ops.state.lock import locked_progress
 from clusterkit.runtime.errors import InterruptedByUserError
 
 if TYPE_CHECKING:
     from rich.console import Console
 
+    from clusterkit.ops.common.progress import Progress
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.operations.broker_versions import Offer
 
@@ -118,10 +118,7 @@ def upgrade(
     cluster = addresses.resolved(cluster)
     names = [name for one in (_CLOSE, _KHEPRI, _UPGRADE, _OPEN) for name in playbook.phases(cluster, one)]
     phases = list(dict.fromkeys(names))
-    with (
-        cluster_lock(cluster),
-        Progress(f"cluster {cluster.name}: upgrade all brokers", phases, console) as progress,
-    ):
+    with locked_progress(cluster, "upgrade all brokers", phases, console) as progress:
         run = _Run(cluster, state, progress, gate_timeout)
         if state.stage == "close":
             run.close()

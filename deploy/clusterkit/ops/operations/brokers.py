@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.build import broker_packages, bundle
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.common.tables import new_table
 from clusterkit.ops.config import addresses
 from clusterkit.ops.operations import broker_full_stop, broker_versions
@@ -19,7 +18,7 @@ from clusterkit.ops.operations.broker_versions import Offer
 from clusterkit.ops.operations.extra_vars import for_brokers
 from clusterkit.ops.remote import playbook
 from clusterkit.ops.state import broker_upgrade
-from clusterkit.ops.state.lock import cluster_lock
+from clusterkit.ops.state.lock import locked_progress
 from clusterkit.ops.state.servers import Servers
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError
 
@@ -28,6 +27,7 @@ if TYPE_CHECKING:
 
     from rich.console import Console
 
+    from clusterkit.ops.common.progress import Progress
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.state.broker_upgrade import BrokerUpgrade
 
@@ -77,7 +77,7 @@ def restart(
     cluster = addresses.resolved(cluster)
     hosts = _select_hosts(cluster, host)
     broker_upgrade.refuse(cluster)
-    with cluster_lock(cluster), _progress(cluster, "restart brokers", [_RESTART], console) as progress:
+    with locked_progress(cluster, "restart brokers", playbook.phases(cluster, _RESTART), console) as progress:
         _warn_if_only_broker(cluster, "restarted", console)
         outcome = _run(cluster, _variables(cluster, hosts, gate_timeout), progress)
         return _result(hosts, outcome, progress.seconds)
@@ -115,10 +115,8 @@ def upgrade(
     if bundle_path:
         bundle.read(bundle_path)
     cluster = addresses.resolved(cluster)
-    with (
-        cluster_lock(cluster),
-        _progress(cluster, "upgrade brokers", [_VERSIONS, _RESTART], console) as progress,
-    ):
+    phases = [*playbook.phases(cluster, _VERSIONS), *playbook.phases(cluster, _RESTART)]
+    with locked_progress(cluster, "upgrade brokers", phases, console) as progress:
         variables = _variables(cluster, (), gate_timeout)
         variables["broker_bundle"] = (
             str(bundle_path.resolve()) if bundle_path else broker_packages.pack(cluster)
@@ -191,10 +189,8 @@ def remove(cluster: Cluster, host: str, console: Console) -> None:
             next_step=f"to remove the whole cluster, run {cluster.make('cluster-destroy')}",
         )
     broker_upgrade.refuse(cluster)
-    with (
-        cluster_lock(cluster),
-        _progress(cluster, f"remove broker {host}", ["broker_remove"], console) as progress,
-    ):
+    phases = playbook.phases(cluster, "broker_remove")
+    with locked_progress(cluster, f"remove broker {host}", phases, console) as progress:
         variables = {**for_brokers(cluster), "broker_host": host}
         playbook.run(cluster, "broker_remove", variables, progress)
 
@@ -208,11 +204,6 @@ def _select_hosts(cluster: Cluster, host: str) -> tuple[str, ...]:
             f"{host!r} is not a broker of cluster {cluster.name!r}; its brokers are: {', '.join(hosts)}"
         )
     return (host,)
-
-
-def _progress(cluster: Cluster, action: str, playbooks: list[str], console: Console) -> Progress:
-    phases = [phase for name in playbooks for phase in playbook.phases(cluster, name)]
-    return Progress(f"cluster {cluster.name}: {action}", phases, console)
 
 
 def _warn_if_only_broker(cluster: Cluster, action: str, console: Console) -> None:

@@ -5,10 +5,9 @@ from __future__ import annotations
 import shutil
 from typing import TYPE_CHECKING
 
-from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state import keystore, shared
-from clusterkit.ops.state.lock import cluster_lock
+from clusterkit.ops.state.lock import cluster_lock, locked_progress
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -35,8 +34,5 @@ def destroy(cluster: Cluster, console: Console) -> None:
 
 
 def _run(cluster: Cluster, name: str, console: Console) -> None:
-    with (
-        cluster_lock(cluster),
-        Progress(f"cluster {cluster.name}: {name}", playbook.phases(cluster, name), console) as progress,
-    ):
+    with locked_progress(cluster, name, playbook.phases(cluster, name), console) as progress:
         playbook.run(cluster, name, session.base_variables(cluster), progress)

@@ -12,13 +12,12 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.operations import up
 from clusterkit.ops.remote import metrics, playbook, session
 from clusterkit.ops.remote.models import NO_ANSWER
 from clusterkit.ops.state import drain_marks, scaled_hosts
-from clusterkit.ops.state.lock import add_to_audit, cluster_lock
+from clusterkit.ops.state.lock import add_to_audit, cluster_lock, locked_progress
 from clusterkit.runtime._worker.requeue import REQUEUE_COMMAND
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError, WaitTimeoutError
 
@@ -26,6 +25,7 @@ if TYPE_CHECKING:
     from celery import Celery
     from rich.console import Console
 
+    from clusterkit.ops.common.progress import Progress
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.operations.up import Deployed
     from clusterkit.ops.remote.models import ServiceStatus
@@ -169,10 +169,7 @@ def drain(cluster: Cluster, host: str, options: DrainOptions, console: Console) 
             next_step=_broker_advice(cluster, host),
         )
     phases = [_CONSUMING, _RUNNING, *playbook.phases(cluster, "drain")]
-    with (
-        cluster_lock(cluster),
-        Progress(f"cluster {cluster.name}: drain {host}", phases, console) as progress,
-    ):
+    with locked_progress(cluster, f"drain {host}", phases, console) as progress:
         progress.start(_CONSUMING)
         app = session.operator_app(cluster)
         nodes = _Nodes(app, cluster, host)

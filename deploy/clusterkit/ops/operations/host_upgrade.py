@@ -18,7 +18,7 @@ from clusterkit.ops.inventory import loader
 from clusterkit.ops.operations import broker_full_stop, brokers, drain, extra_vars, prepare, up
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state import broker_upgrade, drain_marks
-from clusterkit.ops.state.lock import cluster_lock
+from clusterkit.ops.state.lock import cluster_lock, locked_progress
 from clusterkit.runtime.errors import InterruptedByUserError
 
 if TYPE_CHECKING:
@@ -95,10 +95,7 @@ def plan(cluster: Cluster, release: str, console: Console, *, force: bool = Fals
     cluster = addresses.resolved(loader.load(cluster.directory, cluster.root))
     phases = [*(playbook.phases(cluster, _AWAIT) if in_progress else ()), prepare.PREFLIGHT]
     phases += [*playbook.phases(cluster, _OFFERS), prepare.BUILD]
-    with (
-        cluster_lock(cluster),
-        Progress(f"cluster {cluster.name}: check hosts", phases, console) as progress,
-    ):
+    with locked_progress(cluster, "check hosts", phases, console) as progress:
         base = session.base_variables(cluster)
         if in_progress:
             playbook.run(cluster, _AWAIT, {**base, "hosts_interrupted": in_progress}, progress)

@@ -10,14 +10,13 @@ from typing import TYPE_CHECKING
 from amqp.exceptions import AccessRefused
 
 from clusterkit.ops.build import release
-from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import addresses, cluster_files, plain_celery, producer_guide
 from clusterkit.ops.operations import extra_vars, prepare
 from clusterkit.ops.operations.credentials import Credentials
 from clusterkit.ops.operations.prepare import PREFLIGHT
 from clusterkit.ops.remote import playbook
 from clusterkit.ops.state import secrets
-from clusterkit.ops.state.lock import cluster_lock
+from clusterkit.ops.state.lock import locked_progress
 from clusterkit.ops.state.vault import write_private
 from clusterkit.runtime import client
 from clusterkit.runtime._config.cluster_file import ClusterFile
@@ -90,10 +89,7 @@ def rotate(cluster: Cluster, name: str, console: Console) -> None:
     producer = find(cluster, name)
     cluster = addresses.resolved(cluster)
     phases = [PREFLIGHT, *playbook.phases(cluster, "rotate")]
-    with (
-        cluster_lock(cluster),
-        Progress(f"cluster {cluster.name}: rotate {name}", phases, console) as progress,
-    ):
+    with locked_progress(cluster, f"rotate {name}", phases, console) as progress:
         tasks = ClusterFile.load(cluster_files.path_of(cluster, "client")).tasks
         hosts = prepare.check_hosts(cluster, progress)
         secrets.forget(cluster, producer.user)

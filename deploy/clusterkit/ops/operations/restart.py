@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import addresses
 from clusterkit.ops.operations import extra_vars
 from clusterkit.ops.remote import playbook
 from clusterkit.ops.state import broker_upgrade
-from clusterkit.ops.state.lock import cluster_lock
+from clusterkit.ops.state.lock import locked_progress
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -26,12 +25,7 @@ def restart(
     """
     broker_upgrade.refuse(cluster)
     cluster = addresses.resolved(cluster)
-    with (
-        cluster_lock(cluster),
-        Progress(
-            f"cluster {cluster.name}: restart", playbook.phases(cluster, "restart"), console
-        ) as progress,
-    ):
+    with locked_progress(cluster, "restart", playbook.phases(cluster, "restart"), console) as progress:
         variables = {**extra_vars.for_brokers(cluster), "cluster_services": services}
         if gate_timeout is not None:
             variables["broker_gate_timeout"] = gate_timeout

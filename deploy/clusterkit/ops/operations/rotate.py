@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import addresses, flower
 from clusterkit.ops.operations import extra_vars, prepare
 from clusterkit.ops.operations.credentials import Credentials
 from clusterkit.ops.operations.prepare import PREFLIGHT
 from clusterkit.ops.remote import certificates, playbook, session
 from clusterkit.ops.state import pki, secrets
-from clusterkit.ops.state.lock import cluster_lock
+from clusterkit.ops.state.lock import locked_progress
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -40,7 +39,7 @@ def rotate(
     cluster = addresses.resolved(cluster)
     directory, identities = pki.location(cluster), addresses.identities(cluster)
     names = [PREFLIGHT, *playbook.phases(cluster, "rotate")]
-    with cluster_lock(cluster), Progress(f"cluster {cluster.name}: rotate", names, console) as progress:
+    with locked_progress(cluster, "rotate", names, console) as progress:
         hosts = prepare.check_hosts(cluster, progress)
         passwords = secrets.of(cluster)
         if only and not ca:

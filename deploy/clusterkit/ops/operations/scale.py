@@ -6,20 +6,20 @@ import time
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.common.tables import new_table
 from clusterkit.ops.config import addresses
 from clusterkit.ops.inventory.model import Sizes
 from clusterkit.ops.remote import playbook, status
 from clusterkit.ops.remote.session import base_variables, operator_app
 from clusterkit.ops.state import scale_marks
-from clusterkit.ops.state.lock import cluster_lock
+from clusterkit.ops.state.lock import locked_progress
 from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
     from rich.console import Console
 
+    from clusterkit.ops.common.progress import Progress
     from clusterkit.ops.inventory.model import Cluster, Pool, WorkerNode
     from clusterkit.ops.remote.models import NodeStatus
 
@@ -71,10 +71,7 @@ def scale(cluster: Cluster, node: str, size: int, console: Console, *, timeout: 
     """
     _check_resizable(cluster, node)
     phases = [*playbook.phases(cluster, "scale"), _WAIT]
-    with (
-        cluster_lock(cluster),
-        Progress(f"cluster {cluster.name}: scale {node} to {size}", phases, console) as progress,
-    ):
+    with locked_progress(cluster, f"scale {node} to {size}", phases, console) as progress:
         resized = scale_marks.set_concurrency(cluster, node, size)
         found = resize(resized, node, size, timeout=timeout, progress=progress)
         return Scaled(size, found, round(progress.seconds, 1))

@@ -11,13 +11,12 @@ from rich.markup import escape
 
 from clusterkit.ops.build import bundle
 from clusterkit.ops.common.errors import DeployError, ReleaseError
-from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import addresses, urls
 from clusterkit.ops.operations import baseline, prepare, rollout
 from clusterkit.ops.operations.prepare import BUILD, PREFLIGHT
 from clusterkit.ops.remote import playbook, problems, session, status
 from clusterkit.ops.state import app_environment, drain_marks, releases, scale_marks, secrets, servers
-from clusterkit.ops.state.lock import add_to_audit, cluster_lock
+from clusterkit.ops.state.lock import add_to_audit, locked_progress
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -25,6 +24,7 @@ if TYPE_CHECKING:
 
     from rich.console import Console
 
+    from clusterkit.ops.common.progress import Progress
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.operations.prepare import Prepared
     from clusterkit.ops.remote.models import NodeStatus
@@ -87,11 +87,7 @@ def up(  # noqa: PLR0913 - the options of the command
     environment = app_environment.load(cluster)
     cluster = addresses.resolved(cluster)
     phases = [PREFLIGHT, BUILD, *playbook.phases(cluster, "up"), session.PROBE]
-    with (
-        cluster_lock(cluster),
-        Progress(f"cluster {cluster.name}: up", phases, console) as progress,
-        contextlib.ExitStack() as later,
-    ):
+    with locked_progress(cluster, "up", phases, console) as progress, contextlib.ExitStack() as later:
         drain_marks.forget_gone(cluster)
         record = releases.Record.load(cluster)
         pinned = record.pinned(cluster)

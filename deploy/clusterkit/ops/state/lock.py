@@ -24,6 +24,7 @@ from typing import IO, TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.common import hints
 from clusterkit.ops.common.errors import PreflightError
+from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.state import audit, identity, keystore, shared
 from clusterkit.ops.state.audit import AuditEntry
 from clusterkit.ops.state.host_link import LEASE
@@ -31,6 +32,8 @@ from clusterkit.runtime.errors import ClusterkitError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
+
+    from rich.console import Console
 
     from clusterkit.ops.inventory.model import Cluster
 
@@ -107,6 +110,13 @@ def cluster_lock(
         except (KeyboardInterrupt, ClusterkitError):
             shared.check(cluster)  # a lost lock interrupts the command
             raise
+
+
+@contextlib.contextmanager
+def locked_progress(cluster: Cluster, action: str, phases: list[str], console: Console) -> Iterator[Progress]:
+    """Hold `cluster_lock`, and yield a progress display of ``phases`` titled "cluster NAME: ``action``"."""
+    with cluster_lock(cluster), Progress(f"cluster {cluster.name}: {action}", phases, console) as progress:
+        yield progress
 
 
 @contextlib.contextmanager
