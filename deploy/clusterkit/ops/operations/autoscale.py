@@ -47,11 +47,7 @@ _TAIL_LINES: Final = 40
 
 @dataclass(frozen=True)
 class Decision:
-    """The hosts that the autoscaler will add and remove, and why.
-
-    ``spare`` names a host that the current load does not need. It is removed once that has lasted long
-    enough.
-    """
+    """The hosts to add and remove, and why. ``spare`` is an unneeded host not yet due for removal."""
 
     why: str
     add: tuple[str, ...] = ()

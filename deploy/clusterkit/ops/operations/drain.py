@@ -130,10 +130,7 @@ class _Nodes:
         self.requeued += sum(answer.get("ok", 0) for reply in replies or () for answer in reply.values())
 
     def running(self) -> tuple[list[RunningTask], list[str]]:
-        """Return (the host's unfinished tasks, the names of its worker nodes that did not reply).
-
-        The list has both running and prefetched tasks, with the longest-running task first.
-        """
+        """Return the running and prefetched tasks, oldest first, and the worker nodes that did not reply."""
         answers = [self._inspect("active"), self._inspect("reserved")]
         unresponsive = [node for node in self.names if not all(node in answer for answer in answers)]
         now = time.time()

@@ -114,10 +114,7 @@ def _file(cluster: Cluster) -> ClusterFile:
 
 
 def _unresponsive_nodes(cluster: Cluster) -> list[str]:
-    """Return the worker nodes that do not reply to a Celery ping.
-
-    Nodes that use the solo pool are left out, because they cannot reply while they run a task.
-    """
+    """Return the worker nodes that miss a Celery ping, except solo nodes, which cannot reply while busy."""
     nodes = cluster.expected_nodes()
     answers = session.operator_app(cluster).control.ping(timeout=_PING_TIMEOUT, limit=len(nodes))
     replied = {logical(name) for answer in answers for name in answer}

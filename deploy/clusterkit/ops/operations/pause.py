@@ -53,10 +53,7 @@ class NodeState:
 
 @dataclass(frozen=True)
 class Outcome:
-    """The result of pausing or resuming a queue.
-
-    The field ``pause`` describes the queue's current pause or, after a resume, the pause that just ended.
-    """
+    """The result of pausing or resuming a queue. After a resume, ``pause`` is the pause that ended."""
 
     queue: str
     paused: bool
@@ -140,10 +137,7 @@ def _check(cluster: Cluster, queue: str) -> None:
 
 @contextlib.contextmanager
 def _store(cluster: Cluster, app: Celery) -> Iterator[Any]:
-    """Yield a client of the result store.
-
-    After the block, wait until a replica has the block's writes, so that a failover cannot lose them.
-    """
+    """Yield a result store client, then wait until a replica has its writes, so they survive a failover."""
     try:
         yield app.backend.client
         if cluster.sentinel:

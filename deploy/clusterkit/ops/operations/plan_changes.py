@@ -51,10 +51,7 @@ def merged(changes: Iterable[Change]) -> list[Change]:
 
 
 def compared_definitions(outcome: Outcome) -> bool:
-    """Return whether an Ansible dry run compared RabbitMQ's queues and users with the inventory.
-
-    ``outcome`` is the result of that run. The comparison is skipped if the broker is not running.
-    """
+    """Return whether an Ansible dry run compared RabbitMQ's queues and users, which needs a live broker."""
     return any(step.module == "rabbitmq_definitions" for step in outcome.steps)
 
 

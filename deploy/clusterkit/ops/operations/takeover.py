@@ -156,10 +156,7 @@ def _placeholders(cluster: Cluster) -> Credentials:
 
 
 def _can_resume(cluster: Cluster) -> bool:
-    """Return whether an interrupted replacement of the CA and passwords can be resumed from this git clone.
-
-    That is possible if this clone has the new CA that the interrupted run installed on the hosts.
-    """
+    """Return whether this clone has the new CA that an interrupted run installed on the hosts."""
     ca = takeover.installed_ca(cluster)
     try:
         return bool(ca) and pki.stored(pki.location(cluster)).ca == ca

@@ -294,11 +294,7 @@ def _slots(slots: int, measured: Measured) -> tuple[int, str]:
 
 
 def effects(cluster: Cluster, proposals: list[Proposal]) -> Iterator[str]:
-    """Yield warnings about applying the recommended worker settings in ``proposals``.
-
-    The warnings name each worker node that would be replaced, and any change to RabbitMQ's
-    `consumer_timeout`.
-    """
+    """Yield warnings if ``proposals`` would replace a worker node or change RabbitMQ's `consumer_timeout`."""
     for proposal in proposals:
         resized = proposal.pool in scale.RESIZED_POOLS
         if proposal.prefetch != proposal.better_prefetch or (

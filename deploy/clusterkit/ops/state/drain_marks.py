@@ -80,10 +80,7 @@ def _write(cluster: Cluster, found: Iterable[DrainMark]) -> None:
 
 
 def without(cluster: Cluster, but: str = "") -> Cluster:
-    """Return a copy of ``cluster`` that has no worker nodes on drained hosts.
-
-    The host named by ``but`` keeps its nodes even if it is drained.
-    """
+    """Return a copy of ``cluster`` without worker nodes on drained hosts, except on the host ``but``."""
     hosts = {one.host for one in marks(cluster)} - {but}
     if not hosts:
         return cluster

@@ -75,10 +75,7 @@ class _Sealed:
 
 @dataclass(frozen=True)
 class Section:
-    """One part of a cluster's encrypted `vault.yml`: either the passwords or the certificates.
-
-    Call `opened` to read or change that part.
-    """
+    """The passwords or the certificates in a cluster's encrypted `vault.yml`, accessed with `opened`."""
 
     cluster: Cluster
     name: Literal["passwords", "ca"]

@@ -225,10 +225,7 @@ def advance(
 
 @dataclass(frozen=True)
 class _State:
-    """A cluster's saved CAs and host certificates, and the current ``step`` of any CA rotation.
-
-    ``ca`` is the CA that signs new certificates.
-    """
+    """A cluster's saved certificates and the ``step`` of any CA rotation. ``ca`` signs new certificates."""
 
     step: Step
     ca: Certificate
@@ -241,11 +238,7 @@ class _State:
         return self.ca.certificate + (self.other.certificate if self.other else "")
 
     def next(self) -> _State:
-        """Return the state after one more step of a CA rotation.
-
-        The steps are "trust" (hosts trust both CAs), "issue" (the new CA signs all certificates), "drop"
-        (hosts stop trusting the old CA) and "settled" (the rotation is complete).
-        """
+        """Return the state after one more step of a CA rotation. `Step` describes the steps."""
         if self.step == "trust" and self.other:
             return _State("issue", self.other, Certificate(self.ca.certificate))
         return replace(self, step="drop" if self.step == "issue" else "settled", other=None)
@@ -265,10 +258,7 @@ def _change(
     identities: Mapping[str, Identity],
     now: datetime | None,
 ) -> Pki:
-    """Load the CA and the host certificates, apply ``change`` to them, and save the result.
-
-    Missing host certificates are issued before saving. The whole update is atomic and holds a lock.
-    """
+    """Apply ``change`` to the stored certificates, issue missing ones, and save atomically under a lock."""
     now = (now or datetime.now(UTC)).replace(microsecond=0)
     storage = store(directory)
     ca_path = _ca_path(directory)

@@ -105,10 +105,7 @@ class Record:
         return None if current.how == "release" and current.source == cluster.app_source else current
 
     def previous(self) -> ReleaseEntry | None:
-        """Return the release that a rollback would restore, or None if there is none.
-
-        Search the history backwards for a release that reached all hosts, skipping the one deployed last.
-        """
+        """Return the rollback target: the newest fully deployed release other than the last one, or None."""
         newest = self.entries[-1].id if self.entries else ""
         return next((entry for entry in reversed(self._completed()) if entry.id != newest), None)
 

@@ -41,11 +41,7 @@ def set_concurrency(cluster: Cluster, node: str, size: int) -> Cluster:
 
 
 def forget_replaced(cluster: Cluster) -> None:
-    """Delete the concurrency overrides of `cluster scale` that no longer apply.
-
-    An override no longer applies once the inventory gives its worker node a new concurrency, or no longer has
-    that node.
-    """
+    """Delete `cluster scale`'s overrides for worker nodes since resized or removed in the inventory."""
     sizes = {node.name: node.concurrency for node in cluster.worker_nodes}
     marks = loader.scale_marks(cluster.state_dir)
     kept = {node: mark for node, mark in marks.items() if sizes.get(node) == mark["concurrency"]}

@@ -133,10 +133,7 @@ def push_audit(cluster: Cluster) -> None:
 
 
 def archive_names(cluster: Cluster, release_id: str) -> dict[str, str]:
-    """Return the archives of release ``release_id`` that are stored on the hosts.
-
-    Each key is an archive's file name. The value is the digest by which the hosts look that archive up.
-    """
+    """Return file name -> lookup digest for the archives of release ``release_id`` on the hosts."""
     stored = (snapshot.stamp(cluster) or Snapshot()).archives
     return {name: index for name, index in stored.items() if name.startswith(f"{release_id}-cp")}
 

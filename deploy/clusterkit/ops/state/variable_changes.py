@@ -28,10 +28,7 @@ Digests = dict[str, dict[str, tuple[str, str]]]
 
 @dataclass(frozen=True)
 class VariableChanges:
-    """Compares the app's environment variables at the last deployment (``before``) and ``now``.
-
-    Both fields hold hashes instead of the values. ``path`` is the file that stores the hashes.
-    """
+    """Hashes of the app's environment variables: as last deployed (``before``, in ``path``) and ``now``."""
 
     path: Path
     before: Digests
@@ -51,10 +48,7 @@ class VariableChanges:
         return dict(sorted(changes.items()))
 
     def remarks(self) -> list[str]:
-        """Return a message that names the changed environment variables and the services to restart.
-
-        The result is a list of one message, or an empty list if nothing changed.
-        """
+        """Return one message that names the changed variables and the services to restart, or [] if none."""
         words, services = {"add": "is new", "change": "changed", "remove": "was removed"}, self._services()
         listed = ", ".join(f"{name} {words[action]}" for name, action in self.actions().items())
         return [f"the app's variables: {listed}; restarting: {', '.join(services)}"] if services else []
