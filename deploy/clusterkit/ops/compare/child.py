@@ -34,7 +34,8 @@ class Child:
         self._lines: queue.SimpleQueue[str] = queue.SimpleQueue()
         self._last_error = ""
         threading.Thread(target=self._read_stdout, daemon=True).start()
-        threading.Thread(target=self._read_stderr, daemon=True).start()
+        self._stderr_reader = threading.Thread(target=self._read_stderr, daemon=True)
+        self._stderr_reader.start()
 
     def __enter__(self) -> Self:
         return self
@@ -62,6 +63,7 @@ class Child:
         except queue.Empty:
             raise ChildError(f"the benchmark process timed out after {timeout:.0f} s") from None
         if not line:
+            self._stderr_reader.join(1)  # with a timeout, because a grandchild may keep the pipe open
             raise ChildError(f"the benchmark process died: {self._last_error or 'no error output'}")
         return line.strip()
 

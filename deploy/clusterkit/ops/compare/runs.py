@@ -13,9 +13,10 @@ from typing import TYPE_CHECKING, Final
 
 from clusterkit.comparison import app as comparison_app
 from clusterkit.comparison import calls as comparison
+from clusterkit.ops.common.errors import ComparisonError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.compare import measure, report, summary, usage, workloads
-from clusterkit.ops.compare.child import Child
+from clusterkit.ops.compare.child import Child, ChildError
 from clusterkit.ops.compare.measurements import Comparison, machine
 from clusterkit.ops.compare.variants import chosen
 from clusterkit.ops.operations import down, restart, up
@@ -56,6 +57,7 @@ def run(cluster: Cluster, wanted: Wanted, console: Console) -> tuple[Comparison,
 
     Raises:
         BadInputError: An option is invalid.
+        ComparisonError: The test website of the crawl workload did not start.
         TaskFailedError: The function failed in the plain loop.
         PreflightError, ReleaseError, DeployError, ClusterUnhealthyError: The cluster did not start.
     """
@@ -116,7 +118,14 @@ def _builtin_workloads(wanted: Wanted) -> Iterator[list[Work]]:
         return
     pages = wanted.calls or workloads.CALLS
     with Child("site", str(workloads.PAGE_DELAY), str(pages)) as site:
-        yield [*cpu, workloads.crawl(site.read_line(_SITE_START), pages)]
+        try:
+            url = site.read_line(_SITE_START)
+        except ChildError as error:
+            raise ComparisonError(
+                f"the test website of the crawl workload did not start: {error}",
+                next_step="try again, or skip that workload with make compare WORK=cpu",
+            ) from error
+        yield [*cpu, workloads.crawl(url, pages)]
 
 
 def _allow(cluster: Cluster, planned: Sequence[Work], paths: Sequence[str]) -> None:

@@ -14,7 +14,8 @@ import pytest
 
 from clusterkit.comparison import app as comparison_app
 from clusterkit.comparison import calls as comparison
-from clusterkit.ops.compare import chart, measure, report, summary, tables, workloads
+from clusterkit.ops.common.errors import ComparisonError
+from clusterkit.ops.compare import chart, measure, report, runs, summary, tables, workloads
 from clusterkit.ops.compare.child import Child
 from clusterkit.ops.compare.measurements import Compared, Comparison, Measurement
 from clusterkit.ops.compare.site import page
@@ -215,3 +216,12 @@ def test_the_async_versions_of_the_workloads_return_the_same_results() -> None:
         for work in (workloads.crawl(site.read_line(120), 3), workloads.cpu_works(1)[0]):
             call = work.function, work.calls[0]
             assert asyncio.run(comparison.invoke_async(*call)) == comparison.invoke(*call)
+
+
+def test_reports_why_the_test_site_did_not_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(workloads, "PAGE_DELAY", "not a number")
+    with (
+        pytest.raises(ComparisonError, match=r"test website .* did not start: .*ValueError"),
+        runs._builtin_workloads(runs.Wanted("io")),
+    ):
+        pass
