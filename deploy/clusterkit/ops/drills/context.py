@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -16,11 +17,11 @@ from clusterkit.runtime.errors import ClusterkitError
 
 if TYPE_CHECKING:
     import random
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from celery import Celery
 
-    from clusterkit.ops.drills.host_actions import Hosts, ScriptRun
+    from clusterkit.ops.drills.host_actions import Hosts
     from clusterkit.ops.drills.load import Sender
     from clusterkit.ops.drills.producer import Producer
     from clusterkit.ops.inventory.model import Cluster, WorkerNode
@@ -52,21 +53,29 @@ class FaultContext:
         self.done.append(what)
         self.report(what)
 
-    def mark_start(self, run: ScriptRun | None = None) -> None:
-        """Record when the injected fault began, for the drill's report. Only the first call has an effect.
-
-        The default is now. If a script on the hosts caused the fault, pass its result as ``run`` to use the
-        script's start time.
-        """
+    def mark_start(self, at: float | None = None) -> None:
+        """Record that the fault began now, or ``at`` a Unix time. Only the first call has an effect."""
         if self.start is None:
-            self.start = run.start if run else time.time()
+            self.start = at or time.time()
 
-    def mark_end(self, run: ScriptRun | None = None) -> None:
-        """Record when the injected fault ended, for the drill's report.
+    def mark_end(self) -> None:
+        """Record that the fault ended now."""
+        self.end = time.time()
 
-        The default is now. Pass the result of a script on the hosts as ``run`` to use the script's end time.
-        """
-        self.end = run.end if run else time.time()
+    def inject(self, script: str, *hosts: str) -> None:
+        """Run the shell ``script`` on ``hosts`` in parallel, and record its start and end as the fault's."""
+        run = self.hosts.run(dict.fromkeys(hosts, script))
+        self.mark_start(run.start)
+        self.end = run.end
+
+    @contextlib.contextmanager
+    def injected(self, script: str, host: str, *, undo: str) -> Iterator[None]:
+        """Keep a fault on ``host`` during the block: run the shell ``script`` before, and ``undo`` after."""
+        try:
+            self.mark_start(self.hosts.run({host: script}, {host: undo}).start)
+            yield
+        finally:
+            self.end = self.hosts.undo({host: undo}).end
 
     @cached_property
     def app(self) -> Celery:

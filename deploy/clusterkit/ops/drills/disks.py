@@ -94,20 +94,14 @@ def isolated(cluster: Cluster, server: Server, wait_for_health: Callable[[], obj
         yield
 
 
-@contextlib.contextmanager
-def full(context: FaultContext, server: Server, host: str) -> Iterator[None]:
+def full(context: FaultContext, server: Server, host: str) -> contextlib.AbstractContextManager[None]:
     """Keep the data filesystem of ``server`` (broker or result store) on ``host`` full during the block.
 
     Raises:
         DeployError: `isolated` has not moved the server's data to a tmpfs on that host. Nothing was filled.
     """
     scripts = _Scripts(context.cluster, server)
-    undo = {host: scripts.free()}
-    try:
-        context.mark_start(context.hosts.run({host: scripts.fill()}, undo))
-        yield
-    finally:
-        context.mark_end(context.hosts.undo(undo))
+    return context.injected(scripts.fill(), host, undo=scripts.free())
 
 
 class _Scripts:

@@ -18,14 +18,11 @@ from clusterkit.ops.state import releases, shared
 from clusterkit.runtime.errors import ClusterUnreachableError, NoClusterError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
     from contextlib import AbstractContextManager
 
     from clusterkit.ops.drills.context import FaultContext
-    from clusterkit.ops.drills.host_actions import ScriptRun
     from clusterkit.ops.inventory.model import Cluster, WorkerNode
-
-    Action = Callable[[FaultContext], AbstractContextManager[None]]
 
 #: How many pool processes are killed: a single one may have been idle.
 _CHILDREN: Final = 8
@@ -36,18 +33,12 @@ _PRODUCER_KILLS: Final = 10
 _BROKER_BACK: Final = 300
 
 
-def _at_once(context: FaultContext, run: ScriptRun) -> None:
-    context.mark_start(run)
-    context.mark_end(run)
-
-
 @contextlib.contextmanager
 def pool_child(context: FaultContext) -> Iterator[None]:
     """Inject a fault: kill several pool processes of a random worker node, one after the other."""
     host, node = context.node()
     context.log(f"kill -9 of {_CHILDREN} pool processes of {node.name}@{host}, one after the other")
-    script = context.hosts.kill_children(f"worker-{node.name}", _CHILDREN)
-    _at_once(context, context.hosts.run({host: script}))
+    context.inject(context.hosts.kill_children(f"worker-{node.name}", _CHILDREN), host)
     yield
 
 
@@ -66,7 +57,7 @@ def asyncio_node(context: FaultContext) -> AbstractContextManager[None]:
 @contextlib.contextmanager
 def _node_killed(context: FaultContext, host: str, node: WorkerNode) -> Iterator[None]:
     context.log(f"kill -9 of all processes of {node.name}@{host}")
-    _at_once(context, context.hosts.run({host: context.hosts.kill(f"worker-{node.name}")}))
+    context.inject(context.hosts.kill(f"worker-{node.name}"), host)
     yield
 
 
@@ -75,7 +66,7 @@ def broker_node(context: FaultContext) -> Iterator[None]:
     """Inject a fault: kill a random RabbitMQ node with SIGKILL."""
     host = context.broker()
     context.log(f"kill -9 of the broker node on {host}")
-    _at_once(context, context.hosts.run({host: context.hosts.kill("rabbitmq")}))
+    context.inject(context.hosts.kill("rabbitmq"), host)
     yield
 
 
@@ -180,21 +171,13 @@ def brokers_all_at_once(context: FaultContext) -> Iterator[None]:
     """Restart all broker nodes at the same time."""
     hosts = context.cluster.group("brokers")
     context.log(f"broker nodes on {', '.join(hosts)} restarted at the same time")
-    run = context.hosts.run(dict.fromkeys(hosts, context.hosts.restart("rabbitmq")))
-    context.mark_start(run)
-    context.mark_end(run)
+    context.inject(context.hosts.restart("rabbitmq"), *hosts)
     yield
 
 
-@contextlib.contextmanager
-def _cut_off(context: FaultContext, host: str, others: list[str]) -> Iterator[None]:
+def _cut_off(context: FaultContext, host: str, others: list[str]) -> AbstractContextManager[None]:
     addresses = [context.cluster.hosts[other].address for other in others]
-    undo = {host: context.hosts.join_again()}
-    try:
-        context.mark_start(context.hosts.run({host: context.hosts.cut_off(addresses)}, undo))
-        yield
-    finally:
-        context.mark_end(context.hosts.undo(undo))
+    return context.injected(context.hosts.cut_off(addresses), host, undo=context.hosts.join_again())
 
 
 def broker_partition(context: FaultContext) -> AbstractContextManager[None]:
@@ -213,16 +196,11 @@ def worker_partition(context: FaultContext) -> AbstractContextManager[None]:
     return _cut_off(context, host, brokers)
 
 
-@contextlib.contextmanager
-def _alarm(context: FaultContext, resource: Literal["memory", "disk"]) -> Iterator[None]:
+def _alarm(context: FaultContext, resource: Literal["memory", "disk"]) -> AbstractContextManager[None]:
     host = context.broker()
     context.log(f"{resource} alarm on the broker node of {host}")
-    undo = {host: context.hosts.alarm(resource, on=False)}
-    try:
-        context.mark_start(context.hosts.run({host: context.hosts.alarm(resource, on=True)}, undo))
-        yield
-    finally:
-        context.mark_end(context.hosts.undo(undo))
+    undo = context.hosts.alarm(resource, on=False)
+    return context.injected(context.hosts.alarm(resource, on=True), host, undo=undo)
 
 
 def memory_alarm(context: FaultContext) -> AbstractContextManager[None]:
@@ -267,7 +245,7 @@ def store_master(context: FaultContext) -> Iterator[None]:
     """Inject a fault: kill the master of the result store (Redis or Valkey) with SIGKILL."""
     host = session.store_master(context.cluster)
     context.log(f"kill -9 of the result store's master on {host}")
-    _at_once(context, context.hosts.run({host: context.hosts.kill("valkey")}))
+    context.inject(context.hosts.kill("valkey"), host)
     yield
 
 

@@ -169,12 +169,10 @@ def notifier(context: FaultContext) -> Iterator[None]:
     with ThreadPoolExecutor(1) as thread:
         sending = thread.submit(send)
         try:
-            run = context.hosts.run(dict.fromkeys(hosts, context.hosts.kill_notifier(_KILLS)))
+            context.inject(context.hosts.kill_notifier(_KILLS), *hosts)
         finally:
             over.set()
     sending.result()
-    context.mark_start(run)
-    context.mark_end(run)
     yield
 
 

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import random
 from typing import Any
+from unittest.mock import Mock, call
 
 import pytest
 
 from clusterkit.ops.drills.context import FaultContext, prefork_nodes, prefork_queue
+from clusterkit.ops.drills.host_actions import ScriptRun
 
 HOSTS = """\
 brokers: {hosts: {h1: }}
@@ -36,3 +38,14 @@ def test_prefork_queue_has_only_prefork_consumers(inventory: Any) -> None:
     assert {node.name for _, node in prefork_nodes(cluster)} == {"cpu"}
     inventory.nodes("name: io, pool: threads, queues: [default, io, cpu]")
     assert prefork_queue(inventory.load()) is None
+
+
+def test_undoes_an_interrupted_fault_and_records_the_hosts_times() -> None:
+    nothing: Any = None
+    hosts = Mock()
+    hosts.run.return_value, hosts.undo.return_value = ScriptRun(1, 2, {}), ScriptRun(3, 4, {})
+    context = FaultContext(nothing, "d", nothing, hosts, nothing, nothing, print)
+    with pytest.raises(KeyboardInterrupt), context.injected("cut", "h1", undo="join"):
+        raise KeyboardInterrupt
+    assert hosts.mock_calls == [call.run({"h1": "cut"}, {"h1": "join"}), call.undo({"h1": "join"})]
+    assert (context.start, context.end) == (1, 4)
