@@ -120,10 +120,13 @@ class Sender:
         with self._logged(queue, number, number + 1):
             self._app.send_task(name, **self._call(number, queue), link_error=callback)
 
-    def publish(self, number: int, queue: str, body: bytes, **properties: Any) -> None:
-        """Publish ``body`` as a raw AMQP message, without Celery's task message format."""
+    def publish(self, number: int, queue: str, body: bytes, headers: dict[str, Any]) -> None:
+        """Publish ``body`` as a persistent AMQP message that is labeled as JSON, without validating it."""
+        properties = {"content_type": "application/json", "content_encoding": "utf-8", "delivery_mode": 2}
         with self._logged(queue, number), self._app.producer_pool.acquire(block=True) as producer:
-            producer.publish(body, exchange="celery", routing_key=queue, mandatory=True, **properties)
+            producer.publish(
+                body, exchange="celery", routing_key=queue, mandatory=True, headers=headers, **properties
+            )
 
     def revoked(self, number: int) -> None:
         """Log that task ``number`` was revoked, so that the drill fails if the task runs anyway."""

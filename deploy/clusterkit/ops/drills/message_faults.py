@@ -7,6 +7,7 @@ import itertools
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.common.errors import DeployError
@@ -19,7 +20,7 @@ from clusterkit.runtime._builtin.drill import DRILL
 from clusterkit.runtime._store import revokes as revoked
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
     from contextlib import AbstractContextManager
 
     from clusterkit.ops.drills.context import FaultContext
@@ -49,26 +50,23 @@ def _messages(context: FaultContext, what: str, send: Callable[[int], None]) -> 
     yield
 
 
-def _tasks(
-    context: FaultContext, what: str, kind: Kind, queue: str, name: str = DRILL
-) -> AbstractContextManager[None]:
-    return _messages(context, what, lambda number: context.sender.send(number, queue, kind, name))
+def _tasks(context: FaultContext, what: str, kind: Kind, name: str = DRILL) -> AbstractContextManager[None]:
+    return _messages(context, what, lambda number: context.sender.send(number, _queue(context), kind, name))
 
 
 def memory_error(context: FaultContext) -> AbstractContextManager[None]:
     """Send tasks that raise MemoryError."""
-    return _tasks(context, "tasks that raise MemoryError", "memory_error", _queue(context))
+    return _tasks(context, "tasks that raise MemoryError", "memory_error")
 
 
 def poison(context: FaultContext) -> AbstractContextManager[None]:
     """Send poison tasks, which kill their own pool process every time they are delivered."""
-    what = "tasks that kill -9 their own pool process, each time"
-    return _tasks(context, what, "poison", _queue(context))
+    return _tasks(context, "tasks that kill -9 their own pool process, each time", "poison")
 
 
 def unknown_task(context: FaultContext) -> AbstractContextManager[None]:
     """Send tasks whose name is not registered on any worker."""
-    return _tasks(context, f"tasks named {_UNKNOWN}, which no worker knows", "ok", _queue(context), _UNKNOWN)
+    return _tasks(context, f"tasks named {_UNKNOWN}, which no worker knows", "ok", _UNKNOWN)
 
 
 def undecodable(context: FaultContext) -> AbstractContextManager[None]:
@@ -76,7 +74,7 @@ def undecodable(context: FaultContext) -> AbstractContextManager[None]:
 
     def send(number: int) -> None:
         headers: dict[str, Any] = {"task": DRILL, "id": task_id(context.drill, number)}
-        _publish(context, number, _queue(context), b"{", headers)
+        context.sender.publish(number, _queue(context), b"{", headers)
 
     return _messages(context, "of a known task, with a body that is not JSON", send)
 
@@ -90,21 +88,9 @@ def malformed(context: FaultContext) -> Iterator[None]:
     for queue in queues.values():
         for kind, number in zip(KINDS, numbers, strict=False):
             headers, body = content(context.drill, number, task_id(context.drill, number), kind)
-            _publish(context, number, queue, body, headers)
+            context.sender.publish(number, queue, body, headers)
     context.mark_end()
     yield
-
-
-def _publish(context: FaultContext, number: int, queue: str, body: bytes, headers: dict[str, Any]) -> None:
-    context.sender.publish(
-        number,
-        queue,
-        body,
-        content_type="application/json",
-        content_encoding="utf-8",
-        headers=headers,
-        delivery_mode=2,
-    )
 
 
 def _queue(context: FaultContext) -> str:
@@ -128,27 +114,37 @@ def task_exits(context: FaultContext) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def failed_tasks(context: FaultContext) -> Iterator[None]:
-    """Kill a broker node while tasks fail, to test that each failed task's message is saved for replay."""
+def _sending(send: Callable[[int], None], numbers: Iterable[int]) -> Iterator[None]:
+    """Call ``send`` with one task number after another in a background thread, until the block exits."""
     over = threading.Event()
 
-    def send() -> None:
-        queues = itertools.cycle(pool_queues(context.cluster).values())
-        for number in range(SPECIAL, SPECIAL + _FAILING):
-            context.failing.add(number)
-            context.sender.send(number, next(queues), "memory_error")
+    def send_all() -> None:
+        for number in numbers:
+            send(number)
             if over.wait(_BETWEEN):
                 break
 
-    context.log("tasks that fail, in each pool")
     with ThreadPoolExecutor(1) as thread:
-        sending = thread.submit(send)
+        sending = thread.submit(send_all)
         try:
-            with broker_node(context):
-                yield
+            yield
         finally:
             over.set()
     sending.result()
+
+
+@contextlib.contextmanager
+def failed_tasks(context: FaultContext) -> Iterator[None]:
+    """Kill a broker node while tasks fail, to test that each failed task's message is saved for replay."""
+    queues = itertools.cycle(pool_queues(context.cluster).values())
+
+    def send(number: int) -> None:
+        context.failing.add(number)
+        context.sender.send(number, next(queues), "memory_error")
+
+    context.log("tasks that fail, in each pool")
+    with _sending(send, range(SPECIAL, SPECIAL + _FAILING)), broker_node(context):
+        yield
 
 
 @contextlib.contextmanager
@@ -157,22 +153,11 @@ def notifier(context: FaultContext) -> Iterator[None]:
 
     The notifier is the process that marks a dead-lettered task as failed and sends its error callbacks.
     """
-    hosts, over = context.cluster.group("workers"), threading.Event()
-
-    def send() -> None:
-        for number in itertools.count(SPECIAL, 2):
-            context.sender.send_with_callback(number, _queue(context), _UNKNOWN)
-            if over.wait(_BETWEEN):
-                break
-
+    hosts = context.cluster.group("workers")
+    send = partial(context.sender.send_with_callback, queue=_queue(context), name=_UNKNOWN)
     context.log(f"kill -9 of the dead-letter notifier, {_KILLS} times on each of {', '.join(hosts)}")
-    with ThreadPoolExecutor(1) as thread:
-        sending = thread.submit(send)
-        try:
-            context.inject(context.hosts.kill_notifier(_KILLS), *hosts)
-        finally:
-            over.set()
-    sending.result()
+    with _sending(send, itertools.count(SPECIAL, 2)):
+        context.inject(context.hosts.kill_notifier(_KILLS), *hosts)
     yield
 
 
