@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.build import images
 from clusterkit.ops.build.images import docker
+from clusterkit.ops.drills.executions import Store
 from clusterkit.ops.lab import machines
 from clusterkit.ops.lab.machines import Lab
 from clusterkit.ops.remote import session
@@ -86,6 +87,10 @@ class FaultContext:
     def lab(self) -> Lab:
         """The lab (a set of Docker containers that act as test hosts) on which the cluster runs."""
         return Lab(self.cluster.name, self.cluster.root)
+
+    def open_store(self) -> Store:
+        """Return a new reader of the drill's task runs and results."""
+        return Store(self.cluster.state_dir / "operator.json", self.drill)
 
     def node(self) -> tuple[str, WorkerNode]:
         """Choose a random prefork worker node, and return the pair (host name, worker node)."""

@@ -7,7 +7,6 @@ import functools
 import random
 import time
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import redis.exceptions
@@ -17,7 +16,6 @@ from kombu.exceptions import OperationalError
 from clusterkit.ops.common.errors import ClusterUnhealthyError, DeployError
 from clusterkit.ops.drills import accounting, dead_letters, disks, outcome, publish_log, scheduler_checks
 from clusterkit.ops.drills.context import FaultContext
-from clusterkit.ops.drills.executions import Store
 from clusterkit.ops.drills.host_actions import Hosts
 from clusterkit.ops.drills.load import Options, Sender, seconds
 from clusterkit.ops.drills.producer import Producer
@@ -29,6 +27,7 @@ from clusterkit.runtime.errors import ClusterUnreachableError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from pathlib import Path
 
     from clusterkit.ops.common.progress import Progress
     from clusterkit.ops.drills.executions import Execution
@@ -51,6 +50,10 @@ _QUIET: Final = 15.0
 #: Seconds until the cluster has to be healthy again.
 _HEALTHY: Final = 300.0
 _POLL: Final = 0.5
+#: With at most this many unfinished tasks, check whether they were dead-lettered.
+_FEW: Final = 200
+#: Errors that a query may raise while servers restart.
+AWAY: Final = (ClusterUnreachableError, redis.exceptions.RedisError, OperationalError, AMQPError, OSError)
 
 
 @dataclass(frozen=True)
@@ -114,33 +117,16 @@ def _under_load(cluster: Cluster, fault: Fault, plan: Plan, directory: Path, pro
         _hold(max(window.end + _AFTER - time.time(), 0), path, progress.doing)
         progress.start(END)
         producer.end()
-    waiting, dead = _settle(cluster, drill, path, progress.doing)
+    waiting, dead = _settle(context, path, progress.doing)
     progress.start(HEALTH)
     problems = _wait_for_health(cluster, progress.doing)
     healthy = None if problems else round(time.time() - window.end, 1)
     progress.start(ACCOUNT)
-    return _account(
-        fault, context, options, window, waiting=waiting, dead=dead, healthy=healthy, problems=problems
-    )
-
-
-def _account(  # noqa: PLR0913
-    fault: Fault,
-    context: FaultContext,
-    options: Options,
-    window: accounting.Window,
-    *,
-    waiting: int,
-    dead: set[str],
-    healthy: float | None,
-    problems: tuple[str, ...],
-) -> Outcome:
-    cluster = context.cluster
-    store = Store(cluster.state_dir / "operator.json", context.drill)
-    sent, executions = publish_log.read(Path(options.log)), store.executions()
-    results = store.results([publish_log.task_id(context.drill, number) for number in sent])
-    dead |= dead_letters.take(cluster, context.drill, keep=False)
-    failed = dead_letters.take(cluster, context.drill, keep=False, queue=FAILED)
+    store = context.open_store()
+    sent, executions = publish_log.read(path), store.executions()
+    results = store.results([publish_log.task_id(drill, number) for number in sent])
+    dead |= dead_letters.take(cluster, drill, keep=False)
+    failed = dead_letters.take(cluster, drill, keep=False, queue=FAILED)
     spec = fault.value
     kept = scheduler_checks.count(executions)
     return outcome.Outcome(
@@ -150,7 +136,7 @@ def _account(  # noqa: PLR0913
         done=tuple(context.done),
         window=window,
         ledger=accounting.make(
-            context.drill,
+            drill,
             sent,
             executions,
             dead_letters=dead,
@@ -158,7 +144,7 @@ def _account(  # noqa: PLR0913
             window=window,
             work=functools.partial(seconds, options),
             waiting=waiting,
-            unkept={one for one in context.failing if publish_log.task_id(context.drill, one) not in failed},
+            unkept={one for one in context.failing if publish_log.task_id(drill, one) not in failed},
         ),
         timeline=outcome.timeline(sent, executions),
         healthy=healthy,
@@ -192,9 +178,9 @@ def _hold(seconds: float, path: Path, report: Callable[[str], None]) -> None:
         time.sleep(min(_POLL, left))
 
 
-def _settle(cluster: Cluster, drill: str, path: Path, report: Callable[[str], None]) -> tuple[int, set[str]]:
+def _settle(context: FaultContext, path: Path, report: Callable[[str], None]) -> tuple[int, set[str]]:
     """Wait for the tasks to finish. Return the number of messages still queued, and the dead-lettered ids."""
-    store = Store(cluster.state_dir / "operator.json", drill)
+    cluster, drill, store = context.cluster, context.drill, context.open_store()
     sent = publish_log.read(path)
     confirmed = {number for number, one in sent.items() if one.confirmed and not one.revoked}
     give_up_at = time.monotonic() + _SETTLE
@@ -215,18 +201,6 @@ def _settle(cluster: Cluster, drill: str, path: Path, report: Callable[[str], No
                 break
         time.sleep(_POLL)
     return waiting, dead
-
-
-#: With at most this many unfinished tasks, check whether they were dead-lettered.
-_FEW: Final = 200
-#: Errors that a query may raise while servers restart.
-AWAY: Final = (
-    ClusterUnreachableError,
-    redis.exceptions.RedisError,
-    OperationalError,
-    AMQPError,
-    OSError,
-)
 
 
 def _left(drill: str, confirmed: set[int], executions: list[Execution], dead: set[str]) -> set[int]:

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import time
 from typing import TYPE_CHECKING, Final
 
+from clusterkit.ops.build.images import until
 from clusterkit.ops.common.errors import DeployError
-from clusterkit.ops.drills.executions import Store
 from clusterkit.ops.drills.fault_actions import pool_child
 from clusterkit.ops.drills.publish_log import SPECIAL, task_id
 from clusterkit.runtime._builtin import drill
@@ -30,10 +29,12 @@ def most_at_once(runs: Iterable[tuple[float, float]]) -> int:
     return max(itertools.accumulate(change for _, change in changes), default=0)
 
 
-def _wait_for(store: Store, ids: list[str]) -> None:
-    give_up_at = time.monotonic() + _TIMEOUT
-    while len(store.results(ids)) < len(ids) and time.monotonic() < give_up_at:
-        time.sleep(0.5)
+def _kill_and_wait(context: FaultContext, ids: list[str]) -> None:
+    """Kill pool processes, then wait until the tasks ``ids`` have results. A timeout is not an error."""
+    store = context.open_store()
+    with pool_child(context):
+        until(lambda: len(store.results(ids)) == len(ids), _TIMEOUT, pause=0.5)
+    context.mark_end()
 
 
 @contextlib.contextmanager
@@ -48,13 +49,9 @@ def limit(context: FaultContext) -> Iterator[None]:
     context.mark_start()
     for number, queue in zip(numbers, itertools.cycle(context.cluster.queues)):
         context.sender.send(number, queue, name=drill.LIMITED)
-    store = Store(context.cluster.state_dir / "operator.json", context.drill)
-    with pool_child(context):
-        _wait_for(store, [task_id(context.drill, number) for number in numbers])
-    context.mark_end()
-    most = most_at_once(
-        (run.start, run.end) for run in store.executions() if run.number in numbers and run.end
-    )
+    _kill_and_wait(context, [task_id(context.drill, number) for number in numbers])
+    runs = context.open_store().executions()
+    most = most_at_once((run.start, run.end) for run in runs if run.number in numbers and run.end)
     context.log(f"at most {most} of them ran at once")
     if most > drill.LIMIT:
         raise DeployError(
@@ -83,11 +80,8 @@ def unique(context: FaultContext) -> Iterator[None]:
         name = f"{context.drill}:{number % _UNIQUE_KEYS}"
         context.app.backend.client.set(drill.key(name), number, ex=round(2 * _TIMEOUT))
         expected[context.app.send_task(drill.UNIQUE, [name], queue=queue).id] = number
-    store = Store(context.cluster.state_dir / "operator.json", context.drill)
-    with pool_child(context):
-        _wait_for(store, list(expected))
-    context.mark_end()
-    found = store.results(list(expected)).items()
+    _kill_and_wait(context, list(expected))
+    found = context.open_store().results(list(expected)).items()
     results = {call: one["result"] for call, one in found if one["status"] == "SUCCESS"}
     context.log(f"{len(results)} calls succeeded, with {len(set(results.values()))} different results")
     if wrong := [call for call, number in expected.items() if results.get(call, -1) < number]:

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.common.errors import DeployError
 from clusterkit.ops.drills.context import pool_queues, prefork_queue
-from clusterkit.ops.drills.executions import Store
 from clusterkit.ops.drills.fault_actions import broker_node, rolling_release
 from clusterkit.ops.drills.malformed import KINDS, content
 from clusterkit.ops.drills.publish_log import SPECIAL, task_id
@@ -196,7 +195,7 @@ def reused_ids(context: FaultContext) -> Iterator[None]:
     context.log(f"{_REUSED} tasks succeed; their ids are then reused by tasks that are redelivered")
     context.mark_start()
     ids = [context.sender.use_id(number, queue) for number, queue in queues.items()]
-    store = Store(context.cluster.state_dir / "operator.json", context.drill)
+    store = context.open_store()
     give_up_at = time.monotonic() + _FIRST_USE
     while (done := sum(one["status"] == "SUCCESS" for one in store.results(ids).values())) < _REUSED:
         if time.monotonic() > give_up_at:

@@ -7,7 +7,6 @@ import time
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.common.errors import ClusterUnhealthyError
-from clusterkit.ops.drills.executions import Store
 from clusterkit.ops.drills.fault_actions import rolling_release
 from clusterkit.ops.operations import pause
 
@@ -28,7 +27,7 @@ def paused(context: FaultContext) -> Iterator[None]:
         ClusterUnhealthyError: a worker node did not confirm the pause, or a task started during the pause.
     """
     cluster = context.cluster
-    store = Store(cluster.state_dir / "operator.json", context.drill)
+    store = context.open_store()
     context.mark_start()
     with contextlib.ExitStack() as undo:
         undo.callback(context.mark_end)
