@@ -98,14 +98,6 @@ class Account:
             number >= SPECIAL for number in self.dead
         )
 
-    @classmethod
-    def of_json(cls, values: dict[str, Any]) -> Account:
-        """Build an `Account` from ``values``, its fields as parsed from JSON."""
-        delays = {name: Delays(**each) for name, each in values["delays"].items()}
-        return cls(
-            **{**values, "lost": tuple(values["lost"]), "dead": tuple(values["dead"]), "delays": delays}
-        )
-
 
 def make(  # noqa: PLR0913 - one argument per data source
     drill: str,

@@ -7,8 +7,10 @@ from collections import Counter
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
+from pydantic import ConfigDict, TypeAdapter, with_config
+
 from clusterkit.ops.drills.accounting import Account, Window, percentile
-from clusterkit.ops.drills.scheduler_checks import ScheduleCheck
+from clusterkit.ops.drills.scheduler_checks import ScheduleCheck  # noqa: TC001 - pydantic reads it
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
@@ -21,6 +23,7 @@ if TYPE_CHECKING:
 RESULT: Final = "run.json"
 #: Deprecated JSON keys: still read from older runs, and written as well as the new keys for users' scripts.
 _RENAMED: Final = {"begin": "start", "begun_again": "started_again"}
+_RENAMED_IN: Final = ("window", "ledger", "timeline")
 
 
 @dataclass(frozen=True)
@@ -85,6 +88,7 @@ class Outcome:
         return self.ledger.well and self.healthy is not None
 
 
+@with_config(ConfigDict(extra="forbid"))
 @dataclass(frozen=True)
 class Run:
     """The results of a series of drills. Each drill sends ``tasks`` tasks, at ``rate`` tasks per second."""
@@ -124,7 +128,7 @@ class Run:
     def to_json(self) -> dict[str, Any]:
         """Return the run as a JSON-serializable dict."""
         values = asdict(self)
-        for part in (each[name] for each in values["outcomes"] for name in ("window", "ledger", "timeline")):
+        for part in (each[name] for each in values["outcomes"] for name in _RENAMED_IN):
             part.update({old: part[new] for old, new in _RENAMED.items() if new in part})
         return {**values, "well": self.well}
 
@@ -140,29 +144,12 @@ def read(directory: Path) -> Run:
     try:
         values = json.loads(path.read_text(encoding="utf-8"))
         del values["well"]
-        outcomes = tuple(_outcome(each) for each in values["outcomes"])
-        return Run(**{**values, "outcomes": outcomes, "planned": tuple(values["planned"])})
+        for each in values["outcomes"]:
+            for name in _RENAMED_IN:
+                each[name] = {_RENAMED.get(key, key): value for key, value in each[name].items()}
+        return TypeAdapter(Run).validate_python(values)
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise BadInputError(
             f"cannot read drill results from {path}: {error}",
             next_step="pass a directory that make drill wrote, below .cluster/<cluster>/drills/",
         ) from error
-
-
-def _outcome(values: dict[str, Any]) -> Outcome:
-    for part in ("window", "ledger", "timeline"):
-        values[part] = {_RENAMED.get(key, key): value for key, value in values[part].items()}
-    line: dict[str, Any] = {
-        name: tuple(each) if isinstance(each, list) else each for name, each in values["timeline"].items()
-    }
-    return Outcome(
-        **{
-            **values,
-            "done": tuple(values["done"]),
-            "problems": tuple(values["problems"]),
-            "window": Window(**values["window"]),
-            "ledger": Account.of_json(values["ledger"]),
-            "timeline": Timeline(**line),
-            "beats": ScheduleCheck(**values["beats"]) if values["beats"] else None,
-        }
-    )

@@ -7,6 +7,7 @@ from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from pydantic import TypeAdapter
 
 from clusterkit.ops.drills import accounting, executions, publish_log, scheduler_checks
 from clusterkit.ops.drills.accounting import Account, Window
@@ -232,7 +233,7 @@ def test_recovery_is_zero_without_late_tasks() -> None:
 
 def test_account_round_trips_through_json() -> None:
     account = make_account([confirmed(1), confirmed(2)], run(1))
-    assert Account.of_json(json.loads(json.dumps(asdict(account)))) == account
+    assert TypeAdapter(Account).validate_json(json.dumps(asdict(account))) == account
 
 
 @pytest.mark.parametrize(("share", "value"), [(0.5, 2), (0.95, 4), (0, 1)])
