@@ -131,7 +131,7 @@ def make(  # noqa: PLR0913 - one argument per data source
     completed = {
         number: count for number in sent if (count := sum(run.end is not None for run in runs[number]))
     }
-    dead_ids, there = set(dead_letters), set(results)
+    dead_ids = set(dead_letters)
     dead = tuple(sorted(number for number in sent if task_id(drill, number) in dead_ids))
     confirmed = {number for number, one in sent.items() if one.confirmed}
     refused = {number for number, one in sent.items() if one.error}
@@ -153,7 +153,7 @@ def make(  # noqa: PLR0913 - one argument per data source
         refused_but_ran=len(refused & completed.keys()),
         unknown=len(unknown),
         unknown_but_ran=len(unknown & completed.keys()),
-        results_missing=sum(task_id(drill, number) not in there for number in finished),
+        results_missing=sum(task_id(drill, number) not in results for number in finished),
         waiting=waiting,
         # An instantaneous fault has no length of its own: its effect lasts until all have recovered.
         delays=_delays(sent, runs, Window(window.start, window.end + recovery)),

@@ -27,11 +27,6 @@ class Execution:
 
     number: int
     task: str
-    run: str
-    node: str
-    pid: int
-    release: str
-    redelivered: bool
     start: float
     end: float | None = None
 
@@ -44,12 +39,9 @@ def collect(records: Iterable[dict[str, Any]]) -> list[Execution]:
         if record["what"] == "end" and known:
             found[record["run"]] = replace(known, end=record["at"])
             continue
-        values = {name: record[name] for name in ("number", "task", "run", "node", "pid", "release")}
         # A failover may lose a start record, but not an end record.
         end = record["at"] if record["what"] == "end" else (known.end if known else None)
-        found[record["run"]] = Execution(
-            **values, redelivered=record["redelivered"], start=record["at"], end=end
-        )
+        found[record["run"]] = Execution(record["number"], record["task"], record["at"], end)
     return sorted(found.values(), key=lambda execution: execution.start)
 
 

@@ -22,11 +22,6 @@ if TYPE_CHECKING:
 _MAJORITY: Final = 3
 
 
-def _anywhere(cluster: Cluster) -> str:
-    del cluster
-    return ""
-
-
 def _on_lab(cluster: Cluster) -> str:
     return "" if context.is_lab(cluster) else "only a lab's hosts can be stopped and started from here"
 
@@ -92,7 +87,7 @@ class Spec:
     sees: str
     action: Callable[[FaultContext], AbstractContextManager[None]]
     lasts: float = 0.0
-    obstacle: Callable[[Cluster], str] = _anywhere
+    obstacle: Callable[[Cluster], str] = lambda _: ""
     """Returns why the fault is not possible on a cluster; empty when it is."""
     isolates: Server | None = None
     """The server whose data is on a tmpfs during the drill, so that `disks.full` can fill it."""

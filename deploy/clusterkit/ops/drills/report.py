@@ -134,7 +134,7 @@ def _seen(outcome: Outcome) -> str:
         if count:
             parts.append(f"{count} {what}")
     if outcome.beats:
-        parts.append(tables.schedule(outcome))
+        parts.append(str(outcome.beats))
     parts.append(f"recovered after {account.recovery:g} s (late: more than {account.late_after:g} s)")
     parts.append(
         f"healthy after {outcome.healthy:g} s"

@@ -37,6 +37,9 @@ class ScheduleCheck:
     twice: int
     """The number of duplicate runs, which occur when two schedulers are active at once."""
 
+    def __str__(self) -> str:
+        return f"schedule: {self.count} tasks, longest gap {self.longest_gap:g} s, sent twice {self.twice}"
+
 
 @contextlib.contextmanager
 def every_second(app: Celery, drill: str) -> Iterator[None]:

@@ -30,14 +30,8 @@ def _lost(outcome: Outcome) -> str:
     return f"{len(account.lost)} ({account.waiting} may wait)" if account.waiting else str(len(account.lost))
 
 
-def _unknown(outcome: Outcome) -> str:
-    account = outcome.ledger
-    return f"{account.unknown} ({account.unknown_but_ran} ran)" if account.unknown else _NOTHING
-
-
-def _revoked(outcome: Outcome) -> str:
-    account = outcome.ledger
-    return f"{account.revoked} ({account.revoked_but_ran} ran)" if account.revoked else _NOTHING
+def _with_ran(count: int, ran: int) -> str:
+    return f"{count} ({ran} ran)" if count else _NOTHING
 
 
 def _delays(outcome: Outcome) -> str:
@@ -62,8 +56,8 @@ COLUMNS: Final[dict[str, Callable[[Outcome], str]]] = {
     "started twice": lambda outcome: _count(outcome.ledger.started_again),
     "done twice": lambda outcome: _count(outcome.ledger.completed_again),
     "dead letters": lambda outcome: _count(len(outcome.ledger.dead)),
-    "revoked": _revoked,
-    "unknown": _unknown,
+    "revoked": lambda outcome: _with_ran(outcome.ledger.revoked, outcome.ledger.revoked_but_ran),
+    "unknown": lambda outcome: _with_ran(outcome.ledger.unknown, outcome.ledger.unknown_but_ran),
     "producer's errors": _errors,
     "no result": lambda outcome: _count(outcome.ledger.results_missing),
     "wrong result": lambda outcome: str(outcome.ledger.results_wrong),
@@ -95,7 +89,7 @@ def show(run: Run, console: Console) -> None:
     Console(file=console.file, width=max(console.width, _WIDTH)).print(table)
     for outcome in run.outcomes:
         if outcome.beats:
-            console.print(f"[bold]{outcome.fault}[/]: {schedule(outcome)}", highlight=False, soft_wrap=True)
+            console.print(f"[bold]{outcome.fault}[/]: {outcome.beats}", highlight=False, soft_wrap=True)
         for problem in outcome.problems:
             _line(console, "[red]problem[/]", outcome.fault, problem)
     for name, why in run.failed.items():
@@ -108,14 +102,6 @@ def show(run: Run, console: Console) -> None:
 
 def _line(console: Console, what: str, fault: str, why: str) -> None:
     console.print(f"{what} {fault}: {escape(why)}", highlight=False, soft_wrap=True)
-
-
-def schedule(outcome: Outcome) -> str:
-    """Return one line on missed and duplicate runs of scheduled tasks, or "" if they were not measured."""
-    kept = outcome.beats
-    if not kept:
-        return ""
-    return f"schedule: {kept.count} tasks, longest gap {kept.longest_gap:g} s, sent twice {kept.twice}"
 
 
 def _colored(name: str, text: str) -> str:
@@ -132,7 +118,7 @@ def markdown(runs: list[Run]) -> str:
 def _single(run: Run) -> str:
     rows = [[outcome.fault, *(cell(outcome) for cell in COLUMNS.values())] for outcome in run.outcomes]
     lines = [caption(run), "", *_rows(["fault", *COLUMNS], rows)]
-    lines += [f"\n{outcome.fault}: {schedule(outcome)}." for outcome in run.outcomes if outcome.beats]
+    lines += [f"\n{outcome.fault}: {outcome.beats}." for outcome in run.outcomes if outcome.beats]
     return "\n".join(lines) + "\n"
 
 

@@ -40,11 +40,9 @@ def svg(outcome: Outcome) -> str:
 
 
 def _nice(value: float) -> float:
+    """Round ``value`` up to a number that suits the end of an axis."""
     size = 10.0 ** (len(str(int(value))) - 1) if value >= 1 else 0.1
-    for step in (1, 2, 3, 4, 5, 6, 8, 10, 20):
-        if value <= step * size:
-            return round(step * size, 3)
-    return value
+    return next(round(step * size, 3) for step in (1, 2, 3, 4, 5, 6, 8, 10) if value <= step * size)
 
 
 def _x(second: float, seconds: int) -> float:
