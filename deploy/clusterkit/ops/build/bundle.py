@@ -96,32 +96,17 @@ def build(
     report(f"fetching packages of Debian {release}")
     unfinished = folder / f"{release}.part"
     command = ["docker", "run", "--rm", "--interactive", image, "sh", "-s", "--"]
-    _run([*command, *("|".join(names) for names in wanted)], unfinished, f"a bundle for Debian {release}")
-    return read(unfinished.rename(folder / f"{release}.tar"))
-
-
-def _run(command: list[str], output: Path, what: str) -> None:
-    try:
-        with output.open("wb") as file:
-            done = subprocess.run(
-                command,
-                input=_SCRIPT.encode(),
-                stdout=file,
-                stderr=subprocess.PIPE,
-                timeout=_TIMEOUT,
-                check=False,
-            )
-    except subprocess.TimeoutExpired as error:
-        raise DeployError(
-            f"building {what} timed out after {_TIMEOUT} s",
-            next_step="check that containers can reach Debian's package repositories, then try again",
-        ) from error
+    command += ["|".join(names) for names in wanted]
+    what = f"a bundle for Debian {release}"
+    with unfinished.open("wb") as file:
+        done = images.run_build(command, what, _TIMEOUT, input=_SCRIPT, stdout=file, stderr=subprocess.PIPE)
     if done.returncode:
-        lines = done.stderr.decode(errors="replace").strip().splitlines()[-_TAIL_LINES:]
+        lines = done.stderr.strip().splitlines()[-_TAIL_LINES:]
         raise DeployError(
             f"cannot build {what}:\n" + "\n".join(f"  {line}" for line in lines),
             next_step="build the bundle on a machine that can reach Debian's package repositories",
         )
+    return read(unfinished.rename(folder / f"{release}.tar"))
 
 
 def read(path: Path) -> Bundle:

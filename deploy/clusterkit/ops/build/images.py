@@ -10,7 +10,7 @@ import sys
 import tempfile
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Literal, get_args
+from typing import TYPE_CHECKING, Any, Final, Literal, get_args
 
 from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import DeployError, PreflightError
@@ -51,6 +51,23 @@ def docker(
     if done.returncode:
         raise DeployError(f"docker {arguments[0]} failed: {done.stderr.strip() or done.stdout.strip()}")
     return done.stdout
+
+
+def run_build(
+    command: list[str], what: str, deadline: float, **streams: Any
+) -> subprocess.CompletedProcess[str]:
+    """Run a ``command`` that builds ``what`` from Debian packages. ``streams`` go to `subprocess.run`.
+
+    Raise `DeployError` after ``deadline`` seconds. The caller must check the exit code.
+    """
+    try:
+        return subprocess.run(command, text=True, errors="replace", timeout=deadline, check=False, **streams)
+    except subprocess.TimeoutExpired as error:
+        raise DeployError(
+            f"building {what} timed out after {deadline} s",
+            next_step="a package download may have stalled: check that containers can reach Debian's package"
+            " repositories, then try again",
+        ) from error
 
 
 def engine_problem() -> str:

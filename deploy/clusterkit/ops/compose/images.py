@@ -129,25 +129,12 @@ def _ensure(recipe: _Recipe, report: Report) -> str:
 
 
 def _build(options: list[str], name: str) -> None:
-    try:
-        done = subprocess.run(
-            ["docker", "build", *options],
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            check=False,
-            timeout=_BUILD_DEADLINE,
-        )
-    except subprocess.TimeoutExpired as error:
-        raise DeployError(
-            f"building the image {name} timed out after {_BUILD_DEADLINE} s",
-            next_step="a package download may have stalled: check that containers can reach Debian's package"
-            " repositories, then try again",
-        ) from error
+    command, what = ["docker", "build", *options], f"the image {name}"
+    done = images.run_build(command, what, _BUILD_DEADLINE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
     if done.returncode:
         lines = "\n".join(f"  {line}" for line in end_of(done.stdout, _TAIL))
         raise DeployError(
-            f"building the image {name} failed:\n{lines}",
+            f"building {what} failed:\n{lines}",
             next_step="fix the error in the build output; if a download failed, check that containers can"
             " reach Debian's package repositories",
         )
