@@ -8,7 +8,6 @@ import os
 import shutil
 import subprocess
 import tempfile
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -70,12 +69,26 @@ def ensure(cluster: Cluster, release: Release, debian: ComposeRelease, report: R
         "image", "inspect", "--format", "{{.Id}}", images.ensure_base(debian, report)
     ).strip()
     folder = resources.KIT / "compose" / "images"
-    tags = {name: _ensure(_Recipe(folder, name, debian, base), report) for name in ("broker", "results")}
-    extra_files = {"release.tar": release.archives[target(debian)]}
-    arguments = {"RELEASE": release.id, "SYSTEM_PACKAGES": " ".join(cluster.system_packages)}
-    recipe = _Recipe(folder, "worker", debian, base, arguments, extra_files)
+
+    def image(name: str, extra_files: dict[str, Path], **arguments: str) -> str:
+        files = {file.name: file for file in (*(folder / name).iterdir(), folder / "start")} | extra_files
+        tag = f"clusterkit-{name}:{debian}-{_digest(base, arguments, files)}"
+        if not images.docker("image", "ls", "--quiet", tag):
+            report(f"building the image {name} on Debian {debian}")
+            with tempfile.TemporaryDirectory() as context:
+                for file_name, file in files.items():
+                    shutil.copy(file, Path(context) / file_name)
+                options = (
+                    f"--build-arg={key}={value}" for key, value in {"DEBIAN": debian, **arguments}.items()
+                )
+                _build(["--tag", tag, "--label", f"{LABEL}={name}", *options, context], name)
+        return tag
+
+    tags = {name: image(name, {}) for name in ("broker", "results")}
+    archive = {"release.tar": release.archives[target(debian)]}
+    packages = " ".join(cluster.system_packages)
     try:
-        return {**tags, "worker": _ensure(recipe, report)}
+        return {**tags, "worker": image("worker", archive, RELEASE=release.id, SYSTEM_PACKAGES=packages)}
     except DeployError as error:
         raise ReleaseError(
             f"the app cannot be installed in the image; the running release was not changed:\n{error}",
@@ -88,44 +101,13 @@ def release_of(tag: str) -> ComposeRelease:
     return next(debian for debian in images.COMPOSE_RELEASES if f":{debian}-" in tag)
 
 
-@dataclass(frozen=True)
-class _Recipe:
-    """The inputs of a Docker image build."""
-
-    folder: Path
-    name: str
-    debian: ComposeRelease
-    base: str
-    """ID of the Debian base image."""
-    arguments: dict[str, str] = field(default_factory=dict)
-    extra_files: dict[str, Path] = field(default_factory=dict)
-    """Additional files for the build context, by name."""
-
-    @property
-    def files(self) -> dict[str, Path]:
-        own = {file.name: file for file in (self.folder / self.name).iterdir()}
-        return {**own, "start": self.folder / "start", **self.extra_files}
-
-    @property
-    def tag(self) -> str:
-        digest = hashlib.sha256(f"{self.base} {sorted(self.arguments.items())}".encode())
-        for name, file in sorted(self.files.items()):
-            digest.update(f"{name} {file.stat().st_mode & 0o111:o} {file.stat().st_size}\n".encode())
-            digest.update(file.read_bytes())
-        return f"clusterkit-{self.name}:{self.debian}-{digest.hexdigest()[:_DIGITS]}"
-
-
-def _ensure(recipe: _Recipe, report: Report) -> str:
-    tag = recipe.tag
-    if not images.docker("image", "ls", "--quiet", tag):
-        report(f"building the image {recipe.name} on Debian {recipe.debian}")
-        with tempfile.TemporaryDirectory() as context:
-            for name, file in recipe.files.items():
-                shutil.copy(file, Path(context) / name)
-            given = {"DEBIAN": recipe.debian, **recipe.arguments}
-            arguments = (f"--build-arg={key}={value}" for key, value in given.items())
-            _build(["--tag", tag, "--label", f"{LABEL}={recipe.name}", *arguments, context], recipe.name)
-    return tag
+def _digest(base: str, arguments: dict[str, str], files: dict[str, Path]) -> str:
+    """Return a digest of an image's inputs: the base image's id, build arguments and build context."""
+    digest = hashlib.sha256(f"{base} {sorted(arguments.items())}".encode())
+    for name, file in sorted(files.items()):
+        digest.update(f"{name} {file.stat().st_mode & 0o111:o} {file.stat().st_size}\n".encode())
+        digest.update(file.read_bytes())
+    return digest.hexdigest()[:_DIGITS]
 
 
 def _build(options: list[str], name: str) -> None:
