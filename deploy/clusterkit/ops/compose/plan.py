@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -22,7 +23,7 @@ from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.state.app_environment import AppEnvironment
@@ -187,94 +188,72 @@ def services(
 
     ``cores`` is the Docker engine's number of CPU cores, used for `concurrency: auto`.
     """
-    variables = _variables(project.cluster, secrets, release)
+    cluster = project.cluster
+    variables = _variables(cluster, secrets, release)
     variables["cluster_app_environments"] = environment.to_ansible()
-    return list(_Renderer(project.cluster, secrets, variables, cores).services())
-
-
-class _Renderer:
-    """Renders the Ansible roles for each host of the project."""
-
-    def __init__(self, cluster: Cluster, secrets: Secrets, variables: dict[str, Any], cores: int) -> None:
-        self.cluster = cluster
-        self.cores = cores
-        login, brokers = f"flower:{secrets.broker['flower']}", cluster.internal_name("brokers")
-        self.broker_api = f"http://{login}@{brokers}:{cluster.ports.management}/api/"
-        self.definitions = topology.definitions(cluster, secrets)
-        self.roles = RoleValues(cluster.root, variables)
-
-    def services(self) -> Iterator[Service]:
-        for host in self.cluster.group("brokers"):
-            own = {
-                "rabbitmq_members": self._members(),
-                "rabbitmq_server": "/usr/lib/rabbitmq/bin/rabbitmq-server",
-                "rabbitmq_definitions": self.definitions,
-            }
-            yield self._service(host, "rabbitmq", host, **own)
-        for host in self.cluster.group("results"):
-            own = {
-                "valkey_address": _ALL_INTERFACES,
-                "valkey_addresses": [_ALL_INTERFACES],
-                "valkey_server": "/usr/bin/valkey-server",
-            }
-            yield self._service(host, "valkey", host, **own)
-        given = self.cluster.to_ansible()["worker_nodes"]
-        for node, values in zip(self.cluster.worker_nodes, given, strict=True):
-            for host in node.hosts:
-                yield self._worker(node, values, host)
-        for host in self.cluster.group("schedulers"):
-            yield self._service(host, "scheduler", host)
-        for host in self.cluster.group("monitors"):
-            own = {"flower_address": _ALL_INTERFACES, "flower_broker_api": self.broker_api}
-            yield self._service(host, "flower", host, **own)
-
-    def _members(self) -> list[dict[str, str]]:
-        cluster = self.cluster
-        return [
+    render = partial(_service, RoleValues(cluster.root, variables), cluster.home)
+    broker = {
+        "rabbitmq_members": [
             {
                 "name": host,
                 "node": f"rabbit-{cluster.name}@{cluster.internal_name(host)}",
                 "address": _ALL_INTERFACES,
             }
             for host in cluster.group("brokers")
-        ]
+        ],
+        "rabbitmq_server": "/usr/lib/rabbitmq/bin/rabbitmq-server",
+        "rabbitmq_definitions": topology.definitions(cluster, secrets),
+    }
+    store = {
+        "valkey_address": _ALL_INTERFACES,
+        "valkey_addresses": [_ALL_INTERFACES],
+        "valkey_server": "/usr/bin/valkey-server",
+    }
+    login = f"flower:{secrets.broker['flower']}"
+    api = f"http://{login}@{cluster.internal_name('brokers')}:{cluster.ports.management}/api/"
+    monitor = {"flower_address": _ALL_INTERFACES, "flower_broker_api": api}
+    return [
+        *(render("rabbitmq", host, broker) for host in cluster.group("brokers")),
+        *(render("valkey", host, store) for host in cluster.group("results")),
+        *_workers(cluster, cores, render),
+        *(render("scheduler", host, {}) for host in cluster.group("schedulers")),
+        *(render("flower", host, monitor) for host in cluster.group("monitors")),
+    ]
 
-    def _worker(self, node: WorkerNode, values: dict[str, Any], host: str) -> Service:
-        # Pool and concurrency are passed as environment variables, so that a variant can override them.
-        placeholders = {"pool": f"${{{POOL_VARIABLE}}}", "concurrency": f"${{{CONCURRENCY_VARIABLE}}}"}
-        service = self._service(
-            f"worker-{node.name}",
-            "worker",
-            host,
-            worker_nodes=[values | placeholders],
-            worker_cores=self.cores,
-        )
-        slots = str(node.concurrency_on(self.cores))
-        chosen = {POOL_VARIABLE: node.pool, CONCURRENCY_VARIABLE: slots}
+
+def _workers(cluster: Cluster, cores: int, render: Callable[..., Service]) -> Iterator[Service]:
+    # Pool and concurrency are passed as environment variables, so that a variant can override them.
+    placeholders = {"pool": f"${{{POOL_VARIABLE}}}", "concurrency": f"${{{CONCURRENCY_VARIABLE}}}"}
+    for node, values in zip(cluster.worker_nodes, cluster.to_ansible()["worker_nodes"], strict=True):
+        chosen = {POOL_VARIABLE: node.pool, CONCURRENCY_VARIABLE: str(node.concurrency_on(cores))}
         if node.pool == "asyncio":  # as in the worker role, which sees only the placeholder
             chosen |= {POOL_VARIABLE: "custom", "CELERY_CUSTOM_WORKER_POOL": _ASYNCIO_POOL}
-        return replace(service, environment=service.environment | chosen)
+        for host in node.hosts:
+            service = render("worker", host, {"worker_nodes": [values | placeholders], "worker_cores": cores})
+            yield replace(service, name=f"worker-{node.name}", environment=service.environment | chosen)
 
-    def _service(self, name: str, role: str, host: str, **own: Any) -> Service:
-        found = self.roles.container(role, host, **own)
-        *sidecars, main = found["services"]
-        home, directory = self.cluster.home, Path(main["working_directory"])
-        environment = {
-            **{key: str(value) for key, value in main.get("environment", {}).items()},
-            **main.get("secret_environment", {}),
-            "CLUSTERKIT_COMMAND": main["command"].strip(),
-            "CLUSTERKIT_DIRECTORY": str(directory),
-        }
-        if sidecars:
-            environment["CLUSTERKIT_BESIDE"] = " & ".join(item["command"] for item in sidecars)
-        own_files = {
-            str(path.relative_to(home)): file["content"]
-            for file in found["files"]
-            if (path := Path(file["path"])).is_relative_to(home / directory.relative_to(home).parts[0])
-        }
-        # A container reads its files only at start. A changed variable makes Compose recreate it.
-        environment["CLUSTERKIT_FINGERPRINT"] = _digest(own_files)
-        return Service(name, own_files, environment, main["stop_timeout"])
+
+def _service(roles: RoleValues, home: Path, role: str, host: str, variables: dict[str, Any]) -> Service:
+    """Render the Ansible ``role`` with additional ``variables``, as a service named after ``host``."""
+    found = roles.container(role, host, **variables)
+    *sidecars, main = found["services"]
+    directory = Path(main["working_directory"])
+    environment = {
+        **{key: str(value) for key, value in main.get("environment", {}).items()},
+        **main.get("secret_environment", {}),
+        "CLUSTERKIT_COMMAND": main["command"].strip(),
+        "CLUSTERKIT_DIRECTORY": str(directory),
+    }
+    if sidecars:
+        environment["CLUSTERKIT_BESIDE"] = " & ".join(item["command"] for item in sidecars)
+    own_files = {
+        str(path.relative_to(home)): file["content"]
+        for file in found["files"]
+        if (path := Path(file["path"])).is_relative_to(home / directory.relative_to(home).parts[0])
+    }
+    # A container reads its files only at start. A changed variable makes Compose recreate it.
+    environment["CLUSTERKIT_FINGERPRINT"] = _digest(own_files)
+    return Service(host, own_files, environment, main["stop_timeout"])
 
 
 def _digest(files: dict[str, str]) -> str:
