@@ -182,18 +182,8 @@ def is_outdated(cluster: Cluster, release_id: str) -> bool:
 
 def runtime_wheel(root: Path) -> Path:
     """Return the wheel of clusterkit's runtime library, rebuilt if outdated. May raise `ReleaseError`."""
-    cache = root / ".cluster" / "wheels"
-    folder = cache / f"runtime-{tree_digest(RUNTIME)}"
-    if not folder.exists():
-        cache.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=cache) as temporary:
-            made = Path(temporary) / "wheel"
-            app_wheel.build(RUNTIME, made)
-            try:
-                made.rename(folder)
-            except OSError:
-                if not folder.exists():  # otherwise a concurrent build created it
-                    raise
+    folder = root / ".cluster" / "wheels" / f"runtime-{tree_digest(RUNTIME)}"
+    wheels.cached_folder(folder, lambda made: app_wheel.build(RUNTIME, made))
     return next(folder.glob("*.whl"))
 
 

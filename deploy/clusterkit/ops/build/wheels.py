@@ -30,7 +30,7 @@ from clusterkit.ops.build.tools import run
 from clusterkit.ops.common.errors import ReleaseError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from packaging.tags import Tag
     from packaging.version import Version
@@ -199,22 +199,29 @@ def kit_wheels(lock: Path, cache: Path, target: Target) -> Path:
     Raises:
         ReleaseError: the download failed.
     """
-    folder = _kit_folder(lock, cache, target)
-    if folder.exists():
-        return folder
-    cache.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=cache) as temporary:
-        fetched = Path(temporary) / "wheels"
+
+    def download(fetched: Path) -> None:
         fetched.mkdir()
         if rest := _download_in_parallel(list(_locked(lock, target)), fetched, target):
             action = f"fetching the wheels of {lock.parent.name}/{lock.name} for Python {target.python}"
             # pip evaluates markers for its own interpreter, so give it lines without markers.
             pip_download(["--require-hashes", *rest], fetched, target, action)
-        try:
-            fetched.rename(folder)
-        except OSError:
-            if not folder.exists():  # otherwise a concurrent download created it
-                raise
+
+    return cached_folder(_kit_folder(lock, cache, target), download)
+
+
+def cached_folder(folder: Path, create: Callable[[Path], object]) -> Path:
+    """Return ``folder``. If it is missing, ``create`` it at a temporary path and rename it atomically."""
+    if not folder.exists():
+        folder.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=folder.parent) as temporary:
+            made = Path(temporary) / "wheels"
+            create(made)
+            try:
+                made.rename(folder)
+            except OSError:
+                if not folder.exists():  # otherwise a concurrent build created it
+                    raise
     return folder
 
 
