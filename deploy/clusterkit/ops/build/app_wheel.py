@@ -203,12 +203,9 @@ def _uses_uv(folder: Path) -> bool:
 def _remarks(missing: list[str], advice: str) -> tuple[str, ...]:
     if not missing:
         return ()
-    named = ", ".join(
-        [
-            *missing[:_MAX_LISTED],
-            *([f"{len(missing) - _MAX_LISTED} more"] if len(missing) > _MAX_LISTED else []),
-        ]
-    )
+    named = ", ".join(missing[:_MAX_LISTED])
+    if len(missing) > _MAX_LISTED:
+        named += f", {len(missing) - _MAX_LISTED} more"
     return (f"the release does not include {named}: {advice}",)
 
 

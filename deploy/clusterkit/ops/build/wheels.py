@@ -104,12 +104,7 @@ class Target:
 
     def takes(self, wheel: Path) -> bool:
         """Return whether ``wheel`` can be installed on this target."""
-        return not parse_wheel_filename(wheel.name)[3].isdisjoint(self.tags())
-
-    def tags(self) -> Iterator[Tag]:
-        """Yield the wheel tags that this target supports, best first."""
-        yield from cpython_tags(self.version, platforms=self.platforms)
-        yield from compatible_tags(self.version, f"cp{self.python.replace('.', '')}", self.platforms)
+        return not parse_wheel_filename(wheel.name)[3].isdisjoint(_tags(self))
 
 
 def own_target() -> Target:
@@ -174,7 +169,9 @@ def _tls() -> ssl.SSLContext:
 
 @functools.cache
 def _tags(target: Target) -> list[Tag]:
-    return list(target.tags())
+    """Return the wheel tags that ``target`` supports, best first."""
+    generic = compatible_tags(target.version, f"cp{target.python.replace('.', '')}", target.platforms)
+    return [*cpython_tags(target.version, platforms=target.platforms), *generic]
 
 
 def best_file(package: dict[str, Any], target: Target) -> IndexFile | None:
