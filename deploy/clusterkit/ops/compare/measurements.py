@@ -132,44 +132,33 @@ class Comparison:
 
     def to_json(self) -> dict[str, Any]:
         """Return the results as a JSON-serializable dict, with memory in bytes and times in seconds."""
-        return {
-            "started": self.started,
-            "cores": self.cores,
-            "rounds": self.rounds,
-            "machine": self.machine,
-            "works": [
-                {
-                    "work": compared.work,
-                    "limit": compared.limit,
-                    "what": compared.what,
-                    "measurements": [
-                        {
-                            **asdict(result),
-                            "rate": round(result.rate, 2),
-                            "times_plain": round(compared.times(result), 3),
-                            "cores_used": round(result.cores, 2),
-                        }
-                        for result in compared.measurements
-                    ],
-                }
-                for compared in self.works
-            ],
-            "reading": list(self.reading),
-            "problems": self.problems,
-        }
+        works = [
+            {**asdict(work), "measurements": [_row(work, result) for result in work.measurements]}
+            for work in self.works
+        ]
+        return {**asdict(self), "works": works, "reading": list(self.reading), "problems": self.problems}
 
     def to_csv(self) -> str:
         """Return CSV with a header and one row per workload and variant."""
         text = io.StringIO()
         rows = [
-            {"work": work["work"], "limit": work["limit"], **result}
-            for work in self.to_json()["works"]
-            for result in work["measurements"]
+            {"work": work.work, "limit": work.limit, **_row(work, result)}
+            for work in self.works
+            for result in work.measurements
         ]
         writer = csv.DictWriter(text, list(rows[0]), lineterminator="\n")
         writer.writeheader()
         writer.writerows(rows)
         return text.getvalue()
+
+
+def _row(compared: Compared, result: Measurement) -> dict[str, Any]:
+    return {
+        **asdict(result),
+        "rate": round(result.rate, 2),
+        "times_plain": round(compared.times(result), 3),
+        "cores_used": round(result.cores, 2),
+    }
 
 
 def machine(brokers: dict[str, str]) -> dict[str, str]:
