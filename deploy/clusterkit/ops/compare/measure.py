@@ -12,7 +12,7 @@ from clusterkit.comparison.app import AWAIT, CALL
 from clusterkit.ops.compare import usage, workloads
 from clusterkit.ops.compare.child import Child, ChildError
 from clusterkit.ops.compare.measurements import Compared, Measurement
-from clusterkit.ops.compare.variants import PLAIN, VARIANTS, Variant
+from clusterkit.ops.compare.variants import VARIANTS, Variant
 from clusterkit.runtime.errors import TaskFailedError
 
 if TYPE_CHECKING:
@@ -118,7 +118,6 @@ def _prepare(variant: Variant, work: Work, setting: Setting, stack: contextlib.E
         "paths": setting.paths,
         "client_file": str(cluster.state_dir / "client.json"),
         "task": AWAIT if variant.kind == "coroutines" else CALL,
-        "queue": variant.name,
     }
     child.send(json.dumps(job))
     try:
@@ -169,7 +168,7 @@ def _verify_results(trial: _Trial, plain: _Trial) -> None:
 
 
 def _check_baseline(plain: _Trial, work: Work) -> None:
-    if plain.problem and plain.variant.name == PLAIN:
+    if plain.problem:
         raise TaskFailedError(
             f"{work.function} failed when called directly, without Celery: {plain.problem}",
             next_step="fix the function or its arguments (ARGS), then run the comparison again",

@@ -25,43 +25,32 @@ if TYPE_CHECKING:
 
 
 @contextlib.contextmanager
-def plain(function: str, at_once: int, _: dict[str, Any]) -> Iterator[Map]:  # noqa: ARG001 - one at a time
-    """Yield a map-like function that runs `function` ("module:name") on many inputs, one after another.
-
-    This is the benchmark's baseline without concurrency, so `at_once` (the pool size) is ignored.
-    """
-    found = comparison.resolve(function)
+def plain(job: dict[str, Any]) -> Iterator[Map]:
+    """Yield a function that makes the job's calls one after another: the benchmark's baseline."""
+    found = comparison.resolve(job["function"])
     yield lambda calls: [found(*arguments) for arguments in calls]
 
 
 @contextlib.contextmanager
-def threading(function: str, at_once: int, _: dict[str, Any]) -> Iterator[Map]:
-    """Yield a map-like function that runs `function` on many inputs in a pool of `at_once` threads."""
-    from concurrent.futures import ThreadPoolExecutor  # noqa: PLC0415 - only what the variant needs
+def executor(job: dict[str, Any]) -> Iterator[Map]:
+    """Yield a function that makes the job's calls in a pool of threads or processes."""
+    from concurrent import futures  # noqa: PLC0415 - only what the variant needs; it loads each pool lazily
 
-    with ThreadPoolExecutor(at_once) as pool:
-        yield lambda calls: list(pool.map(comparison.invoke, [function] * len(calls), calls))
-
-
-@contextlib.contextmanager
-def multiprocessing(function: str, at_once: int, _: dict[str, Any]) -> Iterator[Map]:
-    """Yield a map-like function that runs `function` on many inputs in a pool of `at_once` processes."""
-    from concurrent.futures import ProcessPoolExecutor  # noqa: PLC0415
-
-    with ProcessPoolExecutor(at_once) as pool:
-        yield lambda calls: list(pool.map(comparison.invoke, [function] * len(calls), calls))
+    create = futures.ThreadPoolExecutor if job["variant"] == "threading" else futures.ProcessPoolExecutor
+    with create(job["at_once"]) as pool:
+        yield lambda calls: list(pool.map(comparison.invoke, [job["function"]] * len(calls), calls))
 
 
 @contextlib.contextmanager
-def ppft(function: str, at_once: int, _: dict[str, Any]) -> Iterator[Map]:
-    """Yield a map-like function that runs `function` in `at_once` Parallel Python (ppft) workers."""
+def ppft(job: dict[str, Any]) -> Iterator[Map]:
+    """Yield a function that makes the job's calls in Parallel Python (ppft) workers."""
     import ppft as pp  # noqa: PLC0415
 
-    server = pp.Server(ncpus=at_once, ppservers=())
+    server = pp.Server(ncpus=job["at_once"], ppservers=())
 
     def submit_all(calls: Calls) -> list[Any]:
-        jobs = [server.submit(_invoke, (function, list(arguments))) for arguments in calls]
-        return [job() for job in jobs]
+        pending = [server.submit(_invoke, (job["function"], list(arguments))) for arguments in calls]
+        return [wait() for wait in pending]
 
     try:
         yield submit_all
@@ -77,17 +66,17 @@ def _invoke(function: str, arguments: list[object]) -> object:
 
 
 @contextlib.contextmanager
-def celery(function: str, at_once: int, options: dict[str, Any]) -> Iterator[Map]:  # noqa: ARG001
-    """Yield a map-like function that runs `function` on many inputs as a Celery group and awaits results."""
+def celery(job: dict[str, Any]) -> Iterator[Map]:
+    """Yield a function that sends the job's calls as a Celery group and waits for the results."""
     from celery import group  # noqa: PLC0415
 
     from clusterkit.runtime import client  # noqa: PLC0415
 
-    app = client.connect(path=Path(options["client_file"]))
+    app = client.connect(path=Path(job["client_file"]))
 
     def submit_all(calls: Calls) -> list[Any]:
         tasks = (
-            app.signature(options["task"], (function, list(arguments)), queue=options["queue"])
+            app.signature(job["task"], (job["function"], list(arguments)), queue=job["variant"])
             for arguments in calls
         )
         # No timeout: the parent process enforces one by killing this process.
@@ -97,12 +86,7 @@ def celery(function: str, at_once: int, options: dict[str, Any]) -> Iterator[Map
     yield submit_all
 
 
-_SYSTEMS: dict[str, Any] = {
-    "plain": plain,
-    "threading": threading,
-    "multiprocessing": multiprocessing,
-    "ppft": ppft,
-}
+_SYSTEMS = {"plain": plain, "threading": executor, "multiprocessing": executor, "ppft": ppft}
 
 
 def _queued() -> float:
@@ -128,14 +112,14 @@ def main() -> None:
         output.flush()
 
     try:
-        with _SYSTEMS.get(job["variant"], celery)(job["function"], job["at_once"], job) as do:
+        with _SYSTEMS.get(job["variant"], celery)(job) as do:
             for command in sys.stdin:
                 started = time.perf_counter()
                 match command.strip():
                     case "warm":
                         # One call per worker, so that all of them have started and imported the function.
                         do(calls[: max(job["at_once"], 1)])
-                        respond(seconds=time.perf_counter() - started)
+                        respond()
                     case "run":
                         queued = _queued()
                         results = do(calls)

@@ -71,14 +71,14 @@ def cpu_works(count: int | None) -> list[Work]:
     ]
 
 
-def crawl(site: str, count: int | None) -> Work:
+def crawl(site: str, count: int) -> Work:
     """Return the workload that fetches `count` pages from the URL `site`."""
     return Work(
         "crawl",
         f"{comparison.__name__}:read_page",
         "io",
         f"read a page of a site on loopback that answers after {PAGE_DELAY * 1000:.0f} ms",
-        tuple((f"{site}/{page}",) for page in range(count or CALLS)),
+        tuple((f"{site}/{page}",) for page in range(count)),
     )
 
 
