@@ -91,8 +91,7 @@ class Account:
         """Whether the drill (a fault-injection test) passed.
 
         It fails if a task was lost, stayed queued, ran although revoked, had a wrong result or was
-        dead-lettered. Extra tasks that inject the fault, such as poison tasks, are allowed to be
-        dead-lettered.
+        dead-lettered. Only tasks that inject the fault, such as poison tasks, may be dead-lettered.
         """
         return not (self.lost or self.results_wrong or self.waiting or self.revoked_but_ran) and all(
             number >= SPECIAL for number in self.dead

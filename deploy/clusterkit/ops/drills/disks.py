@@ -58,10 +58,7 @@ def _may_mount() -> bool:
 
 
 def hosts_of(cluster: Cluster, server: Server) -> tuple[str, ...]:
-    """Return the hosts on which to simulate a full disk.
-
-    If ``server`` is the broker, that is only its first host. For the result store, it is all of its hosts.
-    """
+    """Return the hosts on which to simulate a full disk: the first broker, or all result store hosts."""
     hosts = cluster.group(server)
     return hosts[:1] if server == "brokers" else hosts
 

@@ -235,7 +235,7 @@ def broker_disk_full(context: FaultContext) -> Iterator[None]:
                 next_step=context.cluster.make("cluster-logs"),
             )
         time.sleep(1)
-    # Also if none is down: a member with a corrupt log works until its next start, and this rebuilds it.
+    # Restart even if no replica is down: a replica with a corrupt log fails only at its next start.
     context.log(f"members of {len(down)} queues stayed down; make broker-restart HOST={host}")
     brokers.restart_locked(context.cluster, host)
 

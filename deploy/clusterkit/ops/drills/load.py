@@ -75,10 +75,7 @@ def milliseconds(options: Options, number: int) -> int:
 
 
 def seconds(options: Options, number: int) -> float:
-    """Return how many seconds the test task ``number`` sleeps.
-
-    Return 0 for the extra tasks that inject a fault, such as poison tasks. Their numbers start at `SPECIAL`.
-    """
+    """Return how many seconds task ``number`` sleeps; 0 for a task that injects a fault, such as poison."""
     return milliseconds(options, number) / 1_000 if number < SPECIAL else 0.0
 
 

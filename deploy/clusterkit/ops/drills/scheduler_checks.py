@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.drills.executions import Execution
 
-#: The number of the tasks that the scheduler sends; they are no part of the load.
+#: The sequence number of every scheduled task, which distinguishes these tasks from the producer's.
 SCHEDULED: Final = -1
 _INTERVAL: Final = 1.0
 #: Seconds after which the schedule entry expires.
@@ -60,7 +60,7 @@ def count(executions: Iterable[Execution]) -> ScheduleCheck:
     """Count the runs of the once-a-second scheduled task, and find their longest gap and any duplicates."""
     first: dict[str, float] = {}
     for each in executions:
-        if each.number == SCHEDULED:  # of one that ran twice, the first run
+        if each.number == SCHEDULED:  # a redelivered task counts only once
             first[each.task] = min(each.start, first.get(each.task, each.start))
     starts = sorted(first.values())
     gaps = [later - earlier for earlier, later in itertools.pairwise(starts)]
