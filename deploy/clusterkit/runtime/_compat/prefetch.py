@@ -86,7 +86,8 @@ class TaskConsumer(kombu.Consumer):
                 self._cancelled.setdefault(queue, set()).add(tag)
                 self.fits = False
                 logger.warning(
-                    "The broker requeued a task of queue %s that exceeded the consumer timeout",
+                    "The broker cancelled a consumer of queue %s: either a task exceeded the consumer timeout"
+                    " and was requeued, or the queue was deleted",
                     queue,
                 )
         self.on_stopped(tag)

@@ -155,6 +155,13 @@ def test_consumer_stopped_by_the_broker_is_replaced(broker: Broker) -> None:
     assert (broker.consumers, tasks.fits) == ({"a": 1, "b": 2}, True)
 
 
+def test_logs_both_causes_of_a_stopped_consumer(broker: Broker, caplog: pytest.LogCaptureFixture) -> None:
+    Tasks(broker, 1)
+    broker.stop("first")
+    assert "consumer timeout" in caplog.text
+    assert "queue was deleted" in caplog.text
+
+
 def test_consumer_stopped_during_a_cancel_is_counted(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
     tasks = Tasks(broker, 2)
     tasks.fit(8, {})
