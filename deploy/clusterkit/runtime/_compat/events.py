@@ -25,6 +25,8 @@ from celery.utils.time import utcoffset
 from kombu.utils import json
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     import kombu
 
 logger = get_logger(__name__)
@@ -107,18 +109,12 @@ class BufferedDispatcher(celery.events.dispatcher.EventDispatcher):
         self._update_common_fields()  # daylight saving time changes the offset
         if not isinstance(event, list):
             super()._publish(event, producer, routing_key, *args, **options)
-            return
-        if str not in map(type, event):
+        elif str in map(type, event):
+            for entries in _split_by_size(event):
+                self._publish_encoded(entries, producer, routing_key)
+        else:
             for start in range(0, len(event), _MAX_BUFFERED):
                 super()._publish(event[start : start + _MAX_BUFFERED], producer, routing_key)
-            return
-        entries, size = [], 0
-        for position, entry in enumerate(event, 1):
-            entries.append(entry)
-            size += len(entry)
-            if size > _MAX_ENCODED or position == len(event):
-                self._publish_encoded(entries, producer, routing_key)
-                entries, size = [], 0
 
     def _publish_encoded(self, entries: list[Any], producer: Any, routing_key: str) -> None:
         try:
@@ -135,6 +131,15 @@ class BufferedDispatcher(celery.events.dispatcher.EventDispatcher):
         except Exception:  # noqa: BLE001 - Celery's method keeps the events for the next connection
             groups = [json.loads(f"[{each}]") if type(each) is str else [each] for each in entries]
             super()._publish([one for group in groups for one in group], producer, routing_key)
+
+
+def _split_by_size(entries: list[Any]) -> Iterator[list[Any]]:
+    start = size = 0
+    for end, entry in enumerate(entries, 1):
+        size += len(entry)
+        if size > _MAX_ENCODED or end == len(entries):
+            yield entries[start:end]
+            start, size = end, 0
 
 
 class GreenDispatcher(celery.events.dispatcher.EventDispatcher):

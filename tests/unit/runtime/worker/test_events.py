@@ -203,6 +203,11 @@ def test_hides_the_event_connection_from_the_event_loop(producers: list[Producer
     assert dispatcher().connection is None
 
 
+def test_splits_encoded_events_by_size() -> None:
+    large = "x" * events._MAX_ENCODED
+    assert list(events._split_by_size([large, "a", "b", large, "c"])) == [[large, "a"], ["b", large], ["c"]]
+
+
 def test_encoded_and_ordinary_events_keep_their_order_across_a_reconnect() -> None:
     app, sent = Celery(broker="memory://", set_as_current=False), list[str]()
     with app.connection_for_write() as connection:
