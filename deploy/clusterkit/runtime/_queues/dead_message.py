@@ -166,7 +166,7 @@ class DeadLetter:
         shown = [self.message.headers.get(name) for name in _ARGUMENT_HEADERS]
         if shown == [None, None]:
             return self.arguments[:_LONGEST_ARGUMENTS]
-        return readable(" ".join(_text(one) for one in shown if one not in ("()", "[]", "{}")).strip())
+        return _joined(one for one in shown if one not in ("()", "[]", "{}"))
 
     @property
     def has_expired(self) -> bool:
@@ -251,7 +251,7 @@ def _described_arguments(message: Message, payload: Any) -> str:
     from clusterkit.runtime._config.hidden_arguments import mask  # noqa: PLC0415 - imports Celery
 
     shown = [message.headers.get(name) for name in _ARGUMENT_HEADERS]
-    described = readable(" ".join(map(_text, shown)).strip())
+    described = _joined(shown)
     try:
         if isinstance(payload, list) and any(text is not None for text in map(mask, payload, shown)):
             return described or HIDDEN
@@ -270,8 +270,11 @@ def _arguments(payload: Any, body: bytes | str) -> str:
 
 
 def _call(args: Any, kwargs: Any) -> str:
-    parts = [json.dumps(part, ensure_ascii=False) for part in (args, kwargs) if part]
-    return readable(" ".join(parts)) or "none"
+    return _joined(json.dumps(part, ensure_ascii=False) for part in (args, kwargs) if part) or "none"
+
+
+def _joined(parts: Iterable[Any]) -> str:
+    return readable(" ".join(map(_text, parts)).strip())
 
 
 def readable(content: bytes | str) -> str:
