@@ -102,17 +102,9 @@ class DeadLetter:
     def of(cls, message: Message) -> Self:
         """Parse a message, even a malformed one, from the dead-letter queue or the failed-task queue."""
         # Every command imports this module for its options, and importing Celery is slow.
-        from kombu import Message as KombuMessage  # noqa: PLC0415
-
         from clusterkit.runtime._store import rejections  # noqa: PLC0415
 
-        decoded = KombuMessage(
-            message.body,
-            content_type=message.properties.get("content_type"),
-            content_encoding=message.properties.get("content_encoding"),
-            properties=message.properties,
-            headers=message.headers,
-        )
+        decoded = rejections.as_received(message)
         payload = _payload(decoded.body)
         old = payload if isinstance(payload, dict) and "task" in payload else {}  # message protocol 1
         headers = message.headers

@@ -16,6 +16,7 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from celery.utils.log import get_logger
+from kombu import Message
 
 from clusterkit.runtime._config import store_keys
 from clusterkit.runtime._config.failure_record import without_arguments
@@ -28,7 +29,6 @@ if TYPE_CHECKING:
 
     import redis
     from celery import Celery
-    from kombu import Message
 
 logger: logging.Logger = get_logger(__name__)
 
@@ -58,6 +58,17 @@ class Rejection:
     node: str
     ran: bool = False
     """Whether the task ran and failed. If so, the worker has already reported the failure."""
+
+
+def as_received(raw: Any) -> Message:
+    """Convert a ``raw`` AMQP message to the kombu message that a worker sees, with its body decompressed."""
+    return Message(
+        raw.body,
+        content_type=raw.properties.get("content_type"),
+        content_encoding=raw.properties.get("content_encoding"),
+        properties=raw.properties,
+        headers=raw.headers,
+    )
 
 
 def fingerprint(message: Message) -> str:

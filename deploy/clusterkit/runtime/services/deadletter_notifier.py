@@ -18,7 +18,6 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-import kombu.message
 from amqp.exceptions import AMQPError, NotFound
 from celery import states
 from celery.app.task import Context
@@ -119,19 +118,12 @@ class Notification:
             kwargs=kwargs,
             delivery_info={"routing_key": queue},
         )
-        wrapped = kombu.message.Message(
-            message.body,
-            content_type=message.properties.get("content_type"),
-            content_encoding=message.properties.get("content_encoding"),
-            properties=message.properties,
-            headers=headers,
-        )
         return cls(
             request,
             queue,
             str(death.get("reason") or ""),
             x_death.times(headers),
-            rejections.fingerprint(wrapped),
+            rejections.fingerprint(rejections.as_received(message)),
             settled.Death(request.id, x_death.identity(request.id, headers), x_death.times(headers)),
         )
 
