@@ -54,11 +54,7 @@ def register(app: Celery) -> None:
                 return  # replayed in the meantime, or an earlier delivery succeeded
             if backend is not store:
                 backend.store_result(context.id, failure, state, request=context)
-        if context.chord:
-            backend.on_chord_part_return(context, state, failure)
-        internals.fail_chain(backend, context.chain, failure, state=state)
-        if context.errbacks:
-            internals.call_errbacks(backend, context, failure)
+        internals.fail_dependents(backend, context, failure, state)
 
 
 def _decoded(app: Celery, message: dict[str, Any]) -> dict[str, Any]:

@@ -70,6 +70,15 @@ def call_errbacks(backend: Any, request: Any, error: BaseException) -> None:
     backend._call_task_errbacks(request, error, None)
 
 
+def fail_dependents(backend: Any, request: Context, error: BaseException, state: str) -> None:
+    """Fail the chord and the remaining chain of the failed task ``request``, and call its errbacks."""
+    if request.chord:
+        backend.on_chord_part_return(request, state, error)
+    fail_chain(backend, request.chain, error, state)
+    if request.errbacks:
+        call_errbacks(backend, request, error)
+
+
 def without_errbacks(errbacks: list[Any], unwanted: list[Any]) -> list[Any]:
     """Return ``errbacks`` without those in ``unwanted``.
 

@@ -290,11 +290,7 @@ class Notifier:
             if _needs_app(request, message):
                 _delegate(notification, message, error)
             else:
-                if request.chord:
-                    backend.on_chord_part_return(request, notification.state, error)
-                internals.fail_chain(backend, request.chain, error, state=notification.state)
-                if request.errbacks:
-                    internals.call_errbacks(backend, request, error)
+                internals.fail_dependents(backend, request, error, notification.state)
             self._send_event(notification, error)
             logger.info("task %s[%s]: %s", request.task, request.id, error)
         settled.settle(backend.client, notification.death)
