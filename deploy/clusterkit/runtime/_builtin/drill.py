@@ -9,6 +9,7 @@ The task can kill its own process, so it is registered only if the inventory has
 from __future__ import annotations
 
 import asyncio
+import functools
 import json
 import os
 import signal
@@ -59,23 +60,22 @@ class ExecutionLog:
 
     def __init__(self, app: Celery) -> None:
         self._app = app
-        self._client: redis.Redis | None = None
+
+    @functools.cached_property
+    def _client(self) -> redis.Redis:
+        return store_client(self._app.conf.clusterkit_cluster_file, retry_for=None)
 
     def write(self, drill: str, record: dict[str, Any], *, replicated: bool) -> None:
         """Append `record` to the drill's Redis list, with retries. If `replicated`, wait for a replica.
 
         A retry can append the record twice. Such duplicates have the same `run` and `what` fields.
         """
-        cluster = self._app.conf.clusterkit_cluster_file
-        if self._client is None:
-            self._client = store_client(cluster, retry_for=None)
-        confirmed = replicated and bool(cluster.result_master)
+        confirmed = replicated and bool(self._app.conf.clusterkit_cluster_file.result_master)
         RetryPolicy(None).call_with_retry(
             lambda: self._append(key(drill), json.dumps(record), confirmed=confirmed), lambda *_: None
         )
 
     def _append(self, name: str, record: str, *, confirmed: bool) -> None:
-        assert self._client is not None  # noqa: S101 - set by write()
         with self._client.pipeline(transaction=False) as commands:
             commands.rpush(name, record)
             commands.expire(name, _TTL)

@@ -38,9 +38,8 @@ def with_reasons(file: ClusterFile, found: Iterator[DeadLetter], warn: Report) -
 
     If the result store is unreachable, call ``warn`` once and continue without the reasons.
     """
-    store = store_client(file, retry_for=0, timeout=_STORE_TIMEOUT)
     available = True
-    try:
+    with store_client(file, retry_for=0, timeout=_STORE_TIMEOUT) as store:
         while batch := list(islice(found, _BATCH)):
             records: dict[str, rejections.Rejection] = {}
             if available and not all(dead.failure for dead in batch):
@@ -50,8 +49,6 @@ def with_reasons(file: ClusterFile, found: Iterator[DeadLetter], warn: Report) -
                     available = False
                     warn(f"cannot show rejection details because the result store is not responding: {error}")
             yield from (replace(dead, worker=records.get(dead.fingerprint)) for dead in batch)
-    finally:
-        store.close()
 
 
 @dataclass(frozen=True)

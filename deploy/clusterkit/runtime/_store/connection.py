@@ -260,11 +260,8 @@ def ping_store(cluster: ClusterFile, timeout: float) -> None:
         redis.exceptions.RedisError: the store is unreachable, or rejected the credentials.
     """
     retry_for = max(timeout, RETRY_TIMEOUT) if cluster.result_master else 0
-    store = store_client(cluster, retry_for=retry_for, timeout=timeout)
-    try:
+    with store_client(cluster, retry_for=retry_for, timeout=timeout) as store:
         store.ping()
-    finally:
-        store.close()
 
 
 def retry_timeout_of(cluster: ClusterFile) -> float | None:

@@ -99,8 +99,8 @@ class Recorder:
 
     def __init__(self, app: Celery, node: str) -> None:
         self._node = node
-        self._cluster = app.conf.get("clusterkit_cluster_file")
-        self._store: redis.Redis | None = None
+        cluster = app.conf.get("clusterkit_cluster_file")
+        self._store = cluster and store_client(cluster, retry_for=0, timeout=_TIMEOUT)
         self._waiting: deque[tuple[str, str]] = deque(maxlen=_MAX_BUFFERED)
         self._backoff = Backoff()
         self._hour = time.monotonic()
@@ -111,7 +111,7 @@ class Recorder:
 
         ``ran`` is true if the task started and raised the error itself.
         """
-        if self._cluster is None or not self._may_write(time.monotonic()):
+        if self._store is None or not self._may_write(time.monotonic()):
             return
         detail = without_arguments(str(error))[:LONGEST_REASON]
         rejection = Rejection(type(error).__name__, detail, self._node, ran)
@@ -134,7 +134,7 @@ class Recorder:
 
     def _send(self) -> None:
         waiting = tuple(self._waiting)  # greenlets may add some while these are sent
-        with self._connected().pipeline(transaction=False) as pipe:
+        with self._store.pipeline(transaction=False) as pipe:
             for key, record in waiting:
                 pipe.set(key, record, ex=KEEP)
             pipe.execute()
@@ -147,11 +147,6 @@ class Recorder:
             self._hour, self._written = now, 0
         self._written += 1
         return self._written <= MAX_PER_HOUR
-
-    def _connected(self) -> redis.Redis:
-        if self._store is None:
-            self._store = store_client(self._cluster, retry_for=0, timeout=_TIMEOUT)
-        return self._store
 
 
 @functools.cache

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import threading
 import time
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 from celery import bootsteps
 from celery.concurrency import solo
@@ -19,9 +19,6 @@ from clusterkit.runtime._util import host_capacity
 from clusterkit.runtime._util.backoff import Backoff
 from clusterkit.runtime._worker.protocols import Connected, PoolOwner
 from clusterkit.runtime._worker.workload import slot_usage
-
-if TYPE_CHECKING:
-    import redis
 
 logger = get_logger(__name__)
 
@@ -37,15 +34,15 @@ class Reporter:
 
     def __init__(self, consumer: _Consumer) -> None:
         self._consumer = consumer
-        self._cluster = consumer.app.conf.get("clusterkit_cluster_file")
-        self._store: redis.Redis | None = None
+        cluster = consumer.app.conf.get("clusterkit_cluster_file")
+        self._store = cluster and store_client(cluster, retry_for=0, timeout=_TIMEOUT)
         self._backoff = Backoff()
         self._reported_at = 0.0
         #: The inventory names of the live instances of this worker node, on all hosts.
         self.peers: set[str] = set()
         #: Set by `resize` if autosizing is on.
         self.sizing: dict[str, float] | None = None
-        if self._cluster is None:
+        if self._store is None:
             return
         counters.expect(consumer.app.tasks)
         if isinstance(consumer.pool, solo.TaskPool):
@@ -62,14 +59,12 @@ class Reporter:
     def report(self, *, final: bool = False) -> None:
         """Write the worker's metrics, unless they were just written. ``final`` marks the last write."""
         now = time.monotonic()
-        if self._cluster is None or (not final and now - self._reported_at < counts.INTERVAL / 2):
+        if self._store is None or (not final and now - self._reported_at < counts.INTERVAL / 2):
             return
         if not self._backoff.is_over():
             return
         self._reported_at = now
         try:
-            if self._store is None:
-                self._store = store_client(self._cluster, retry_for=0, timeout=_TIMEOUT)
             alive = counts.write(self._store, self._consumer.hostname, self._report(final=final))
             name = logical(self._consumer.hostname).partition("@")[0]
             self.peers = {node for node in map(logical, alive) if node.partition("@")[0] == name}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from celery import Celery
@@ -77,7 +78,7 @@ def test_failed_write_is_retried_by_flush(
     monkeypatch.setattr(backoff, "_FIRST", 600.0)
     store, server = recorder("redis://127.0.0.1:1/0"), Store()
     store.write(message(), ValueError("no"))
-    monkeypatch.setattr(store, "_connected", lambda: server)
+    monkeypatch.setattr(store, "_store", server)
     store.flush()
     assert not server.written, "the store was unresponsive a moment ago"
     store._backoff = backoff.Backoff()
@@ -91,17 +92,12 @@ def test_store_outage_delays_the_worker_only_once(
 ) -> None:
     monkeypatch.setattr(backoff, "_FIRST", 600.0)
     store = recorder("redis://127.0.0.1:1/0")
-    connected, clients = store._connected, list[Any]()
-
-    def connect() -> Any:
-        clients.append(connected())
-        return clients[-1]
-
-    monkeypatch.setattr(store, "_connected", connect)
+    client = Mock(wraps=store._store)
+    options = store._store.connection_pool.connection_kwargs
+    monkeypatch.setattr(store, "_store", client)
     for _ in range(1_000):
         store.write(message(), ValueError("no"))
-    assert len(clients) == 1, "it is not queried again for a while"
-    options = clients[0].connection_pool.connection_kwargs
+    assert client.pipeline.call_count == 1, "it is not queried again for a while"
     assert options["socket_connect_timeout"] == options["socket_timeout"] == rejections._TIMEOUT
     assert options["retry"].seconds == 0
 
@@ -112,7 +108,7 @@ def test_nothing_is_written_without_a_cluster() -> None:
 
 def test_a_flood_of_bad_messages_does_not_fill_the_store(monkeypatch: pytest.MonkeyPatch) -> None:
     store, server = recorder("redis://127.0.0.1:1/0"), Store()
-    monkeypatch.setattr(store, "_connected", lambda: server)
+    monkeypatch.setattr(store, "_store", server)
     for number in range(rejections.MAX_PER_HOUR + 100):
         store.write(message(id=str(number)), ValueError("no"))
     assert len(server.written) == rejections.MAX_PER_HOUR
@@ -125,7 +121,7 @@ def test_records_buffered_in_an_outage_are_written_with_the_next(
     store, server = recorder("redis://127.0.0.1:1/0"), Store()
     store.write(message(id="1"), ValueError("no"))
     store.write(message(id="2"), ValueError("no"))
-    monkeypatch.setattr(store, "_connected", lambda: server)
+    monkeypatch.setattr(store, "_store", server)
     store._backoff = backoff.Backoff()
     store.write(message(id="3"), ValueError("no"))
     assert len(server.written) == 3
