@@ -15,7 +15,7 @@ from celery import bootsteps
 from celery.utils.log import get_logger
 
 from clusterkit.runtime._compat.consumer import hang_up, limit_reply_wait
-from clusterkit.runtime._worker.protocols import Connected
+from clusterkit.runtime._worker.protocols import Connected, is_consuming
 
 if TYPE_CHECKING:
     from celery.events import EventDispatcher
@@ -56,7 +56,7 @@ class Pinger:
     def check(self) -> None:
         """Send a ping unless one is outstanding, and disconnect if the reply is overdue."""
         connection, tasks = self._consumer.connection, self._consumer.task_consumer
-        if self._consumer.blueprint.state != bootsteps.RUN or not (connection and tasks):
+        if not is_consuming(self._consumer):
             return
         if not connection.connected:  # the read loop reconnects
             return

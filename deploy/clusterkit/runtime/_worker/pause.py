@@ -30,11 +30,11 @@ from clusterkit.runtime._store.backend import store_of
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util.backoff import Backoff
 from clusterkit.runtime._worker import republish, requeue, resize
+from clusterkit.runtime._worker.protocols import ControlState, is_consuming
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from clusterkit.runtime._worker.protocols import ControlState
 
 logger = get_logger(__name__)
 
@@ -119,7 +119,7 @@ class Pauses:
             "known": self._known,
             "queues": [queue.name for queue in tasks.queues] if tasks else [],
             "paused": sorted(self.queues),
-            "settling": sorted(settling) if self._is_running() else [],
+            "settling": sorted(settling) if is_consuming(self._consumer) else [],
             "running": {queue: active.count(queue) for queue in self.queues},
             "kept": {queue: kept.count(queue) for queue in self.queues},
         }
@@ -145,14 +145,9 @@ class Pauses:
         info, tasks = request.message.delivery_info, self._consumer.task_consumer
         return (tasks and tasks.queue_of(info.get("consumer_tag"))) or named(info) or ""
 
-    def _is_running(self) -> bool:
-        consumer = self._consumer
-        running = consumer.blueprint.state == bootsteps.RUN
-        return bool(running and consumer.connection and consumer.task_consumer)
-
     def _poll(self) -> None:
         is_due = time.monotonic() - self._read_at >= _POLL_INTERVAL and self._backoff.is_over()
-        if self._is_running() and (is_due or not self._known):
+        if is_consuming(self._consumer) and (is_due or not self._known):
             self.refresh()
 
     def _read(self) -> bool:
@@ -178,7 +173,7 @@ class Pauses:
         return True
 
     def _schedule(self) -> None:
-        if self._is_running() and (self._held or self.queues.keys() != self._stopped.keys()):
+        if is_consuming(self._consumer) and (self._held or self.queues.keys() != self._stopped.keys()):
             self._consumer.call_soon(self._apply)  # only the loop may wait for the broker
             # The reply wakes the loop, which may block for seconds.
             self._consumer.depths.query(queue.name for queue in self._consumer.task_consumer.queues[:1])
@@ -189,7 +184,7 @@ class Pauses:
         Pausing a queue takes several calls. The first stops its tasks from starting, a later one cancels its
         consumers, and the last ones return its prefetched messages to the broker.
         """
-        if not (self._is_running() and self._known):
+        if not (is_consuming(self._consumer) and self._known):
             return
         self._hold_waiting()
         now = time.monotonic()

@@ -1,8 +1,10 @@
-"""Typing protocols for the parts of Celery's consumer that the worker's components use."""
+"""The parts of Celery's consumer that the worker's components use: typing protocols and a state check."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+
+from celery import bootsteps
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -33,6 +35,11 @@ class Connected(Protocol):
     hub: Hub
     timer: Timer
     call_soon: Callable[..., Any]
+
+
+def is_consuming(consumer: Connected) -> bool:
+    """Return whether ``consumer`` is running, and has a broker connection and a task consumer."""
+    return bool(consumer.blueprint.state == bootsteps.RUN and consumer.connection and consumer.task_consumer)
 
 
 class PoolOwner(Protocol):

@@ -10,7 +10,6 @@ from __future__ import annotations
 import time
 from typing import Any, Final
 
-from celery import bootsteps
 from celery.utils.log import get_logger
 from celery.worker.state import active_requests
 
@@ -18,6 +17,7 @@ from clusterkit.runtime._compat.internals import snapshot
 from clusterkit.runtime._config import profiles
 from clusterkit.runtime._config.queues import named
 from clusterkit.runtime._worker import requeue, resize
+from clusterkit.runtime._worker.protocols import is_consuming
 from clusterkit.runtime._worker.workload import slot_usage
 
 logger = get_logger(__name__)
@@ -41,13 +41,12 @@ class Rebalancer:
         Request the message and consumer counts of their queues from the broker. When the reply arrives,
         `_on_queue_depth` decides whether to requeue the tasks.
         """
-        if self._is_consuming() and len(self._consumer.task_consumer.queues) > 1:
+        if self._is_active() and len(self._consumer.task_consumer.queues) > 1:
             self._consumer.depths.query(self._stalled_queues())
 
-    def _is_consuming(self) -> bool:
-        consumer = self._consumer
-        running = consumer.blueprint.state == bootsteps.RUN and consumer.connection and consumer.task_consumer
-        return bool(running and not consumer.qos_global)  # classic queues share one prefetch count
+    def _is_active(self) -> bool:
+        # Classic queues share one prefetch count.
+        return is_consuming(self._consumer) and not self._consumer.qos_global
 
     def _stalled_queues(self) -> set[str]:
         cutoff = time.monotonic() - LONG_WAIT
@@ -59,12 +58,12 @@ class Rebalancer:
 
     def _on_queue_depth(self, queue: str, ready: int, consumers: int) -> None:
         # If the queue has ready messages, no worker is idle, and requeued tasks would only return.
-        if self._is_consuming() and not ready and consumers > requeue.own_consumers(self._consumer, queue):
+        if self._is_active() and not ready and consumers > requeue.own_consumers(self._consumer, queue):
             self._consumer.call_soon(self._pause, queue)  # only the loop may wait for the broker
 
     def _pause(self, queue: str) -> None:
         tasks = self._consumer.task_consumer
-        if not self._is_consuming() or len(tasks.queues) == 1 or queue not in self._stalled_queues():
+        if not self._is_active() or len(tasks.queues) == 1 or queue not in self._stalled_queues():
             return
         running = snapshot(active_requests)
         tasks.paused.add(queue)
@@ -76,7 +75,7 @@ class Rebalancer:
         self._resume(tasks, queue, running)
 
     def _resume(self, tasks: Any, queue: str, running: set[Any]) -> None:
-        if tasks is not self._consumer.task_consumer or not self._is_consuming():
+        if tasks is not self._consumer.task_consumer or not self._is_active():
             return  # a new connection starts with all queues
         size, busy = slot_usage(self._consumer)
         if busy >= size and running and running <= snapshot(active_requests):

@@ -7,7 +7,6 @@ import threading
 import time
 from typing import Final, Protocol
 
-from celery import bootsteps
 from celery.concurrency import solo
 from celery.utils.log import get_logger
 
@@ -17,7 +16,7 @@ from clusterkit.runtime._config.node_name import logical, pool_of
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util import host_capacity
 from clusterkit.runtime._util.backoff import Backoff
-from clusterkit.runtime._worker.protocols import Connected, PoolOwner
+from clusterkit.runtime._worker.protocols import Connected, PoolOwner, is_consuming
 from clusterkit.runtime._worker.workload import slot_usage
 
 logger = get_logger(__name__)
@@ -79,14 +78,13 @@ class Reporter:
     def _report(self, *, final: bool) -> Report:
         consumer = self._consumer
         tasks = consumer.task_consumer
-        consumes = consumer.blueprint.state == bootsteps.RUN and consumer.connection and tasks
         slots, busy = slot_usage(consumer)
         return Report(
             pool=pool_of(type(consumer.pool).__module__),
             release=os.environ.get("CLUSTERKIT_RELEASE", ""),
             slots=slots,
             busy=busy,
-            queues=tuple(sorted(queue.name for queue in tasks.queues)) if consumes else (),
+            queues=tuple(sorted(queue.name for queue in tasks.queues)) if is_consuming(consumer) else (),
             final=final,
             tasks=counters.tasks(),
             sizing=self.sizing,

@@ -23,6 +23,7 @@ from clusterkit.runtime._compat.consumer import slot_waiters
 from clusterkit.runtime._compat.prefetch import TaskConsumer
 from clusterkit.runtime._config.counters import CAPACITY
 from clusterkit.runtime._worker.autosize import Bounds, Sizer
+from clusterkit.runtime._worker.protocols import Prefetching, is_consuming
 from clusterkit.runtime._worker.requeue import unacknowledged_by_tag
 from clusterkit.runtime._worker.workload import Host, Observed, Process, measure
 from clusterkit.runtime.errors import BadInputError
@@ -33,7 +34,6 @@ if TYPE_CHECKING:
     from celery import Celery
     from celery.worker import WorkController
 
-    from clusterkit.runtime._worker.protocols import Prefetching
 
 logger = get_logger(__name__)
 
@@ -185,13 +185,12 @@ def update_prefetch(consumer: Prefetching, leaving: Collection[Any] = ()) -> Non
     ``leaving`` lists the requests that the caller is about to requeue. They are left out when counting the
     unacknowledged messages that the worker holds.
     """
-    tasks = consumer.task_consumer
-    if not (consumer.connection and tasks) or consumer.blueprint.state != bootsteps.RUN:
+    if not is_consuming(consumer):
         return  # the next connection starts with the new count
     consumer.qos.value = consumer.initial_prefetch_count
     if consumer.qos_global:
         return  # classic queues: Celery's loop sends it
-    tasks.fit(consumer.initial_prefetch_count, unacknowledged_by_tag(consumer, leaving))
+    consumer.task_consumer.fit(consumer.initial_prefetch_count, unacknowledged_by_tag(consumer, leaving))
     if consumer.hub:
         consumer.call_soon(wire.read_messages, consumer.connection.connection, consumer.hub)
 
