@@ -40,8 +40,7 @@ logger = get_logger(__name__)
 INFRASTRUCTURE_ERRORS: Final = (OSError, OperationalError, RedisError, BackendError)
 
 
-class _Consumer(Connected, PoolOwner, Settling, Protocol):
-    on_task_request: Callable[[Any], None]
+class _Consumer(Connected, PoolOwner, Settling, Protocol): ...
 
 
 class ErrorBoundary:

@@ -15,7 +15,7 @@ from __future__ import annotations
 import math
 import time
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
 from celery import bootsteps
 from celery.utils.log import get_logger
@@ -32,10 +32,6 @@ from clusterkit.runtime._util.backoff import Backoff
 from clusterkit.runtime._worker import republish, requeue, resize
 from clusterkit.runtime._worker.protocols import ControlState, is_consuming
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-
 logger = get_logger(__name__)
 
 #: Seconds between the steps of a pause.
@@ -50,7 +46,6 @@ _SLICE: Final = 0.2
 
 class _Consumer(requeue.Backlog, Protocol):
     pauses: Pauses
-    on_task_request: Callable[[Any], None]
 
     def synchronize(self) -> None: ...
 

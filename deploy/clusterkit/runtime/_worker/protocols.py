@@ -52,6 +52,7 @@ class PoolOwner(Protocol):
     hostname: str
     pool: BasePool
     controller: WorkController
+    on_task_request: Callable[[Any], None]
 
 
 class Prefetching(Connected, Protocol):

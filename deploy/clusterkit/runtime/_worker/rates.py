@@ -15,7 +15,7 @@ import json
 import math
 import time
 from dataclasses import astuple, dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 
 import redis.exceptions
 from celery import bootsteps
@@ -28,10 +28,9 @@ from clusterkit.runtime._config.task_keys import DELIVERIES
 from clusterkit.runtime._store import backend
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._worker.republish import Delay, DeliveredTooOftenError
-from clusterkit.runtime._worker.requeue import Backlog
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from clusterkit.runtime._worker.requeue import Backlog
 
 logger = get_logger(__name__)
 
@@ -54,10 +53,6 @@ _RECHECK, _RECHECK_PER_TASK = 30.0, 0.5
 PREFIX: Final = "clusterkit:executions:rate:"
 #: Seconds to wait for the result store, and to skip it after a failure.
 _TIMEOUT, _RETRY_DELAY = 1.0, 10.0
-
-
-class _Consumer(Backlog, Protocol):
-    on_task_request: Callable[[Any], None]
 
 
 @dataclass
@@ -158,7 +153,7 @@ class ClusterRate(Rate):
 class Limiter:
     """Starts the tasks of ``consumer`` as fast as their rate limits allow."""
 
-    def __init__(self, consumer: _Consumer) -> None:
+    def __init__(self, consumer: Backlog) -> None:
         self._consumer = consumer
         self._held: set[Any] = set()
 
