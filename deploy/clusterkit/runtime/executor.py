@@ -206,7 +206,6 @@ class _Calls:
 class _Mapped(_Batch):
     def __init__(self, function: str, left: _Calls, chunksize: int | None) -> None:
         super().__init__(function, chunksize)
-        self._finished = False
         self._left = left
         self._changed = threading.Condition()
         self._chunks: deque[Future[tuple[list[Any], BaseException | None]]] = deque()
@@ -224,7 +223,7 @@ class _Mapped(_Batch):
             try:
                 text, size = left.take(count)
             except Exception as error:  # noqa: BLE001 - the arguments were mutated after validation
-                self._finish_with(error)
+                self.fail(error)
                 return None
             self._chunks.append(future)
             self._changed.notify()
@@ -236,15 +235,12 @@ class _Mapped(_Batch):
         return Chunk(self.function, text, size, settle, stop=True, flat=left.flat, common=left.common)
 
     def fail(self, error: BaseException) -> None:
-        with self._changed:
-            self._finish_with(error)
-
-    def _finish_with(self, error: BaseException) -> None:
         future: Future[Any] = Future()
         future.set_result(([], error))
-        self._left, self._finished = _Calls([]), True
-        self._chunks.append(future)
-        self._changed.notify()
+        with self._changed:
+            self._left = _Calls([])
+            self._chunks.append(future)
+            self._changed.notify()
 
     def cancel(self) -> None:
         self.fail(CancelledError())
@@ -264,12 +260,12 @@ class _Mapped(_Batch):
                     raise error
         finally:
             with self._changed:
-                self._left, self._finished = _Calls([]), True
+                self._left = _Calls([])
 
     def _chunk(self, deadline: float | None) -> Future[Any] | None:
         with self._changed:
             while not self._chunks:
-                if self._finished or not len(self):
+                if not self._left:
                     return None
                 if not self._changed.wait(_remaining(deadline)):
                     raise TimeoutError

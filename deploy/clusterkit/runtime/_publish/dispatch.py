@@ -306,15 +306,14 @@ class Dispatcher:
         try:
             act(*args)
         except Exception as error:  # noqa: BLE001 - passed to the futures
-            unconfirmed = [message.id for message in self._pipeline.unconfirmed] if self._pipeline else []
-            unsent = [] if isinstance(error, PublishTimeoutError) else list(args)
+            failed: list[str] = []
             if self._pipeline is not None:
+                failed += [message.id for message in self._pipeline.unconfirmed]
                 self._pipeline.close()
                 self._pipeline = None
-            chunks = [self._sent.pop(task_id, None) for task_id in unconfirmed]
-            mine = [task_id for task_id, chunk in list(self._sent.items()) if chunk in unsent]
-            chunks += [self._sent.pop(task_id, None) for task_id in mine]
-            for chunk in chunks:
+            if not isinstance(error, PublishTimeoutError):
+                failed += [task_id for task_id, chunk in self._sent.items() if chunk in args]
+            for chunk in [self._sent.pop(task_id, None) for task_id in failed]:
                 if chunk is not None:
                     chunk.fail(error)
             if isinstance(error, PublishTimeoutError):
