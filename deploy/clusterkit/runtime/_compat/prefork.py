@@ -130,11 +130,6 @@ class Pool(_Pool):
                 self.replaced["died"] += sum(not process._controlled_termination for process in exited)
 
 
-def use_recycling(pool: BasePool) -> None:
-    """Make the main process of the prefork ``pool`` replace children that reach a task or memory limit."""
-    pool.Pool = Pool
-
-
 def inner(pool: BasePool) -> Any:
     """Return the underlying pool, such as billiard's, that Celery's ``pool`` wraps, or None."""
     return getattr(pool, "_pool", None)

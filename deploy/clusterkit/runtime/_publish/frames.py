@@ -20,6 +20,7 @@ from celery.utils.saferepr import saferepr
 from kombu.compression import compress
 from kombu.serialization import dumps
 from kombu.transport.pyamqp import Channel
+from kombu.utils.encoding import str_to_bytes
 from kombu.utils.functional import maybe_evaluate
 
 from clusterkit.runtime._compat import internals
@@ -66,7 +67,7 @@ class Captured:
             self.content.properties["correlation_id"],
             self.target,
             internals.encode_properties(self.content),
-            _bytes(self.content.body),
+            str_to_bytes(self.content.body),
             self.priority,
         )
 
@@ -273,7 +274,7 @@ class _Template:
         )
         head = b"".join((self._before, len(table).to_bytes(4, "big"), table, self._after))
         head = head.replace(self._id, task_id.encode())
-        return Message(number, task_id, self._target, head, _bytes(body), self._priority)
+        return Message(number, task_id, self._target, head, str_to_bytes(body), self._priority)
 
     def _text(self, value: Any, longest: int) -> str:
         return argsrepr.plain(value, longest) or str(saferepr(value, longest, maxlevels=self._levels))
@@ -282,7 +283,3 @@ class _Template:
 def _long_string(text: str) -> bytes:
     data = text.encode("utf-8", "surrogatepass")
     return b"S" + len(data).to_bytes(4, "big") + data
-
-
-def _bytes(body: str | bytes) -> bytes:
-    return body.encode() if isinstance(body, str) else body

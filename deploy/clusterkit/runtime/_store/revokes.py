@@ -51,11 +51,8 @@ def entries(names: Iterable[str], seconds: int = 0) -> dict[str, float]:
     ``seconds`` is not 0, each name gets a second entry, which expires that much later.
     """
     now = time.time()
-    return {
-        member: at
-        for name in names
-        for member, at in ((name, now), *(((_LONG + name, now + seconds),) if seconds else ()))
-    }
+    scores = dict.fromkeys(names, now)
+    return scores | {_LONG + name: now + seconds for name in scores if seconds}
 
 
 def add(scores: dict[str, float], store: Any) -> None:

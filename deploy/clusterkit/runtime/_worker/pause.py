@@ -145,7 +145,7 @@ class Pauses:
         if is_consuming(self._consumer) and (is_due or not self._known):
             self.refresh()
 
-    def _read(self) -> bool:
+    def _read(self) -> None:
         self._reads = number = self._reads + 1
         self._read_at = time.monotonic()
         try:
@@ -155,9 +155,9 @@ class Pauses:
                 self._backoff.start()
                 effect = "the node keeps those it knows" if self._known else "the node consumes no queue yet"
                 logger.warning("cannot read the pauses from the result store, so %s: %s", effect, error)
-            return False
+            return
         if number != self._reads:  # another greenlet has started a later read
-            return False
+            return
         self._backoff.reset()
         for queue in found.keys() - self.queues.keys():
             logger.info("%s", found[queue])
@@ -165,7 +165,6 @@ class Pauses:
             logger.info("queue %s was resumed", queue)
         self.queues = {queue: self.queues.get(queue, time.monotonic()) for queue in found}
         self._known = True
-        return True
 
     def _schedule(self) -> None:
         if is_consuming(self._consumer) and (self._held or self.queues.keys() != self._stopped.keys()):

@@ -21,7 +21,7 @@ class RecyclingStep(bootsteps.StartStopStep):
     def __init__(self, consumer: PoolOwner, **kwargs: Any) -> None:
         super().__init__(consumer, **kwargs)
         if consumer.pool.uses_semaphore:
-            prefork.use_recycling(consumer.pool)
+            consumer.pool.Pool = prefork.Pool
 
     def info(self, consumer: PoolOwner) -> dict[str, Any]:
         """Return the counts of replaced processes and ``max-tasks-per-child``, for ``inspect stats``."""

@@ -49,16 +49,14 @@ STATS: Final = "clusterkit_sizing"
 
 
 def attach(app: Celery) -> None:
-    """Make the workers of ``app`` take their concurrency from the file ``$CLUSTERKIT_NODE_FILE``, if set.
+    """Make the workers of ``app`` take their concurrency from the file ``$CLUSTERKIT_NODE_FILE``.
 
     Raises:
         BadInputError: the file is missing or invalid.
     """
-    path = os.environ.get(NODE_FILE_VARIABLE)
-    if path:
-        size = read(Path(path))
-        apps.hold(app, worker_concurrency=size.min if isinstance(size, Bounds) else size)
-        app.steps["worker"].add(ResizeStep)
+    size = read(Path(os.environ[NODE_FILE_VARIABLE]))
+    apps.hold(app, worker_concurrency=size.min if isinstance(size, Bounds) else size)
+    app.steps["worker"].add(ResizeStep)
 
 
 def read(path: Path) -> int | Bounds:

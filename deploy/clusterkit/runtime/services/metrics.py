@@ -233,12 +233,10 @@ class Metrics:
         families = {name: metric.family(name) for name, metric in METRICS.items()}
         for source, values in (("results", self._of_store), ("broker", self._of_broker)):
             try:
-                found = list(values())
+                found, up = list(values()), 1
             except Exception as error:  # noqa: BLE001 - the other source is still exported
                 logger.warning("cannot read metrics from the %s: %r", SOURCES[source], error)
                 found, up = [], 0
-            else:
-                up = 1
             families["clusterkit_source_up"].add_metric([source], up)
             for name, labels, value in found:
                 families[name].add_metric(labels, *value)
