@@ -73,10 +73,7 @@ def with_own(own: str | type, required: type) -> type:
 
 
 def replace(app: Celery, part: str, required: type) -> None:
-    """Make ``app.<part>``, for example ``app.amqp``, an instance of the class ``required``.
-
-    This works even if Celery has already created the attribute.
-    """
+    """Make ``app.<part>``, such as ``app.amqp``, an instance of ``required``, even if it already exists."""
     name = f"{part}_cls"
     setattr(app, name, with_own(getattr(app, name), required))
     vars(app).pop(part, None)

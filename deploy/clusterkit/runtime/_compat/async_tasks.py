@@ -52,9 +52,8 @@ class _InheritingStack(LocalStack):
 def patch_task_stack() -> None:
     """Patch Celery so that ``current_task`` also works inside an `async def` task.
 
-    Celery keeps the current task per thread, but the coroutine runs in another thread. With this patch,
-    Celery also finds the task in a context variable. Call `inherit` to set that variable before starting the
-    coroutine.
+    Celery keeps the current task per thread, but the coroutine runs in another thread. Call `inherit` before
+    starting the coroutine, to pass the task to it in a context variable.
     """
     _state._task_stack.__class__ = _InheritingStack
 

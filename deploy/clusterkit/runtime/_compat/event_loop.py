@@ -54,10 +54,7 @@ class _Relay:
         self._due: deque[queue.SimpleQueue[Any]] = deque()
 
     def sleep(self, wakeups: queue.SimpleQueue[Any], seconds: float | None) -> None:
-        """Block until an item arrives in ``wakeups``.
-
-        Raise ``queue.Empty`` after ``seconds``. If ``seconds`` is None, wait without a timeout.
-        """
+        """Block until ``wakeups`` has an item. Raise ``queue.Empty`` after ``seconds``, unless None."""
         if threading.current_thread() is threading.main_thread():  # a signal could interrupt the relay
             wakeups.get(timeout=seconds)
             return

@@ -1,10 +1,5 @@
 """A task consumer that can change its prefetch count while consuming from quorum queues.
 
-On a quorum queue, an AMQP consumer's prefetch count cannot change. `TaskConsumer` therefore runs several AMQP
-consumers per queue, and adds or cancels some to change the sum of their counts. That sum includes the
-unacknowledged messages of cancelled consumers. Each new consumer gets a new tag, because RabbitMQ 3.10 closes
-the connection if a tag with unacknowledged messages is reused.
-
 `TaskConsumer` also replaces a consumer that RabbitMQ 4.3 has cancelled because one message exceeded the
 consumer timeout. Only that message is requeued, whereas Celery 5.7 would reconnect and rerun all running
 tasks.
@@ -36,7 +31,8 @@ class TaskConsumer(kombu.Consumer):
     """A kombu consumer whose prefetch count can change while it consumes from quorum queues.
 
     RabbitMQ fixes an AMQP consumer's prefetch count when that consumer starts. This class therefore runs
-    several AMQP consumers per queue, and adds or cancels some to change the sum of their counts.
+    several AMQP consumers per queue, and adds or cancels some to change the sum of their counts. That sum
+    includes the unacknowledged messages of cancelled consumers.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -163,6 +159,7 @@ class TaskConsumer(kombu.Consumer):
             left += held.get(tag, 0)
         spare = prefetch - sum(live.values()) - left
         if spare > 0:
+            # A new tag: RabbitMQ 3.10 closes the connection if one with unacknowledged messages is reused.
             tag = f"{self.tag_prefix}{next(self._tags)}"
             live[tag] = spare
             # Unlike `basic_qos`, this does not stop the worker until the broker replies.

@@ -22,10 +22,7 @@ _JOINED: Final = ("amqp", "amqp_cls", "control", "control_cls", "redbeat_redis",
 
 @contextlib.contextmanager
 def every_app(change: Callable[[Celery], contextlib.AbstractContextManager[object]]) -> Iterator[None]:
-    """Apply the context manager ``change(app)`` to every Celery app for the duration of the block.
-
-    This includes the apps that are created inside the block.
-    """
+    """Apply the context manager ``change(app)`` to every existing or new Celery app during the block."""
     registry.apply(registry.Role.APP_LAUNCHER)
     with contextlib.ExitStack() as stack:
 

@@ -17,10 +17,7 @@ from clusterkit.runtime.errors import ClusterkitError
 
 
 class Role(enum.Flag):
-    """The kinds of process, such as producer or worker, that decide which library patches are applied.
-
-    Each patch to Celery or its libraries names the roles that need it. A process can have several roles.
-    """
+    """A kind of process, which determines the library patches that it needs. A process can have several."""
 
     PRODUCER = enum.auto()  # every process that joins a cluster
     SCHEDULER = enum.auto()

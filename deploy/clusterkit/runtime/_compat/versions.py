@@ -41,11 +41,7 @@ SUSPENDED: Final = (
 
 
 def base_class(original: type, backport: type) -> type:
-    """Choose the class to inherit from, depending on the installed Celery version.
-
-    Return ``backport``, a variant of ``original`` with bug fixes from Celery 5.7, if the installed version
-    lacks those fixes. Otherwise return ``original``.
-    """
+    """Return ``backport`` if the installed Celery may lack the bug fixes of 5.7, otherwise ``original``."""
     return backport if NEEDS_BACKPORTS else original
 
 

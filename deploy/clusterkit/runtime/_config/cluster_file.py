@@ -127,10 +127,7 @@ class ClusterFile:
 
     @property
     def producer(self) -> str:
-        """The name of the producer (a program that submits tasks) that this connection file was written for.
-
-        The name is "" if the file is for another kind of user, such as a worker.
-        """
+        """The name of the producer that this file is for, or "" for another role, such as a worker."""
         own = {user: name for name, user in OWN_PRODUCERS.items()}
         return own.get(self.role) or self.role.partition(PRODUCER)[2]
 

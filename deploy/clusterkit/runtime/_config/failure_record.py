@@ -46,10 +46,7 @@ class Failure:
     """In ISO 8601, by the worker's clock."""
 
     def to_header(self) -> dict[str, str]:
-        """Return the fields as a dict for the `clusterkit-failure` message header.
-
-        Characters that UTF-8 cannot encode are escaped.
-        """
+        """Return the value of the `clusterkit-failure` header, escaping text that UTF-8 cannot encode."""
         return {name: text.encode(errors="backslashreplace").decode() for name, text in asdict(self).items()}
 
     @classmethod

@@ -1,9 +1,4 @@
-"""Converts Celery node names and Celery pool classes to the short names that the inventory uses.
-
-While a release is deployed, the old and the new worker run side by side. Their Celery node names therefore
-differ by a suffix, as in `cpu@h4` and `cpu.b@h4`. The inventory calls both workers `cpu@h4`. The inventory
-also names a pool class by one word, such as `prefork`.
-"""
+"""Converts Celery node names and Celery pool classes to the short names that the inventory uses."""
 
 from __future__ import annotations
 

@@ -28,10 +28,7 @@ class ClockCheck:
         self.last = datetime.min.replace(tzinfo=UTC)
 
     def is_due(self, now: datetime) -> bool:
-        """Return whether the scheduler should now check its periodic tasks for invalid last-run times.
-
-        The result is True once a minute, or sooner if the clock was set back. ``now`` is in UTC.
-        """
+        """Return True once a minute, or sooner if the clock was set back. ``now`` is in UTC."""
         if self.last <= now < self.last + timedelta(minutes=1):
             return False
         self.last = now

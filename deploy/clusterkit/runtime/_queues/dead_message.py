@@ -151,10 +151,7 @@ class DeadLetter:
 
     @property
     def shown_arguments(self) -> str:
-        """The task's arguments for display, from the `argsrepr` and `kwargsrepr` headers as in Flower.
-
-        If the message has neither header, the actual arguments are used.
-        """
+        """The `argsrepr` and `kwargsrepr` headers as one text, or the arguments if both are missing."""
         shown = [self.message.headers.get(name) for name in _ARGUMENT_HEADERS]
         if shown == [None, None]:
             return self.arguments[:_LONGEST_ARGUMENTS]
@@ -388,10 +385,7 @@ class Groups:
         self.total = 0
 
     def add(self, dead: DeadLetter) -> None:
-        """Add the message ``dead`` to the count for its task name and kind of error.
-
-        Call this in chronological order: each group shows the error text of the message that was added last.
-        """
+        """Count ``dead`` under its task and kind of error. Add the newest last: its error text is shown."""
         key = dead.kind, dead.task
         count = self._groups[key].count if key in self._groups else 0
         self._groups[key] = Group(count + 1, *key, dead.error, dead.died.isoformat() if dead.died else "")

@@ -131,10 +131,7 @@ class Backend(EncodingBackend):
     ResultConsumer = ResultConsumer
 
     def on_task_call(self, producer: Any, task_id: str) -> None:
-        """Subscribe to the result of a task that is about to be sent.
-
-        A ``producer`` can opt out by setting its attribute ``subscribes`` to False.
-        """
+        """Subscribe to the result of a task before it is sent, unless ``producer.subscribes`` is False."""
         if getattr(producer, "subscribes", True):
             super().on_task_call(producer, task_id)
 

@@ -83,9 +83,6 @@ class EncodingBackend(ChordBackend):
         return prepared
 
     def exception_to_python(self, exc: Any) -> Any:
-        """Rebuild a stored exception.
-
-        If the app's result serializer is pickle, also unwrap Celery's `UnpickleableExceptionWrapper`.
-        """
+        """Rebuild a stored exception. With pickle, also unwrap Celery's `UnpickleableExceptionWrapper`."""
         is_pickled = self._app_serializer == "pickle"
         return super().exception_to_python(get_pickled_exception(exc) if is_pickled else exc)

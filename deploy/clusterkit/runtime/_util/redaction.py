@@ -23,9 +23,8 @@ def passwords_in(text: str) -> list[str]:
 def redacted(text: str, secrets: Iterable[str]) -> str:
     """Return ``text`` with each of ``secrets`` replaced by ``***``.
 
-    Secrets are also recognized when URL-decoded, or escaped by `repr` or JSON. Two kinds of partial secret
-    are replaced too: the password of a secret URL, and any line (8 characters or more) of a multi-line
-    secret.
+    Secrets are also recognized when URL-decoded, or escaped by `repr` or JSON. The password of a secret URL
+    and each line (8 characters or more) of a multi-line secret are replaced too.
     """
     parts = {part for secret in secrets for part in (secret, *passwords_in(secret))}
     parts |= {unquote(part) for part in parts}

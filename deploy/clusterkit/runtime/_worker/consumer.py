@@ -307,11 +307,7 @@ class Consumer(Lifecycle):
                 cancel_task(request, self.pool)
 
     def synchronize(self) -> None:
-        """Update Celery's record of active and reserved tasks (`celery.worker.state`).
-
-        The record can be outdated, because a pool process that is sent several tasks at once reports them
-        together.
-        """
+        """Update `celery.worker.state`, which lags while a pool process runs several tasks as one batch."""
         if self.batches:
             self.batches.synchronize()
 

@@ -39,10 +39,7 @@ STATS: Final = "clusterkit_degraded"
 
 
 def concurrency() -> int | None:
-    """Return this worker's configured concurrency, or the maximum if a range is configured.
-
-    The value is read from the file that ``$CLUSTERKIT_NODE_FILE`` names. Return None if there is no value.
-    """
+    """Return the concurrency (of a range, the maximum) in ``$CLUSTERKIT_NODE_FILE``, or None if unset."""
     path = os.environ.get(resize.NODE_FILE_VARIABLE)
     size = resize.read(Path(path)) if path else None
     return size.max if isinstance(size, Bounds) else size
@@ -55,11 +52,7 @@ class Consumer(celery.worker.consumer.Consumer):
     """
 
     class Blueprint(celery.worker.consumer.Consumer.Blueprint):
-        """The consumer's start-up steps on an untested Celery version.
-
-        They are Celery's own, except that clusterkit replaces the step that listens for control commands, and
-        adds a step that sends metrics and watchdog keep-alives.
-        """
+        """Celery's consumer bootsteps, with clusterkit's control commands, metrics and watchdog."""
 
         default_steps: ClassVar = [
             *(
@@ -126,11 +119,7 @@ class SupervisionStep(bootsteps.StartStopStep):
         self._reporter.report(final=True)
 
     def info(self, consumer: Consumer) -> dict[str, Any]:
-        """Return the pool's details and a compatibility report, for ``inspect stats``.
-
-        On an untested Celery version, most of clusterkit's worker extensions are off. The report names the
-        version, and lists the clusterkit guarantees that therefore do not hold.
-        """
+        """Add to ``inspect stats`` the pool, the untested Celery version and the guarantees it lacks."""
         kind = type(consumer.pool)  # the status needs it, and Celery 5.2 does not report it
         pool = {"implementation": f"{kind.__module__}:{kind.__name__}", **consumer.pool.info}
         return {STATS: versions.degradation(), "pool": pool}

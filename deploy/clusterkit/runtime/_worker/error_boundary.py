@@ -130,10 +130,7 @@ class ErrorBoundary:
         return [request for request, run in list(self._runs.items()) if run.is_waiting]
 
     def withdraw(self, only: Container[Any] | None = None) -> list[Any]:
-        """Cancel the task requests that are still waiting for a pool thread, and return those requests.
-
-        If ``only`` is given, requests that are not in ``only`` keep waiting.
-        """
+        """Cancel and return the requests that wait for a pool thread: all of them, or those in ``only``."""
         runs = list(self._runs.items())
         return [request for request, run in runs if (only is None or request in only) and run.cancel()]
 
@@ -178,10 +175,7 @@ class Run:
         self._handle: Callable[[], Any] | None = None
 
     def follow(self, handle: Any) -> Any:
-        """Remember ``handle``, to check later whether the task has ended. Return ``handle`` unchanged.
-
-        ``handle`` is what the pool returned when it accepted the task: a prefork job, a greenlet or a future.
-        """
+        """Remember and return ``handle``, the prefork job, greenlet or future that runs the task."""
         # The thread pool wraps its future in a temporary object. eventlet's pool returns None, which is fine:
         # its greenlets always exit through `capture_errors`.
         run = getattr(handle, "f", handle)

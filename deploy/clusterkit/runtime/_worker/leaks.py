@@ -68,8 +68,7 @@ class LeakFinder:
     def check(self) -> None:
         """Requeue unacknowledged messages, and free pool slots, that belong to no waiting or running task.
 
-        Only those that the previous call also found are released, because a task may just be on its way to
-        the pool.
+        A leak must show in two calls in a row, because a task may just be on its way to the pool.
         """
         if self._consumer.blueprint.state != bootsteps.RUN:
             return

@@ -156,9 +156,8 @@ class Lifecycle(BaseConsumer):
     def admit(self, request: Request) -> None:
         """Pass ``request`` to the pool, unless its queue is paused or the worker is shutting down.
 
-        During a shutdown, the request is set aside to be requeued. However, a task that was already requeued
-        three times is started, because more requeues could exceed RabbitMQ's delivery limit and dead-letter
-        it.
+        During a shutdown, the request is set aside to be requeued. A task that was already requeued three
+        times starts anyway, because RabbitMQ would dead-letter it at the delivery limit.
         """
         if self.pauses.queues and self.pauses.hold(request):
             return
@@ -410,11 +409,7 @@ def is_stopping() -> bool:
 
 
 class Shared(NamedTuple):
-    """Settings that the worker's main process sends to a pool process with each batch of task messages.
-
-    Short tasks go to the pool several at a time, still encoded. The pool process uses these settings to
-    decode the messages and to build Celery's monitoring events, such as ``task-succeeded``.
-    """
+    """The settings that a pool process needs to decode a batch of messages and build their task events."""
 
     accept: Collection[str] | None
     with_events: Collection[str]
@@ -456,9 +451,8 @@ class Call:
 def parse(shared: Shared, jobs: list[tuple[Any, ...]]) -> list[Any]:
     """Decode the task messages that a pool process was sent, and log them as received.
 
-    Return one item per job, in order: the decoded `Call`, or None if the worker's main process must handle
-    the message, for example because it is invalid or has an ETA. A job that is already decoded is returned as
-    is.
+    Return one item per job, in order: a `Call`, or None if the main process must handle the message, for
+    example because it is invalid or has an ETA. A job that is already decoded is returned unchanged.
     """
     calls = [_parse(shared, *job[:4]) if isinstance(job[1], bytes) else job for job in jobs]
     offset, unlogged = time.time() - time.monotonic(), []

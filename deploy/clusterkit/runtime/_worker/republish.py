@@ -102,10 +102,7 @@ class Delay:
 
 
 def properties_of(message: Any) -> dict[str, Any]:
-    """Return the AMQP properties for republishing ``message``.
-
-    The caller must add a ``routing_key`` before passing them to `publish`.
-    """
+    """Return the AMQP properties for republishing ``message``. The caller must add a ``routing_key``."""
     properties = {name: value for name, value in message.properties.items() if name not in _NOT_COPIED}
     return properties | {
         "content_type": message.content_type,

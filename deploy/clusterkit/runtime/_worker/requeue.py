@@ -76,10 +76,7 @@ def requeue_waiting(consumer: Backlog, requests: Container[Any]) -> int:
 
 
 def withdraw_waiting(consumer: Backlog, requests: Container[Any]) -> list[Any]:
-    """Remove ``requests`` from the worker's in-memory queues, so that this worker does not run them.
-
-    Return the removed requests. Requests that have already started are left alone.
-    """
+    """Remove the unstarted ``requests`` from the worker's in-memory queues, and return those removed."""
     removed = consumer.boundary.withdraw(requests)
     for request in [each for each in consumer.waiting if each in requests]:
         consumer.waiting.remove(request)

@@ -63,11 +63,7 @@ class Revoked(Ignore):
 
 
 def is_revoked(app: Celery, task_id: str, request: Mapping[str, Any]) -> bool:
-    """Return whether a task is revoked.
-
-    This may wait for Redis. Call it in the process or thread that runs the task, not in the worker's event
-    loop.
-    """
+    """Return whether a task is revoked. This may wait for Redis, so do not call it in the event loop."""
     names = revokes.names_of(task_id, request.get("stamps"))
     marked = not marks[COMPLETE] or any(marks[zlib.crc32(name.encode()) % MARKS] for name in names)
     # A delayed task is always checked, in case the revoke command has not reached this worker.

@@ -331,10 +331,7 @@ def check(message: Message) -> None:
 
 
 def explain(message: Message, error: Exception) -> Exception:
-    """Return an error that explains why ``message`` cannot be decoded.
-
-    If a header is invalid, the returned error names that header. Otherwise return the original ``error``.
-    """
+    """Return why ``message`` cannot be decoded: an error that names an invalid header, or else ``error``."""
     headers = message.headers or {}
     problem = _first_problem(_HEADERS, headers)
     if problem:

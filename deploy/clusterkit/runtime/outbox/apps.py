@@ -1,7 +1,4 @@
-"""The Django app of the transactional outbox, which saves tasks in the database until they are published.
-
-To use it, add `clusterkit.runtime.outbox` to `INSTALLED_APPS`.
-"""
+"""The Django app of the transactional outbox. Add `clusterkit.runtime.outbox` to `INSTALLED_APPS`."""
 
 from django.apps import AppConfig
 

@@ -68,10 +68,7 @@ class Row(NamedTuple):
         return Message(self.id, self.task_id, where, head, body, self.priority, give_up_at=time.monotonic())
 
     def _routing_key(self) -> str:
-        """Return the routing key with which to publish this row.
-
-        A delayed task's routing key encodes its delay, so the time already spent in the outbox is subtracted.
-        """
+        """Return the routing key. If it encodes a delay, subtract the time already spent in the outbox."""
         delay = DELAY.match(self.routing_key)
         if not delay:
             return self.routing_key

@@ -204,10 +204,7 @@ class Backend(results.Backend):
 
 
 def channel_of(request: Context) -> str | None:
-    """Return the Redis pub/sub channel on which the task's caller waits for the result, or None.
-
-    Only tasks submitted through `ClusterExecutor`, the `concurrent.futures` interface, have such a channel.
-    """
+    """Return the Redis channel on which a `ClusterExecutor` awaits the result, or None for other tasks."""
     args = request.args
     if request.task != CALL or not isinstance(args, list) or len(args) <= _CHANNEL:
         return None
@@ -405,10 +402,7 @@ def _dead_letter_queue_exists(connection: Connection) -> bool:
 
 
 def _exit_with_worker(stop: threading.Event) -> None:
-    """Block until the worker that started this process exits, then set `stop` and end this process.
-
-    Standard input is connected to the worker, so end-of-file means that the worker has exited.
-    """
+    """Block until the worker exits and thus closes standard input, then set `stop` and exit."""
     with contextlib.suppress(OSError):
         while os.read(0, 1):
             pass

@@ -115,10 +115,7 @@ class _Channel(memory.Channel):
 
 
 class Transport(virtual.Transport):
-    """A kombu transport that records task messages instead of sending them, and drops all other messages.
-
-    Each task message is passed to the callback in the transport option ``record``.
-    """
+    """A kombu transport that passes task messages to its ``record`` option, and drops all other messages."""
 
     Channel = _Channel
     driver_type = driver_name = "memory"
