@@ -101,7 +101,7 @@ class Pauses:
         - ``known``: false until the worker has read ``paused`` from the result store.
         - ``settling``: the queues that the worker has not finished pausing or resuming.
         - ``running``: the number of running tasks, by paused queue.
-        - ``kept``: the number of prefetched messages that could not be requeued, by paused queue.
+        - ``kept``: the number of prefetched messages that could not be republished, by paused queue.
         """
         running, reserved = (
             snapshot(one) if self.queues else set() for one in (active_requests, reserved_requests)

@@ -188,7 +188,7 @@ class Limiter:
     def _hold(self, rate: Rate, *, has_turn: bool) -> float:
         """Return the longest time, in seconds, that a rate-limited task may wait inside this worker.
 
-        A task that must wait longer is requeued. The limit is normally 1 s. When many tasks are
+        A task that must wait longer is republished. The limit is normally 1 s. When many tasks are
         already waiting, it drops to 0.02 s, so that they do not use up the prefetch count.
 
         ``has_turn`` means that the task reserved a start time on an earlier delivery. Such a task always gets
