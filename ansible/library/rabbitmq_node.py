@@ -6,7 +6,6 @@ from __future__ import annotations
 import http.client
 import re
 import time
-from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -143,46 +142,8 @@ _DISCOVERY_ADVICE = (
 )
 
 
-@dataclass(frozen=True)
-class NodeState:
-    """The state of a RabbitMQ node, read from the node's data directory and management API."""
-
-    node: str
-    data: bool = False
-    known: frozenset[str] = frozenset()
-    strangers: tuple[str, ...] = ()
-    cookie_differs: bool = False
-    listed: frozenset[str] = frozenset()
-    ready: bool = False
-
-    @classmethod
-    def of(cls, result: Mapping[str, Any]) -> NodeState:
-        """Build a NodeState from the `result` that this Ansible module returned for one host."""
-        return cls(
-            result["node"],
-            result["data"],
-            frozenset(result["known"]),
-            tuple(result["strangers"]),
-            result["cookie_differs"],
-            frozenset(result["listed"]),
-            result["ready"],
-        )
-
-    def result(self) -> dict[str, Any]:
-        """Return the fields as the module's result."""
-        return {
-            "node": self.node,
-            "data": self.data,
-            "known": sorted(self.known),
-            "strangers": list(self.strangers),
-            "cookie_differs": self.cookie_differs,
-            "listed": sorted(self.listed),
-            "ready": self.ready,
-        }
-
-
 def inspect(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
-    """Return the node's state, from its files and, if it is running, its API."""
+    """Return the node's state, from its files and, if it is running, its API. `RETURN` lists the keys."""
     node, directory = options["node"], Path(options["directory"])
     with_data = {
         path.parent.name for mark in (_MEMBERS, _STARTS) for path in directory.glob(f"data/*@*/{mark}")
@@ -190,15 +151,15 @@ def inspect(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
     known = frozenset(_NODE.findall(text_of(directory / "data" / node / _MEMBERS)))
     cookie = text_of(directory / ".erlang.cookie")
     listed, ready = query_membership(options, api)
-    return NodeState(
-        node,
-        data=node in with_data,
-        known=known,
-        strangers=tuple(sorted(with_data - {node})),
-        cookie_differs=bool(cookie) and cookie != options["cookie"],
-        listed=listed,
-        ready=ready,
-    ).result()
+    return {
+        "node": node,
+        "data": node in with_data,
+        "known": sorted(known),
+        "strangers": sorted(with_data - {node}),
+        "cookie_differs": bool(cookie) and cookie != options["cookie"],
+        "listed": sorted(listed),
+        "ready": ready,
+    }
 
 
 def text_of(path: Path) -> str:
@@ -228,74 +189,60 @@ def query_membership(options: Mapping[str, Any], api: Api) -> tuple[frozenset[st
 
 def check_startable(options: Mapping[str, Any], _: Api) -> dict[str, Any]:
     """Raise BrokerError if the node, once started, would not join the cluster that the inventory defines."""
-    StartCheck(options).check()
+    others = {state["node"]: state for state in options["found"]}
+    own = others.pop(options["node"])
+    _check_files(options, own)
+    _check_membership(options, own, list(others.values()))
     return {}
 
 
-class StartCheck:
-    """Checks that a RabbitMQ node, once started, would join the cluster that the inventory defines."""
+def _check_files(options: Mapping[str, Any], own: Mapping[str, Any]) -> None:
+    program, directory = options["program"], options["directory"]
+    if program and not Path(program).exists():
+        raise BrokerError(f"{program} does not exist. Install the package rabbitmq-server")
+    if own["strangers"]:
+        names = ", ".join(own["strangers"])
+        raise BrokerError(
+            f"{directory}/data contains the data of other nodes: {names}. Move the data away if it "
+            "is no longer needed, or start those nodes with their own inventory"
+        )
+    if own["cookie_differs"] and own["data"] and len(set(options["members"])) > 1:
+        raise BrokerError(
+            f"the node in {directory} has data and a different Erlang cookie. Either it belongs to "
+            "another cluster, or this cluster's secrets were lost. Restore the cluster's state directory "
+            "with its secrets, or move the node's directory away if its data is no longer needed"
+        )
 
-    def __init__(self, options: Mapping[str, Any]) -> None:
-        hosts = {found.node: found for found in map(NodeState.of, options["found"])}
-        self._own = hosts[options["node"]]
-        self._others = [found for node, found in hosts.items() if node != options["node"]]
-        self._wanted = frozenset(options["members"])
-        self._directory: str = options["directory"]
-        self._program: str = options["program"]
-        self._options = options
 
-    def check(self) -> None:
-        """Run the pre-start checks. Raise BrokerError that describes the first problem and how to fix it."""
-        for check in (self._check_program, self._check_files, self._check_members, self._check_own_view):
-            check()
+def _check_membership(
+    options: Mapping[str, Any], own: Mapping[str, Any], others: list[Mapping[str, Any]]
+) -> None:
+    """Raise BrokerError if this node disagrees with the inventory or the other nodes about membership.
 
-    def _check_program(self) -> None:
-        if self._program and not Path(self._program).exists():
-            raise BrokerError(f"{self._program} does not exist. Install the package rabbitmq-server")
-
-    def _check_files(self) -> None:
-        if self._own.strangers:
-            names = ", ".join(self._own.strangers)
-            raise BrokerError(
-                f"{self._directory}/data contains the data of other nodes: {names}. Move the data away if it "
-                "is no longer needed, or start those nodes with their own inventory"
-            )
-        if self._own.cookie_differs and self._own.data and len(self._wanted) > 1:
-            raise BrokerError(
-                f"the node in {self._directory} has data and a different Erlang cookie. Either it belongs to "
-                "another cluster, or this cluster's secrets were lost. Restore the cluster's state directory "
-                "with its secrets, or move the node's directory away if its data is no longer needed"
-            )
-
-    def _check_members(self) -> None:
-        foreign = sorted((self._own.listed or self._own.known) - self._wanted)
-        if foreign:
-            raise BrokerError(
-                "the node belongs to a cluster that has members which are not in the inventory: "
-                f"{', '.join(foreign)}. If those members' hosts were removed on purpose: "
-                f"{remedy(self._options, 'remove', foreign[0])}"
-            )
-
-    def _check_own_view(self) -> None:
-        """Raise BrokerError if this node is a member but has no data, or has data but is not a member.
-
-        Membership comes from the other nodes. Stopped Khepri nodes have no readable member list to check.
-        """
-        own = self._own.node
-        views = [found.listed for found in self._others if found.listed]
-        views = views or [found.known for found in self._others if found.known]
-        listed = any(own in view for view in views)
-        replace = remedy(self._options, "replace", own)
-        if not self._own.data and listed:
-            raise BrokerError(
-                f"{own} is a cluster member, but its host has no data, so it would start as a separate "
-                f"cluster. Replace the lost node: {replace}"
-            )
-        if self._own.data and views and not listed:
-            raise BrokerError(
-                f"{own} has data but is not a member of the other hosts' cluster. If its data is no longer "
-                f"needed: {replace}"
-            )
+    `own` and `others` are results of `inspect`. Stopped Khepri nodes have no readable member list to check.
+    """
+    foreign = sorted(set(own["listed"] or own["known"]).difference(options["members"]))
+    if foreign:
+        raise BrokerError(
+            "the node belongs to a cluster that has members which are not in the inventory: "
+            f"{', '.join(foreign)}. If those members' hosts were removed on purpose: "
+            f"{remedy(options, 'remove', foreign[0])}"
+        )
+    node = own["node"]
+    views = [other["listed"] for other in others if other["listed"]]
+    views = views or [other["known"] for other in others if other["known"]]
+    listed = any(node in view for view in views)
+    replace = remedy(options, "replace", node)
+    if not own["data"] and listed:
+        raise BrokerError(
+            f"{node} is a cluster member, but its host has no data, so it would start as a separate "
+            f"cluster. Replace the lost node: {replace}"
+        )
+    if own["data"] and views and not listed:
+        raise BrokerError(
+            f"{node} has data but is not a member of the other hosts' cluster. If its data is no longer "
+            f"needed: {replace}"
+        )
 
 
 def await_joined(options: Mapping[str, Any], api: Api) -> dict[str, Any]:

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import importlib
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 from brokerapi import ALL, H1, H2, H3, H4, Broker
-
-rabbitmq_node = importlib.import_module("rabbitmq_node")
 
 Call = Callable[..., dict[str, Any]]
 
@@ -37,7 +34,16 @@ def write_data(directory: Path, node: str, members: list[str]) -> None:
 
 def found(node: str, **more: Any) -> dict[str, Any]:
     """Return the inspection result of a host without data, overridden by `more`."""
-    return {**rabbitmq_node.NodeState(node).result(), **more}
+    return {
+        "node": node,
+        "data": False,
+        "known": [],
+        "strangers": [],
+        "cookie_differs": False,
+        "listed": [],
+        "ready": False,
+        **more,
+    }
 
 
 def with_data(node: str, known: list[str], **more: Any) -> dict[str, Any]:
