@@ -401,19 +401,10 @@ def check_removable(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
     return result
 
 
-def act(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
-    """Run the action for the `state` option and return its result."""
-    actions: dict[str, Callable[[Mapping[str, Any], Api], dict[str, Any]]] = {
-        "restartable": await_restartable,
-        "synced": await_synced,
-        "removable": check_removable,
-    }
-    return actions[options["state"]](options, api)
-
-
+STATES = {"restartable": await_restartable, "synced": await_synced, "removable": check_removable}
 ARGUMENTS: dict[str, Any] = {
     **MEMBER,
-    "state": {"type": "str", "choices": ["restartable", "synced", "removable"], "required": True},
+    "state": {"type": "str", "choices": list(STATES), "required": True},
     "commands": {"type": "path"},
     "leaving": {"type": "str"},
 }
@@ -426,7 +417,8 @@ def main() -> None:
         ("state", "synced", ["commands"]),
         ("state", "removable", ["leaving"]),
     ]
-    run(AnsibleModule(ARGUMENTS, required_if=needs, supports_check_mode=True), act)
+    module = AnsibleModule(ARGUMENTS, required_if=needs, supports_check_mode=True)
+    run(module, STATES[module.params["state"]])
 
 
 if __name__ == "__main__":

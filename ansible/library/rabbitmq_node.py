@@ -292,24 +292,15 @@ def describe(_: Mapping[str, Any], api: Api) -> dict[str, Any]:
     }
 
 
-def act(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
-    """Run the action for the `state` option and return its result."""
-    actions: dict[str, Callable[[Mapping[str, Any], Api], dict[str, Any]]] = {
-        "inspected": inspect,
-        "startable": check_startable,
-        "joined": await_joined,
-        "described": describe,
-    }
-    return actions[options["state"]](options, api)
-
-
+STATES: dict[str, Callable[[Mapping[str, Any], Api], dict[str, Any]]] = {
+    "inspected": inspect,
+    "startable": check_startable,
+    "joined": await_joined,
+    "described": describe,
+}
 ARGUMENTS: dict[str, Any] = {
     **MEMBER,
-    "state": {
-        "type": "str",
-        "choices": ["inspected", "startable", "joined", "described"],
-        "default": "inspected",
-    },
+    "state": {"type": "str", "choices": list(STATES), "default": "inspected"},
     "port": {"type": "int", "default": 5672},
     "directory": {"type": "path"},
     "cookie": {"type": "str", "default": "", "no_log": True},
@@ -321,7 +312,8 @@ ARGUMENTS: dict[str, Any] = {
 def main() -> None:
     """Run the module."""
     needs_files = [("state", state, ["directory"]) for state in ("inspected", "startable")]
-    run(AnsibleModule(ARGUMENTS, required_if=needs_files, supports_check_mode=True), act)
+    module = AnsibleModule(ARGUMENTS, required_if=needs_files, supports_check_mode=True)
+    run(module, STATES[module.params["state"]])
 
 
 if __name__ == "__main__":
