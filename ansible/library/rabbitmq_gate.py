@@ -102,8 +102,8 @@ shrink:
   returned: with V(removable)
 """
 
-# Value of rabbitmqctl's --timeout, in seconds. The default is to wait forever.
-_CLI_TIMEOUT = "60"
+# Without --timeout (in seconds), rabbitmqctl waits forever.
+_CLI_OPTIONS = ("--quiet", "--timeout", "60")
 
 # Advice for each resource in `View.alarms`.
 _ALARM_ADVICE = {
@@ -198,7 +198,7 @@ def _lost_metadata(options: Mapping[str, Any], api: Api) -> bool:
         version_of(api)
     except urllib.error.HTTPError as error:
         if error.code == http.HTTPStatus.UNAUTHORIZED:
-            users = run_cli(options, "rabbitmqctl", "--quiet", "--timeout", _CLI_TIMEOUT, "list_users")
+            users = run_cli(options, "rabbitmqctl", *_CLI_OPTIONS, "list_users")
             return not users.returncode and not users.stdout.strip()
     except (OSError, http.client.HTTPException):
         pass  # the regular checks wait for an unresponsive node
@@ -211,7 +211,7 @@ def _problems_of_others(options: Mapping[str, Any]) -> list[str]:
     others = [name for name in options["members"] if name != node]
 
     def query(name: str, *arguments: str, command: str = "rabbitmqctl") -> Any:
-        return run_cli(options, command, "--node", name, "--quiet", "--timeout", _CLI_TIMEOUT, *arguments)
+        return run_cli(options, command, "--node", name, *_CLI_OPTIONS, *arguments)
 
     for name in others:
         users = query(name, "list_users")
@@ -261,7 +261,7 @@ def _down_members(options: Mapping[str, Any], api: Api) -> dict[str, list[str]]:
     down: dict[str, list[str]] = members_down(Queues(api).quorum, options["members"], api.query)
     # RabbitMQ 3.10's API does not name the stuck member. If this fails, `quorum_problems` still objects.
     if unknown := down.pop(UNKNOWN, None):
-        done = run_cli(options, "rabbitmqctl", "--quiet", "--timeout", _CLI_TIMEOUT, "eval", _MEMBER_STATES)
+        done = run_cli(options, "rabbitmqctl", *_CLI_OPTIONS, "eval", _MEMBER_STATES)
         for queue, node, state in _STATE.findall(done.stdout):
             if queue in unknown and state in BROKEN:
                 down.setdefault(node, []).append(queue)
@@ -289,7 +289,7 @@ def quorum_problems(options: Mapping[str, Any], api: Api) -> list[str]:
 
 
 def critical(api: Api) -> list[str]:
-    """Check whether stopping this node would cost a queue its quorum. Return [error] if so, or else []."""
+    """Return a list with one message if stopping this node would cost a queue its quorum, or else []."""
     reason = api.problem("node-is-quorum-critical")
     return [f"queues would lose their quorum: {reason}"] if reason else []
 
@@ -302,7 +302,7 @@ def lagging_members(options: Mapping[str, Any], exclude: str = "", via: str = ""
     if len(options["members"]) == 1:
         return []
     at = ("--node", via) if via else ()
-    done = run_cli(options, "rabbitmqctl", *at, "--quiet", "--timeout", _CLI_TIMEOUT, "eval", _MEMBERS_BEHIND)
+    done = run_cli(options, "rabbitmqctl", *at, *_CLI_OPTIONS, "eval", _MEMBERS_BEHIND)
     if done.returncode:
         return [f"cannot query the queue members: {(done.stdout + done.stderr).strip()}"]
     found = [member for member in _MEMBER.findall(done.stdout) if member[1] != exclude]
@@ -340,7 +340,7 @@ def rebuild(options: Mapping[str, Any], api: Api) -> list[str]:
     for name in names:
         steps = {
             "delete_member": ("rabbitmq-queues", "delete_member", name, node),
-            "unregister": ("rabbitmqctl", "--quiet", "--timeout", _CLI_TIMEOUT, "eval", _UNREGISTER, name),
+            "unregister": ("rabbitmqctl", *_CLI_OPTIONS, "eval", _UNREGISTER, name),
             "add_member": ("rabbitmq-queues", "add_member", name, node),
         }
         if not capabilities_of(version_of(api)).keeps_deleted_members:
