@@ -77,10 +77,6 @@ version:
   description: The broker's version.
   type: str
   returned: always
-waited:
-  description: Seconds until the node was up.
-  type: float
-  returned: always
 """
 
 # The keys that identify an object in each section of a definitions file. Bindings have no other properties.
@@ -284,7 +280,8 @@ def main() -> None:
     try:
         wanted = read_definitions(options["definitions_file"], options["content"])
         # Check mode has not revived a node that is in maintenance mode.
-        waited = 0.0 if module.check_mode else wait_for_node(api, options["port"], options["timeout"])
+        if not module.check_mode:
+            wait_for_node(api, options["port"], options["timeout"])
     except BrokerError as error:
         module.fail_json(msg=with_node_log(str(error), options["log_file"]))
     try:
@@ -296,7 +293,7 @@ def main() -> None:
         module.fail_json(msg=f"the broker rejected the definitions: {error_text(error)}")
     except (OSError, http.client.HTTPException) as error:
         module.fail_json(msg=with_node_log(f"the broker stopped responding: {error}", options["log_file"]))
-    module.exit_json(changed=bool(changes), changes=changes, version=version, waited=waited)
+    module.exit_json(changed=bool(changes), changes=changes, version=version)
 
 
 if __name__ == "__main__":

@@ -126,10 +126,6 @@ version:
   description: The server's version; with O(state=ready).
   type: str
   returned: always
-waited:
-  description: Seconds it took.
-  type: float
-  returned: always
 updated:
   description: The settings that were updated in the running processes.
   type: list
@@ -518,7 +514,6 @@ def main() -> None:
     )
     options = module.params
     where = f"the result store at {options['address']}:{options['port']}"
-    started = time.monotonic()
     cluster = Cluster(options)
     try:
         result = retry(options["timeout"], getattr(cluster, options["state"]))
@@ -534,7 +529,6 @@ def main() -> None:
         changed=bool(cluster.updated),
         updated=cluster.updated,
         address=options["address"],
-        waited=round(time.monotonic() - started, 1),
         **{"master": "", "epoch": -1, "data": False, "files": [], "version": "", "expired": False, **result},
     )
 

@@ -175,8 +175,8 @@ def path_of(*parts: str) -> str:
     return "/".join(urllib.parse.quote(part, safe="") for part in parts)
 
 
-def wait_for_node(api: Api, port: int, timeout: float) -> float:
-    """Wait until the node accepts clients on `port`, and return the elapsed seconds.
+def wait_for_node(api: Api, port: int, timeout: float) -> None:
+    """Wait until the node accepts clients on `port`, for at most `timeout` seconds.
 
     HTTP 401 is ignored until `port` is open, because the API responds before the node has loaded its users.
 
@@ -189,7 +189,6 @@ def wait_for_node(api: Api, port: int, timeout: float) -> float:
         try:
             api.request("GET", f"health/checks/port-listener/{port}", timeout=5)
             api.request("GET", "health/checks/virtual-hosts", timeout=5)
-            return round(time.monotonic() - started, 1)
         except urllib.error.HTTPError as error:
             reason = error_text(error)
             if error.code == http.HTTPStatus.UNAUTHORIZED:
@@ -199,6 +198,8 @@ def wait_for_node(api: Api, port: int, timeout: float) -> float:
                 has_users = api.listens(port)
         except (OSError, http.client.HTTPException) as error:
             reason = str(error)
+        else:
+            return
         if time.monotonic() - started > timeout:
             raise NotUpError(f"the broker is not up after {timeout:.0f} s: {reason}")
         time.sleep(POLL)
