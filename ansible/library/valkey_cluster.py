@@ -236,7 +236,8 @@ class Cluster:
         self.address: str = options["address"]
         self.name: str = options["master_name"]
         self.directory = Path(options["directory"])
-        self.files = [self.directory / "valkey.conf", self.directory / "sentinel" / "sentinel.conf"]
+        self.server_conf = self.directory / "valkey.conf"
+        self.sentinel_conf = self.directory / "sentinel" / "sentinel.conf"
         self.others = sorted(set(options["addresses"]) - {self.address})
         self.tls = ssl.create_default_context(cadata=options["ca"]) if options["ca"] else None
         self.server = self._server(self.address, options["port"])
@@ -258,9 +259,9 @@ class Cluster:
 
     def query(self) -> dict[str, Any]:
         """Handle `state=query`: return the master that the Sentinels report, and this host's Valkey files."""
-        existing = [str(path) for path in self.files if path.exists()]
+        existing = [str(path) for path in (self.server_conf, self.sentinel_conf) if path.exists()]
         epoch, master = max(self._reported_masters(), default=(-1, ""))
-        if master == self.address and str(self.files[0]) not in existing:
+        if master == self.address and str(self.server_conf) not in existing:
             # This host was the master and has been replaced by an empty one. Starting it as master would make
             # the replicas discard their data, so wait for the Sentinels to fail over.
             raise NotReadyError(f"the Sentinels still list {master} as the master, but it has no data")
@@ -286,7 +287,7 @@ class Cluster:
 
     def _saved_master(self) -> list[tuple[int, str]]:
         try:
-            text = self.files[1].read_text()
+            text = self.sentinel_conf.read_text()
         except OSError:
             return []
         master = re.search(rf"^sentinel monitor {re.escape(self.name)} (\S+) ", text, re.MULTILINE)
@@ -302,7 +303,7 @@ class Cluster:
         [text] = self.expired_server.execute(("INFO",))
         info = fields(text)
         configured = info.get("config_file", "")
-        if os.path.realpath(configured) != os.path.realpath(self.files[0]):
+        if os.path.realpath(configured) != os.path.realpath(self.server_conf):
             raise WrongServerError(
                 f"wrong server: it was started with a different configuration file: {configured or 'none'}"
             )
