@@ -341,15 +341,15 @@ def bundle_configuration(bundle: Path) -> Path:
     return exclusive_configuration(bundle, f"deb [trusted=yes] file:{bundle} ./\n")
 
 
+def source_files() -> dict[Path, str]:
+    """Return the text of each of the host's apt source files."""
+    files = [_SOURCES, *sorted(_SOURCES_PARTS.glob("*.list")), *sorted(_SOURCES_PARTS.glob("*.sources"))]
+    return {path: path.read_text(encoding="utf-8") for path in files if path.is_file()}
+
+
 def release_configuration(directory: Path, release: str) -> Path:
     """Write an apt configuration whose only source is the distribution `release`; return its path."""
-    files = [_SOURCES, *sorted(_SOURCES_PARTS.glob("*.list")), *sorted(_SOURCES_PARTS.glob("*.sources"))]
-    lines = [
-        line
-        for path in files
-        if path.is_file()
-        for line in sources_of(path.read_text(encoding="utf-8"), release_name(), release)
-    ]
+    lines = [line for text in source_files().values() for line in sources_of(text, release_name(), release)]
     if not lines:
         raise PackagesError(
             f"no mirror to download Debian {release} packages from. The mirror is taken from the host's apt "
@@ -372,13 +372,9 @@ def whole_configuration(directory: Path, release: str) -> Path:
 
 def switched_sources(release: str) -> dict[Path, str]:
     """Return the text of each apt source file, with the Debian codename replaced by `release`."""
-    files = [_SOURCES, *_SOURCES_PARTS.glob("*.list"), *_SOURCES_PARTS.glob("*.sources")]
     return {
-        path: switch_suite(
-            path.read_text(encoding="utf-8"), release_name(), release, by_line=path.suffix == ".list"
-        )
-        for path in files
-        if path.is_file()
+        path: switch_suite(text, release_name(), release, by_line=path.suffix == ".list")
+        for path, text in source_files().items()
     }
 
 
