@@ -82,12 +82,6 @@ def entries_of(word: str, lines: Iterable[str], count: int) -> list[dict[str, An
     return [{**each, "time": datetime.fromisoformat(each["time"]).timestamp()} for each in found]
 
 
-def with_log(message: str, path: Path | str, start: int | None = None) -> str:
-    """Return `message` plus the log's text from byte `start` on. If `start` is None, add the last lines."""
-    lines = last_lines(path) if start is None else lines_since(path, start)
-    return with_lines(message, path, lines)
-
-
 def with_lines(message: str, source: Path | str, lines: list[str]) -> str:
     """Return `message` followed by the log `lines` from `source`, omitting the middle of a long log."""
     if not lines:

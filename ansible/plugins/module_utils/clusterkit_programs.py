@@ -54,11 +54,6 @@ class Layout:
         return self.directory / "supervisord.conf"
 
     @property
-    def pid_file(self) -> Path:
-        """The file with the process id of supervisord."""
-        return self.directory / "supervisord.pid"
-
-    @property
     def socket(self) -> Path:
         """The path of supervisord's Unix socket. It is under /tmp if the usual path would be too long.
 
@@ -141,7 +136,7 @@ def main_configuration(layout: Layout, log_directory: str) -> str:
 logfile = {literal(Path(log_directory, "supervisord.log"))}
 logfile_maxbytes = 10MB
 logfile_backups = 2
-pidfile = {literal(layout.pid_file)}
+pidfile = {literal(layout.directory / "supervisord.pid")}
 directory = {literal(layout.home)}
 umask = 077
 {user}nocleanup = true

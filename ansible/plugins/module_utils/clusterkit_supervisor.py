@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ansible.module_utils.clusterkit_files import FileSet, read, replace
-from ansible.module_utils.clusterkit_logs import last_lines, lines_since, size, with_log
+from ansible.module_utils.clusterkit_logs import last_lines, lines_since, size, with_lines
 from ansible.module_utils.clusterkit_processes import MARKER, describe
 from ansible.module_utils.clusterkit_programs import (
     MARK,
@@ -60,8 +60,8 @@ _OPEN_FILES = 65536
 
 
 class _UnixConnection(http.client.HTTPConnection):
-    def __init__(self, path: str, timeout: float) -> None:
-        super().__init__("localhost", timeout=timeout)
+    def __init__(self, path: str) -> None:
+        super().__init__("localhost", timeout=_CALL_TIMEOUT)
         self._path = path
 
     def connect(self) -> None:
@@ -71,13 +71,12 @@ class _UnixConnection(http.client.HTTPConnection):
 
 
 class _UnixTransport(xmlrpc.client.Transport):
-    def __init__(self, path: str, timeout: float) -> None:
+    def __init__(self, path: str) -> None:
         super().__init__()
         self._path = path
-        self._timeout = timeout
 
     def make_connection(self, host: Any) -> http.client.HTTPConnection:  # noqa: ARG002
-        return _UnixConnection(self._path, self._timeout)
+        return _UnixConnection(self._path)
 
 
 class _FaultError(ServiceManagerError):
@@ -119,7 +118,7 @@ class Supervisor:
         self.files = FileSet(module)
         # Size of each service's log in bytes before it was started.
         self._log_offsets: dict[str, int] = {}
-        transport = _UnixTransport(str(self._layout.socket), _CALL_TIMEOUT)
+        transport = _UnixTransport(str(self._layout.socket))
         self._server = xmlrpc.client.ServerProxy("http://localhost/RPC2", transport=transport)
 
     def _call(self, method: str, *arguments: object, tolerated: tuple[int, ...] = ()) -> Any:
@@ -313,7 +312,8 @@ class Supervisor:
 
     def _failed(self, name: str, message: str) -> ServiceFailedError:
         log = self.installed()[name].log
-        return ServiceFailedError(name, with_log(f"{name} {message}", log, self._log_offsets[name]))
+        lines = lines_since(log, self._log_offsets[name])
+        return ServiceFailedError(name, with_lines(f"{name} {message}", log, lines))
 
     def stop(self, names: Iterable[str]) -> None:
         """Stop services in descending order of priority, and wait for them to exit.
