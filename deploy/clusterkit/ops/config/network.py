@@ -85,40 +85,21 @@ def listeners(cluster: Cluster, host: Host) -> Iterator[Listener]:
         yield Listener("flower", _LOOPBACK, "Flower's proxy to RabbitMQ's HTTP API")
 
 
-@dataclass(frozen=True)
-class Opening:
-    """A firewall rule: a port on one host and the sources allowed to reach it."""
+def openings(cluster: Cluster, host: Host) -> Iterator[dict[str, Any]]:
+    """Yield a firewall rule for each port that ``host`` exposes to the network.
 
-    name: str
-    """The port's key in `ports`."""
-    port: int
-    sources: tuple[str, ...]
-    """Addresses and networks that may connect."""
-    control: bool
-    """Whether the operators may connect (``config.operators``)."""
-
-    def to_ansible(self) -> dict[str, Any]:
-        """Return the rule as a variable for the `host` role."""
-        return {
-            "name": self.name,
-            "port": self.port,
-            "sources": list(self.sources),
-            "control": self.control,
-        }
-
-
-def openings(cluster: Cluster, host: Host) -> Iterator[Opening]:
-    """Yield a firewall rule for each port that ``host`` exposes to the network."""
+    `sources` are the addresses and networks that may connect. If `control` is true, the operators may too.
+    """
     numbers = cluster.ports.model_dump()
     for listener in listeners(cluster, host):
         if not ipaddress.ip_address(listener.address).is_loopback:
             sources = PORTS[listener.name].sources
-            yield Opening(
-                name=listener.name,
-                port=numbers[listener.name],
-                sources=_addresses(cluster, host, sources),
-                control="control" in sources,
-            )
+            yield {
+                "name": listener.name,
+                "port": numbers[listener.name],
+                "sources": list(_addresses(cluster, host, sources)),
+                "control": "control" in sources,
+            }
 
 
 def _addresses(cluster: Cluster, host: Host, sources: tuple[Source, ...]) -> tuple[str, ...]:
@@ -136,10 +117,7 @@ def firewall(cluster: Cluster) -> dict[str, list[dict[str, Any]]]:
     Host addresses must already be resolved (``addresses.resolved``).
     """
     wanted = cluster.tls and cluster.firewall
-    return {
-        name: [opening.to_ansible() for opening in openings(cluster, host)] if wanted else []
-        for name, host in cluster.hosts.items()
-    }
+    return {name: list(openings(cluster, host)) if wanted else [] for name, host in cluster.hosts.items()}
 
 
 def names(cluster: Cluster) -> dict[str, list[dict[str, str]]]:

@@ -143,7 +143,7 @@ def test_single_monitor_listens_on_loopback_only(inventory: Inventory) -> None:
     # With that any user of the host could end it.
     assert "--web.enable-lifecycle" not in found["prometheus"]
     assert urls.pages(cluster)["metrics"] == "https://192.0.2.1/prometheus/"
-    open_ports = {one.name for one in network.openings(cluster, cluster.hosts["h1"])}
+    open_ports = {one["name"] for one in network.openings(cluster, cluster.hosts["h1"])}
     assert not open_ports & {"prometheus", "alertmanager", "alertmanager_peers"}
 
 
