@@ -99,7 +99,7 @@ def _queue_alerts(cluster: Cluster) -> Iterator[Alert]:
     yield Alert(
         "ClusterkitQueueWithoutConsumer",
         "page",
-        _either(
+        " or ".join(
             _unconsumed(f'{{queue=~"{queues}"}}', f'{{node=~"({nodes})@.+"}}')
             for nodes, queues in _group_by_value(
                 ("|".join(node.name for node in cluster.worker_nodes if queue in node.queues), queue)
@@ -114,7 +114,7 @@ def _queue_alerts(cluster: Cluster) -> Iterator[Alert]:
     yield Alert(
         "ClusterkitQueueNearlyFull",
         "page",
-        _either(
+        " or ".join(
             f'clusterkit_queue_messages_ready{{queue=~"{queues}"}} > {_NEARLY_FULL * length:.0f}'
             for length, queues in _group_by_value(
                 (one.max_length, name) for name, one in cluster.queues.items()
@@ -170,7 +170,7 @@ def _node_alerts(cluster: Cluster) -> Iterator[Alert]:
     yield Alert(
         "ClusterkitWorkerNodeStuck",
         "page",
-        _either(
+        " or ".join(
             _stuck(f'{{node=~"({nodes})@.+"}}', f"{(seconds + _MARGIN) // 60}m")
             for seconds, nodes in _group_by_value(
                 (node.time_limit, node.name) for node in cluster.worker_nodes
@@ -184,7 +184,7 @@ def _node_alerts(cluster: Cluster) -> Iterator[Alert]:
     yield Alert(
         "ClusterkitWorkerNodeIdle",
         "page",
-        _either(
+        " or ".join(
             _idle(f'{{node=~"({nodes})@.+"}}', f'{{queue=~"{queues}"}}')
             for queues, nodes in _group_by_value(
                 ("|".join(node.queues), node.name) for node in cluster.worker_nodes
@@ -408,7 +408,3 @@ def _group_by_value(pairs: Iterable[tuple[Value, str]]) -> list[tuple[Value, str
     for value, name in pairs:
         names[value].append(name)
     return [(value, "|".join(found)) for value, found in names.items()]
-
-
-def _either(expressions: Iterable[str]) -> str:
-    return " or ".join(expressions)

@@ -114,5 +114,5 @@ def write(file: ClusterFile, path: Path) -> None:
     """Write ``file`` to ``path`` atomically, readable only by its owner."""
     temporary = path.with_suffix(".part")
     temporary.touch(mode=0o600)
-    temporary.write_text(json.dumps(to_json(file), indent=1) + "\n", encoding="utf-8")
+    temporary.write_text(json.dumps(file.to_json(), indent=1) + "\n", encoding="utf-8")
     temporary.rename(path)

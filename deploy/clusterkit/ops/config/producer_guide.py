@@ -14,7 +14,6 @@ CLUSTER_FILE: Final = "cluster.json"
 #: A task of the example app, used in the code samples.
 _SAMPLE: Final = "tasks.compute.fibonacci"
 
-_ENVIRONMENT: Final = Template("CLUSTERKIT_CONFIG=/etc/clusterkit/$name/$file\n")
 _README: Final = Template("""\
 # Submit tasks to the cluster `$cluster` as the producer `$name`
 
@@ -131,7 +130,6 @@ def texts(producer: Producer, file: ClusterFile, wheel: str) -> dict[str, str]:
     task = _SAMPLE if _SAMPLE in usable else next(iter(usable), "mycompany.tasks.add")
     known = {
         "name": producer.name,
-        "file": CLUSTER_FILE,
         "cluster": file.cluster,
         "queues": ", ".join(f"`{queue}`" for queue in producer.queues),
         "results": "read" if producer.results else "not read",
@@ -141,4 +139,5 @@ def texts(producer: Producer, file: ClusterFile, wheel: str) -> dict[str, str]:
         "arguments": "[30]" if task == _SAMPLE else "[]",
         "wait": "\nprint(client.wait(result, timeout=60))" if producer.results else "",
     }
-    return {"README.md": _README.substitute(known), f"{producer.name}.env": _ENVIRONMENT.substitute(known)}
+    environment = f"CLUSTERKIT_CONFIG=/etc/clusterkit/{producer.name}/{CLUSTER_FILE}\n"
+    return {"README.md": _README.substitute(known), f"{producer.name}.env": environment}
