@@ -18,7 +18,6 @@ if TYPE_CHECKING:
 #: The Python versions that an app can run on, oldest first.
 PYTHONS = ("3.11", "3.12", "3.13", "3.14")
 
-_NAME = re.compile(r"[a-z][a-z0-9_-]{0,39}")
 _QUEUE = re.compile(r"[A-Za-z][A-Za-z0-9._-]{0,99}")
 _APP = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*(:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*)?")
 #: Signal-specific suffix of an OTLP URL.
@@ -29,19 +28,21 @@ _OUTBOX = re.compile(r"django|[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*")
 SHARED_FILE = re.compile(r"\.\./\w[\w.-]*\.ya?ml")
 KIT_VERSION = re.compile(r"\d+(\.\d+){1,2}")
 _SIZE = re.compile(r"[1-9]\d*[KMG]")
-_PERCENT = re.compile(r"[1-9]\d*%")
-_MAIL_SERVER = re.compile(r"[\w.-]+:\d{1,5}")
-_CPU_LIST = re.compile(r"\d+(-\d+)?(,\d+(-\d+)?)*")
 #: Names that Celery, RabbitMQ and clusterkit use for their own queues, exchanges and routing keys.
 _RESERVED_QUEUES = re.compile(
     r"(celeryev|celery\.dead)(\..*)?|celery\.failed|celery_delayed_.*|.*\.pidbox|(amq|clusterkit)\..*"
 )
 
 
-def _plain_name(value: str) -> str:
-    if not _NAME.fullmatch(value):
-        raise ValueError(f"invalid name {value!r}: use up to 40 of a-z, 0-9, - and _, starting with a letter")
-    return value
+def _matching(pattern: str, what: str, advice: str) -> AfterValidator:
+    """Return a validator that requires a full match of ``pattern``. Its error calls the value ``what``."""
+
+    def check(value: str) -> str:
+        if not re.fullmatch(pattern, value):
+            raise ValueError(f"invalid {what} {value!r}: {advice}")
+        return value
+
+    return AfterValidator(check)
 
 
 def queue_name(value: str) -> str:
@@ -128,25 +129,10 @@ def _size(value: Any) -> Any:
     return value
 
 
-def _cpu_quota(value: str) -> str:
-    if not _PERCENT.fullmatch(value):
-        raise ValueError(f"invalid CPU quota {value!r}: use a percentage, such as 200% for two cores")
-    return value
-
-
-def _cpu_list(value: str) -> str:
-    if not _CPU_LIST.fullmatch(value):
-        raise ValueError(f"invalid list of CPU cores {value!r}: use the form 0-3 or 0,2")
-    return value
-
-
-def _mail_server(value: str) -> str:
-    if value and not _MAIL_SERVER.fullmatch(value):
-        raise ValueError(f"invalid mail server {value!r}: use host:port, such as smtp.example.org:587")
-    return value
-
-
-Name = Annotated[str, AfterValidator(_plain_name)]
+Name = Annotated[
+    str,
+    _matching(r"[a-z][a-z0-9_-]{0,39}", "name", "use up to 40 of a-z, 0-9, - and _, starting with a letter"),
+]
 QueueName = Annotated[str, AfterValidator(queue_name)]
 Names = Annotated[tuple[str, ...], Field(strict=False)]
 Size = Annotated[str, BeforeValidator(_size)]
@@ -163,6 +149,12 @@ Outbox = Annotated[str, AfterValidator(_outbox)]
 CollectorUrl = Annotated[str, AfterValidator(_collector)]
 IpAddress = Annotated[str, AfterValidator(_ip_address)]
 Networks = Annotated[tuple[Annotated[str, AfterValidator(_network)], ...], Field(strict=False)]
-CpuQuota = Annotated[str, AfterValidator(_cpu_quota)]
-CpuList = Annotated[str, AfterValidator(_cpu_list)]
-MailServer = Annotated[str, AfterValidator(_mail_server)]
+CpuQuota = Annotated[
+    str, _matching(r"[1-9]\d*%", "CPU quota", "use a percentage, such as 200% for two cores")
+]
+CpuList = Annotated[
+    str, _matching(r"\d+(-\d+)?(,\d+(-\d+)?)*", "list of CPU cores", "use the form 0-3 or 0,2")
+]
+MailServer = Annotated[
+    str, _matching(r"([\w.-]+:\d{1,5})?", "mail server", "use host:port, such as smtp.example.org:587")
+]
