@@ -67,7 +67,7 @@ def parse(document: Document) -> HostGroups:
         return HostGroups(problems=list(document.problems))
     reader = _Reader(document)
     reader.read()
-    return HostGroups(*reader.resolve(), problems=reader.problems)
+    return reader.resolve()
 
 
 def only_ansible_variables(
@@ -189,8 +189,8 @@ class _Reader:
             if isinstance(address, str) and "{{" not in address:
                 self.addresses[name] = address
 
-    def resolve(self) -> tuple[dict[str, tuple[str, ...]], dict[str, Host]]:
-        members = {group: self._members(group, ()) for group in GROUPS}
+    def resolve(self) -> HostGroups:
+        members: dict[str, tuple[str, ...]] = {group: self._members(group, ()) for group in GROUPS}
         if isinstance(self.document.data, dict):
             for group in GROUPS:
                 self._check_size(group, members[group])
@@ -200,7 +200,7 @@ class _Reader:
             if not groups and not self.problems:
                 self._report(path, f"is in none of the groups {_NEEDED}: nothing would run on it")
             hosts[name] = Host(name=name, groups=groups, address=self.addresses.get(name, name))
-        return {group: members[group] for group in GROUPS}, hosts
+        return HostGroups(members, hosts, self.problems)
 
     def _members(self, group: str, parents: tuple[str, ...]) -> tuple[str, ...]:
         if group in parents:

@@ -119,6 +119,7 @@ class _Loader:
         self.directory = directory
         self.original = original
         self.root = root
+        self.state_dir = root / ".cluster" / directory.name
         self.problems: list[Problem] = []
         self.warnings: list[Problem] = []
         self.reported: set[KeyPath] = set()
@@ -195,9 +196,8 @@ class _Loader:
             self.problems += document.problems
             self.reported |= {problem.path for problem in document.problems}
             if document.encrypted:
-                self._warn(
-                    Position(file), (), "is encrypted and was skipped; keep clusterkit settings out of it"
-                )
+                message = "is encrypted and was skipped; keep clusterkit settings out of it"
+                self.warnings.append(Problem(Position(file), (), message))
             elif isinstance(document.data, dict):
                 self._merge(document)
             elif document.data is None:
@@ -292,12 +292,12 @@ class _Loader:
         written = rules.RawSettings(self.raw, members, tuple(groups.hosts), self.root, self.original)
         self._add(deprecated.conflicts(written))
         for path, message in deprecated.migrate(written):
-            self._warn(self._position(path), path, message)
+            self._warn(path, message)
             if new := deprecated.NODE_KEYS.get(str(path[-1])):
                 self.positions.setdefault((*path[:-1], new), self._position(path))
         self._add(_templates(self.raw, ()))
         self.explicit = copy.deepcopy(self.raw)
-        self.derivation = omitted.fill(written, self.root / ".cluster" / self.directory.name)
+        self.derivation = omitted.fill(written, self.state_dir)
         self._keep_scaled(written)
         try:
             settings = Settings.model_validate(self._with_home(self.raw))
@@ -308,7 +308,7 @@ class _Loader:
             )
         self._add(rules.problems(written))
         for path, message in rules.warnings(written):
-            self._warn(self._position(path), path, message)
+            self._warn(path, message)
         return settings
 
     def _keep_scaled(self, written: rules.RawSettings) -> None:
@@ -316,13 +316,12 @@ class _Loader:
 
         If a worker node still has a `concurrency` from before it was scaled, use the newer value and warn.
         """
-        marks = scale_marks(self.root / ".cluster" / self.directory.name)
+        marks = scale_marks(self.state_dir)
         for path, node in written.nodes():
             mark = marks.get(str(node.get("name")))
             if mark and node.get("concurrency", "auto") in mark["replaces"]:
                 node["concurrency"] = size = mark["concurrency"]
                 self._warn(
-                    self._position((*path, "concurrency")),
                     (*path, "concurrency"),
                     f"is overridden: {mark['who']} scaled this node to {size}. Write {size} here, or"
                     " change it with make cluster-scale",
@@ -384,8 +383,8 @@ class _Loader:
     def _report(self, file: Path, message: str) -> None:
         self.problems.append(Problem(Position(file), (), message))
 
-    def _warn(self, position: Position, path: KeyPath, message: str) -> None:
-        self.warnings.append(Problem(position, path, message))
+    def _warn(self, path: KeyPath, message: str) -> None:
+        self.warnings.append(Problem(self._position(path), path, message))
 
     def _line(self, problem: Problem) -> str:
         where = f"{format_path(problem.path)}: " if problem.path else ""

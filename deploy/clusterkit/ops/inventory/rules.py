@@ -6,7 +6,6 @@ be built. They skip values of the wrong type, which Pydantic reports.
 
 from __future__ import annotations
 
-from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, get_args
@@ -193,10 +192,8 @@ def _default_queue_is_known(written: RawSettings) -> Iterator[Finding]:
 def _no_duplicates(written: RawSettings) -> Iterator[Finding]:
     for path, entry in (*written.nodes(), *written.producers()):
         for key in ("queues", "hosts", "writable"):
-            counts: Counter[str] = Counter()
             for index, value in _strings(entry, key):
-                counts[value] += 1
-                if counts[value] > 1:
+                if value in entry[key][:index]:
                     yield (*path, key, index), f"{value!r} is listed twice"
 
 
