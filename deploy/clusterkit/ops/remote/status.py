@@ -306,69 +306,51 @@ def nodes(
         ) from error
     finally:
         connection.collect()  # closes it in any state, without blocking
+    names = {name for name, _ in expected}
     replies = [
-        _NodeReply(
-            name, stats[name], tuple(sorted(queue["name"] for queue in queues[name])), len(active[name])
-        )
+        _node_status(name, stats[name], queues[name], len(active[name]))
         for name in stats
-        if name in queues and name in active
+        if name in queues and name in active and logical(name) in names
     ]
-    serving = {name: _active_reply(name, node, replies) for name, node in expected}
-    chosen = [reply for reply in serving.values() if reply]
-    others = [reply for reply in replies if reply not in chosen and logical(reply.name) in serving]
-    return (
-        *(_node(name, node, serving[name]) for name, node in expected),
-        *(replace(_node_status(logical(reply.name), reply, ""), retiring=True) for reply in others),
-    )
+    serving = [_serving(name, node, replies) for name, node in expected]
+    chosen = {node.celery_name for node in serving}
+    return (*serving, *(replace(node, retiring=True) for node in replies if node.celery_name not in chosen))
 
 
-@dataclass(frozen=True)
-class _NodeReply:
-    name: str
-    stats: dict[str, Any]
-    queues: tuple[str, ...]
-    running: int
-
-
-def _active_reply(name: str, wanted: WorkerNode, replies: list[_NodeReply]) -> _NodeReply | None:
-    """Return the reply of the worker node ``name``, or None if the node did not reply.
+def _serving(name: str, wanted: WorkerNode, replies: list[NodeStatus]) -> NodeStatus:
+    """Return the status of the node ``name``, with a ``problem`` if it is silent or differs from ``wanted``.
 
     During a release, both an old and a new worker may reply. The worker that consumes the queues is chosen.
     """
-    own = [reply for reply in replies if logical(reply.name) == name]
-    own.sort(key=lambda reply: (list(reply.queues) != sorted(wanted.queues), not reply.queues))
-    return own[0] if own else None
-
-
-def _node(name: str, wanted: WorkerNode, reply: _NodeReply | None) -> NodeStatus:
-    if reply is None:
+    own = [reply for reply in replies if reply.name == name]
+    if not own:
         return NodeStatus(name, wanted.pool, 0, wanted.queues, 0, 0, 0, 0, UNRESPONSIVE)
-    kind = pool_of(reply.stats["pool"].get("implementation", ""))
+    node = min(own, key=lambda reply: (list(reply.queues) != sorted(wanted.queues), not reply.queues))
     problem = ""
-    if kind != wanted.pool:
-        problem = f"runs the {kind} pool, but the inventory specifies {wanted.pool}"
-    elif list(reply.queues) != sorted(wanted.queues):
-        consumed = ", ".join(reply.queues) or "nothing"
+    if node.pool != wanted.pool:
+        problem = f"runs the {node.pool} pool, but the inventory specifies {wanted.pool}"
+    elif list(node.queues) != sorted(wanted.queues):
+        consumed = ", ".join(node.queues) or "nothing"
         problem = f"consumes {consumed}, but the inventory specifies {', '.join(wanted.queues)}"
-    return _node_status(name, reply, problem)
+    return replace(node, problem=problem)
 
 
-def _node_status(name: str, reply: _NodeReply, problem: str) -> NodeStatus:
-    pool = reply.stats["pool"]
+def _node_status(name: str, stats: dict[str, Any], queues: list[dict[str, Any]], running: int) -> NodeStatus:
+    pool = stats["pool"]
     return NodeStatus(
-        name=name,
+        name=logical(name),
         pool=pool_of(pool.get("implementation", "")),
         concurrency=pool.get("max-concurrency") or 1,
-        queues=reply.queues,
+        queues=tuple(sorted(queue["name"] for queue in queues)),
         processes=len(pool.get("processes", ())) or 1,
-        running=reply.running,
-        done=sum(reply.stats.get("total", {}).values()),
-        uptime=reply.stats.get("uptime", 0),
-        problem=problem,
-        celery_name=reply.name,
-        stuck=reply.stats.get(STATS, {}),
-        replaced=reply.stats.get(recycling.STATS, {}),
-        degraded=reply.stats.get(degraded.STATS, {}),
-        sizing=reply.stats.get(resize.STATS, {}),
-        pauses=reply.stats.get(pauses.STATS, {}),
+        running=running,
+        done=sum(stats.get("total", {}).values()),
+        uptime=stats.get("uptime", 0),
+        problem="",
+        celery_name=name,
+        stuck=stats.get(STATS, {}),
+        replaced=stats.get(recycling.STATS, {}),
+        degraded=stats.get(degraded.STATS, {}),
+        sizing=stats.get(resize.STATS, {}),
+        pauses=stats.get(pauses.STATS, {}),
     )
