@@ -23,7 +23,7 @@ from clusterkit.ops.state import pki
 from clusterkit.ops.state.pki import DUE_BEFORE, RENEW_BEFORE
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable
     from typing import TypeAlias
 
     from clusterkit.ops.inventory.model import Cluster, Group
@@ -79,11 +79,10 @@ class Certificates:
         if self.ca_expiry and self.ca_expiry - self.now < RENEW_BEFORE:
             command += " NEW_CA=1"  # no certificate outlives its CA, so renewing only those would not help
             found.append(f"the certificate authority {_describe_expiry(self.ca_expiry, self.now)}: {command}")
-        expiring = [one for one in self.served if one.expiry and one.expiry - self.now < RENEW_BEFORE]
-        found += [
-            f"the certificate of {self._names(same)} {_describe_expiry(expiry, self.now)}: {command}"
-            for expiry, same in sorted(_by_expiry(expiring).items())
-        ]
+        for expiry in sorted({one.expiry for one in self.served if one.expiry}):
+            if expiry - self.now < RENEW_BEFORE:
+                names = self._names([one for one in self.served if one.expiry == expiry])
+                found.append(f"the certificate of {names} {_describe_expiry(expiry, self.now)}: {command}")
         if untrusted := self.untrusted():
             found.append(f"{self._names(untrusted)} presents a certificate from an untrusted CA: {command}")
         return found
@@ -262,14 +261,6 @@ def _trusted_cas(cluster: Cluster) -> list[x509.Certificate]:
     """Return the trusted CA certificates, the issuing CA first. There are two during a CA rotation."""
     path = cluster.state_dir / cluster_files.CA_FILE
     return x509.load_pem_x509_certificates(path.read_bytes()) if path.exists() else []
-
-
-def _by_expiry(certificates: Iterable[ServedCertificate]) -> Mapping[datetime, list[ServedCertificate]]:
-    found: dict[datetime, list[ServedCertificate]] = defaultdict(list)
-    for one in certificates:
-        if one.expiry:
-            found[one.expiry].append(one)
-    return found
 
 
 def _date(expiry: datetime) -> str:

@@ -120,28 +120,18 @@ def _of_broker(cluster: Cluster, node: Node, host: str | None, *, alive: bool) -
         for kind in alarms
     ]
     if not node.running and alive:
-        problems.append(
-            Problem(
-                f"broker node {node.name} is running, but its peers cannot see it and it refuses clients",
-                "check the network between the brokers; the node rejoins once it is up and reaches them",
-            )
-        )
+        what = "is running, but its peers cannot see it and it refuses clients"
+        advice = "check the network between the brokers; the node rejoins once it is up and reaches them"
     elif not node.running:
+        what = "is down, or cut off from the others"
         lost = f"; if its host is lost, run `{cluster.make('broker-replace', HOST=host)}`" if host else ""
-        problems.append(
-            Problem(
-                f"broker node {node.name} is down, or cut off from the others",
-                f"start it with `{up(cluster)}`{lost}",
-            )
-        )
+        advice = f"start it with `{up(cluster)}`{lost}"
     elif node.partitioned_from:
-        problems.append(
-            Problem(
-                f"broker node {node.name} reports a partition from {', '.join(node.partitioned_from)}",
-                "check the network between the brokers; the node rejoins once it reaches them",
-            )
-        )
-    return problems
+        what = f"reports a partition from {', '.join(node.partitioned_from)}"
+        advice = "check the network between the brokers; the node rejoins once it reaches them"
+    else:
+        return problems
+    return [*problems, Problem(f"broker node {node.name} {what}", advice)]
 
 
 def of_node(cluster: Cluster, node: NodeStatus) -> Problem:

@@ -45,7 +45,7 @@ class Findings:
 def check(cluster: Cluster, broker: Broker, contents: Contents, consumed: Collection[str]) -> Findings:
     """Compare the broker's ``contents`` with the inventory. ``consumed`` names queues that have a worker."""
     queues, declared = contents.queues, contents.declared
-    obsolete = [*_obsolete(cluster, queues), *_deleted(cluster, queues, declared["bindings"])]
+    obsolete = _obsolete(cluster, queues, declared["bindings"])
     dead_letters = queues[DEAD_LETTERS].ready if DEAD_LETTERS in queues else 0
     remark = Problem(f"{dead_letters} dead letters, which no worker could run", cluster.make("dlq-list"))
     return Findings(
@@ -56,12 +56,9 @@ def check(cluster: Cluster, broker: Broker, contents: Contents, consumed: Collec
             *_full(cluster, queues, declared["policies"]),
             *_blocked_dead_letters(cluster, broker, queues),
             *_degraded(cluster, broker),
-            *(problem for problem, has_messages in obsolete if has_messages),
+            *obsolete.problems,
         ],
-        [
-            *([remark] if dead_letters else []),
-            *(problem for problem, has_messages in obsolete if not has_messages),
-        ],
+        [*([remark] if dead_letters else []), *obsolete.remarks],
     )
 
 
@@ -223,39 +220,28 @@ def _degraded(cluster: Cluster, broker: Broker) -> list[Problem]:
         return [Problem(f"the queues' replicas could not be checked: {error}", "try again")]
 
 
-def _obsolete(cluster: Cluster, queues: dict[str, Queue]) -> list[tuple[Problem, bool]]:
-    """Return each queue that the inventory no longer lists, as a pair: (problem, whether it has messages)."""
-    found = []
+def _obsolete(cluster: Cluster, queues: dict[str, Queue], bindings: list[dict[str, Any]]) -> Findings:
+    """Report queues that the inventory no longer lists, and deleted queues that delayed tasks are routed to.
+
+    Each is a problem if messages are stuck, and otherwise a remark. On RabbitMQ 3.10, 32 undeliverable
+    messages in a `celery_delayed_*` queue block all other delayed tasks.
+    """
+    found = Findings([], [])
     for name, queue in sorted(queues.items()):
         own = name in cluster.queues or name == DEAD_LETTERS or INTERNAL_QUEUES.match(name)
         if own or queue.consumers:
             continue
         messages = queue.messages
         what = f"queue {name} is not in the inventory any more and holds {messages or 'no'} messages"
-        found.append((Problem(what, _removal_advice(cluster, name)), bool(messages)))
+        (found.problems if messages else found.remarks).append(Problem(what, _removal_advice(cluster, name)))
+    stuck = any(queue.held for name, queue in queues.items() if name.startswith("celery_delayed_"))
+    for name in unbound_delay_targets(bindings):
+        if name not in cluster.queues:
+            what = (
+                f"queue {name} was deleted, and delayed tasks sent to it would block all other delayed tasks"
+            )
+            (found.problems if stuck else found.remarks).append(Problem(what, _removal_advice(cluster, name)))
     return found
-
-
-def _deleted(
-    cluster: Cluster, queues: dict[str, Queue], bindings: list[dict[str, Any]]
-) -> list[tuple[Problem, bool]]:
-    """Report each deleted queue that delayed tasks are still routed to.
-
-    Each problem is paired with a flag: whether undeliverable messages are already stuck in a
-    `celery_delayed_*` queue. On RabbitMQ 3.10, 32 stuck messages block all other delayed tasks.
-    """
-    has_messages = any(queue.held for name, queue in queues.items() if name.startswith("celery_delayed_"))
-    return [
-        (
-            Problem(
-                f"queue {name} was deleted, and delayed tasks sent to it would block all other delayed tasks",
-                _removal_advice(cluster, name),
-            ),
-            has_messages,
-        )
-        for name in unbound_delay_targets(bindings)
-        if name not in cluster.queues
-    ]
 
 
 def unbound_delay_targets(bindings: Iterable[dict[str, Any]]) -> list[str]:
