@@ -46,7 +46,7 @@ class Queues:
         return [queue["name"] for queue in self.quorum if node in queue["members"]]
 
     def skewed(self, nodes: Sequence[str]) -> bool:
-        """Return whether a node leads over two quorum queues more than the rounded-down average per node."""
+        """Return whether the number of queue leaders on any node exceeds the average by more than two."""
         leaders = Counter(queue.get("leader") for queue in self.quorum)
         # RabbitMQ's own rebalancing accepts one more than the share, rounded down.
         return any(leaders[node] > len(self.quorum) // len(nodes) + 2 for node in nodes)

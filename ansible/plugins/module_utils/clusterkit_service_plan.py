@@ -127,7 +127,7 @@ class Run:
         return full_definition(service, self._options, self._backend.home, suffix, mark)
 
     def _place(self, service: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a service's full definition. If two versions can run side by side, choose the instance."""
+        """Return a service's full definition. With `handover`, also choose which instance runs it."""
         if not service["handover"]:
             return self._definition(service)
         members = [

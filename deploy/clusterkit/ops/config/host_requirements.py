@@ -52,10 +52,7 @@ class HostFacts:
         return cls(*(result[field.name] for field in fields(cls)))
 
     def to_ansible(self) -> dict[str, Any]:
-        """Return the host's facts as Ansible variables, omitting the two that a deployment itself changes.
-
-        Those are `running` (whether services run) and `operators` (the addresses that the firewall admits).
-        """
+        """Return the facts as Ansible variables, except the two that a deployment itself changes."""
         return {name: value for name, value in asdict(self).items() if name not in {"running", "operators"}}
 
 

@@ -59,8 +59,7 @@ class ReleaseHooks:
     def due(self) -> bool:
         """Whether this deployment must run the user's hook commands, such as database migrations.
 
-        `make cluster-up` skips hooks that have already succeeded for this release. For other commands, this
-        property is always true.
+        False only for `make cluster-up`, if the hooks have already succeeded for this release.
         """
         return self.how != "up" or self.record.needs_hooks(self.release, self.cluster.hooks.steps())
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
 
-#: Seconds that a monitor host has to reply; the same as Prometheus' scrape timeout.
+#: Seconds that a monitor host has to reply.
 _TIMEOUT: Final = 10.0
 #: The Grafana dashboard, which is the same for all clusters.
 DASHBOARD: Final = "clusterkit-dashboard.json"

@@ -236,10 +236,7 @@ def of_degraded(degraded: dict[str, Any]) -> list[Problem]:
 
 
 def of_dev(source: str) -> list[Problem]:
-    """Return a notice if `make dev` is running the app.
-
-    ``source`` is the folder that the app runs from, or "" if `make dev` is not running.
-    """
+    """Return a note that `make dev` runs the app from the folder ``source``, unless ``source`` is empty."""
     what = f"make dev runs the worker nodes and the scheduler from {source}"
     return [Problem(what, "see its terminal for errors, and press Ctrl-C there to stop it")] if source else []
 

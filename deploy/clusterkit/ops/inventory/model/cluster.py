@@ -67,11 +67,7 @@ class Derivation(Model):
 
     @property
     def retained(self) -> set[str]:
-        """The queues to keep even if the app routes no task to them.
-
-        These are the queues that the inventory mentions. If a worker node consumes every queue, the queues of
-        the last deployment are kept too.
-        """
+        """The queues to keep even if the app routes no task to them."""
         return {*self.listed, *(self.deployed if self.nodes else ())}
 
 
