@@ -1,6 +1,6 @@
 """Replace a cluster's CA and all of its passwords over SSH, without needing the old secrets.
 
-All services restart, which closes connections that used an old password (docs/decisions/0026-takeover.md).
+All services restart, which closes connections that used an old password (docs/decisions/0025-vault.md).
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Python checks for reference cycles after every 700 new objects (2,000 from Python 3.13), that is, every few
 tasks. A full collection scans all imported modules and blocks the worker for 90 ms. Celery runs a full
-collection for each new pool process (docs/decisions/0015).
+collection for each new pool process.
 
 Collecting less often has a risk, because the collector counts objects, not bytes. In every pool except
 prefork, tasks run in the main process, where large objects in reference cycles could pile up. `Growth`

@@ -2,7 +2,7 @@
 
 The worker reads the list of paused queues from the result store before it starts consuming, on a control
 command, and every 10 s. It must return prefetched messages without requeuing them, because each requeue
-counts towards RabbitMQ's delivery limit. So it pauses in three steps, 0.5 s apart (docs/decisions/0029):
+counts towards RabbitMQ's delivery limit. So it pauses in three steps, 0.5 s apart (docs/decisions/0030):
 
 1. Keep the queue's tasks in memory instead of starting them. Deliveries stop when the prefetch limit is
    reached or the queue is empty.
