@@ -160,8 +160,7 @@ def test_failed_batch_aborts_rollout(
 ) -> None:
     batches, _, switch = yaml.safe_load((ANSIBLE / "playbooks/rollout.yml").read_text())
     del batches["roles"]
-    # As in the real role, a host's first task is outside the block with the rescue section.
-    batches["tasks"] = [{"ansible.builtin.raw": "true"}, {"block": PLAY["tasks"]}]
+    batches["tasks"] = PLAY["tasks"]
     (folder / "play.yml").write_text(json.dumps([batches, switch]))
     later = {"hosts": "h3", "gather_facts": False, "tasks": [recording_task("switched")]}
     (folder / "switch.yml").write_text(json.dumps([later]))

@@ -45,6 +45,11 @@
         msg: "{{ ([__worker_failure] + service_discarded.logged | default([])) | join('\n') }}"
       when: __worker_failure | length > 0
 
+    # An unreachable host runs no rescue tasks, so no host has failed above. The removed nodes must not be promoted.
+    - name: Abort the handover
+      ansible.builtin.fail:
+        msg: Another host became unreachable, so this host keeps its previous worker nodes.
+
 # Outside the block: once promoted, the new nodes must stay, because the old ones are stopping.
 - name: Promote the new nodes
   ansible.builtin.import_role:
