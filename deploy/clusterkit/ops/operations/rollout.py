@@ -11,7 +11,6 @@ import contextlib
 import contextvars
 import functools
 import importlib
-import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
@@ -23,7 +22,7 @@ from clusterkit.ops.config import addresses, routes, topology
 from clusterkit.ops.inventory.hooks import Hooks
 from clusterkit.ops.inventory.model.app import checked_source
 from clusterkit.ops.operations import prepare
-from clusterkit.ops.remote import playbook, session
+from clusterkit.ops.remote import handover_server, playbook, session
 from clusterkit.ops.state import app_environment, releases
 from clusterkit.ops.state.lock import add_to_audit, cluster_lock
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
@@ -31,6 +30,7 @@ from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
 
+    from celery import Celery
     from rich.console import Console
 
     from clusterkit.ops.inventory.model import Cluster
@@ -206,8 +206,8 @@ def _roll(cluster: Cluster, console: Console, options: RolloutOptions, action: _
             record.start(entry)
             _withdraw_tasks(cluster, ready, changed, progress)
             try:
-                with _early_health_check(cluster, progress) as healthy:
-                    roll_out(_for_rollout(ready, order))
+                with _early_health_check(cluster, progress) as nodes, _handover(cluster) as command:
+                    roll_out({**_for_rollout(ready, order), "cluster_handover": command})
             except playbook.PlaybookError as error:
                 batch = max(error.plays - 1, 0)  # the batches are the first plays
                 if batch:
@@ -220,12 +220,8 @@ def _roll(cluster: Cluster, console: Console, options: RolloutOptions, action: _
             ready.app_variables.save()
             record.complete()
             progress.start(session.PROBE)
-            if not healthy.is_set():
-                _health_check(cluster, progress)
-        from clusterkit.ops.remote import status  # noqa: PLC0415 - see `session`
-
-        nodes = status.nodes(cluster, session.operator_app(cluster))
-        return RolloutResult(ready.built.id, before.id if before else "", order, progress.seconds, nodes)
+            checked = tuple(nodes) or _health_check(cluster, progress)
+        return RolloutResult(ready.built.id, before.id if before else "", order, progress.seconds, checked)
 
 
 @dataclass(frozen=True)
@@ -305,35 +301,50 @@ def _for_rollout(ready: Prepared, order: tuple[tuple[str, ...], ...]) -> dict[st
 
 
 @contextlib.contextmanager
-def _early_health_check(cluster: Cluster, progress: Progress) -> Iterator[threading.Event]:
+def _handover(cluster: Cluster) -> Iterator[list[str]]:
+    """Yield the command with which Ansible waits for new workers. Import Celery in the background."""
+
+    def connect() -> Celery:
+        imported.result()
+        return session.operator_app(cluster)
+
+    with ThreadPoolExecutor(1) as pool, handover_server.serving(connect) as command:
+        imported = pool.submit(importlib.import_module, "clusterkit.ops.remote.status")  # see `session`
+        yield command
+
+
+@contextlib.contextmanager
+def _early_health_check(cluster: Cluster, progress: Progress) -> Iterator[list[NodeStatus]]:
     """Run the health check in a thread during the rollout's last Ansible play.
 
-    Yield an event that is set when the health check passes.
+    Yield a list that receives the status of the worker nodes if the health check passes.
     """
-    healthy = threading.Event()
+    nodes: list[NodeStatus] = []
 
     def check() -> None:
-        _health_check(cluster, progress, _EARLY_DEADLINE)  # after an error, the caller checks again
-        healthy.set()
+        # After an error, the caller checks again.
+        nodes.extend(_health_check(cluster, progress, _EARLY_DEADLINE))
 
     with ThreadPoolExecutor(1) as pool:
-        pool.submit(importlib.import_module, "clusterkit.ops.remote.status")  # see `session`
         progress.on_phase[_LAST_PLAY] = functools.partial(pool.submit, contextvars.copy_context().run, check)
         try:
-            yield healthy
+            yield nodes
         finally:
             progress.on_phase.clear()
 
 
-def _health_check(cluster: Cluster, progress: Progress, deadline: float = session.PROBE_DEADLINE) -> None:
+def _health_check(
+    cluster: Cluster, progress: Progress, deadline: float = session.PROBE_DEADLINE
+) -> tuple[NodeStatus, ...]:
     """Send a test task (probe) to each worker node through each of the node's empty queues.
 
-    Other queues are skipped, because a probe could wait behind their backlog for hours.
+    Other queues are skipped, because a probe could wait behind their backlog for hours. Return the status of
+    the nodes.
 
     Raises:
         ClusterUnhealthyError: a worker node did not respond.
     """
-    from clusterkit.ops.remote import metrics, probes  # noqa: PLC0415 - see `session`
+    from clusterkit.ops.remote import metrics, probes, status  # noqa: PLC0415 - see `session`
 
     with session.monitor(cluster) as broker:
         busy = {queue.name for queue in broker.queues().values() if queue.ready or queue.unacknowledged}
@@ -347,6 +358,7 @@ def _health_check(cluster: Cluster, progress: Progress, deadline: float = sessio
             next_step=f"check {cluster.make('cluster-status')} and {cluster.make('cluster-logs')}, or run"
             f" {cluster.make('cluster-rollback')}",
         )
+    return status.nodes(cluster, app)
 
 
 def _canary_failed(

@@ -34,7 +34,7 @@ from clusterkit.runtime._config import pauses
 from clusterkit.runtime.errors import ClusterkitError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from celery import Celery
     from kombu import Connection
@@ -74,21 +74,26 @@ def pairs_of(host: str, joining: str, queues: str) -> list[Pair]:
     return pairs
 
 
-def wait(app: Celery, pairs: Iterable[Pair], deadline: float = DEADLINE) -> dict[str, str]:
+def wait(
+    app: Celery,
+    pairs: Iterable[Pair],
+    deadline: float = DEADLINE,
+    canceled: Callable[[], bool] = lambda: False,
+) -> dict[str, str]:
     """Wait up to ``deadline`` seconds for new workers. Return ``{worker: reason}`` for those not ready.
 
     A worker is ready once it consumes its queues and has started a task. Idle workers are sent test tasks. A
     worker whose queues are all paused need not start a task.
 
     If a worker does not support pausing but one of its queues is paused, waiting cannot help. The function
-    then returns at once, and lists only such workers.
+    then returns at once, and lists only such workers. It also returns early once ``canceled()`` is true.
     """
     pending = {pair.new: pair for pair in pairs}
     reasons = dict.fromkeys(pending, "does not answer")
     with app.connection_for_write() as connection:
         transient = (OperationalError, OSError, *connection.connection_errors, *connection.channel_errors)
         start = time.monotonic()
-        while pending and (waited := time.monotonic() - start) < deadline:
+        while pending and not canceled() and (waited := time.monotonic() - start) < deadline:
             before = dict(reasons)
             try:
                 if started := [name for name in pending if _is_listening(app, connection, name)]:
@@ -153,6 +158,16 @@ def _has_pause(app: Celery, pair: Pair) -> bool:
         return False
 
 
+def describe(failed: dict[str, str]) -> tuple[str, str]:
+    """Format the result of `wait` as two texts with one line per worker: service names, and reasons."""
+    services = reasons = ""
+    for name, reason in failed.items():
+        after = "" if reason == _IGNORES_PAUSE else f" after {DEADLINE:.0f} s"
+        services += f"worker-{name.partition('@')[0]}\n"
+        reasons += f"{name} {reason}{after}; no running node was stopped\n"
+    return services, reasons
+
+
 def main(arguments: list[str]) -> int:
     """Wait for a host's new workers. Return the exit code: 0 if all become ready, otherwise 1.
 
@@ -165,13 +180,10 @@ def main(arguments: list[str]) -> int:
     except ClusterkitError as error:
         print(error, file=sys.stderr)  # noqa: T201 - the Ansible task shows this output
         return 1
-    failed = wait(app, pairs_of(*described))
-    for name, reason in failed.items():
-        after = "" if reason == _IGNORES_PAUSE else f" after {DEADLINE:.0f} s"
-        message = f"{name} {reason}{after}; no running node was stopped"
-        print(message, file=sys.stderr)  # noqa: T201 - as above
-        print(f"worker-{name.partition('@')[0]}")  # noqa: T201 - as above
-    return 1 if failed else 0
+    services, reasons = describe(wait(app, pairs_of(*described)))
+    sys.stdout.write(services)
+    sys.stderr.write(reasons)
+    return 1 if reasons else 0
 
 
 if __name__ == "__main__":

@@ -1,0 +1,79 @@
+"""The command through which Ansible runs readiness checks in the releasing process."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import threading
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from celery import Celery
+
+from clusterkit.ops.remote import handover, handover_server
+from clusterkit.runtime.errors import ClusterUnreachableError
+
+if TYPE_CHECKING:
+    import pytest
+
+NODES = [json.dumps([{"name": "worker-cpu.b", "replaces": "worker-cpu"}]), json.dumps({"cpu": ["cpu"]})]
+
+
+def connect() -> Celery:
+    return Celery(broker="memory://", set_as_current=False)
+
+
+def start(command: list[str], host: str) -> subprocess.Popen[str]:
+    return subprocess.Popen(
+        [*command, host, *NODES], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+    )
+
+
+def finish(client: subprocess.Popen[str]) -> tuple[str, str, int]:
+    return (*client.communicate(timeout=60), client.returncode)
+
+
+def test_checks_hosts_concurrently_and_reports_each_result(monkeypatch: pytest.MonkeyPatch) -> None:
+    both = threading.Barrier(2, timeout=60)
+
+    def wait(_: Celery, pairs: list[handover.Pair], **__: object) -> dict[str, str]:
+        both.wait()
+        return {pair.new: "does not answer" for pair in pairs if pair.new.endswith("h2")}
+
+    monkeypatch.setattr(handover, "wait", wait)
+    with handover_server.serving(connect) as command:
+        ready, failed = start(command, "h1"), start(command, "h2")
+        assert finish(ready) == ("", "", 0)
+        reason = "cpu.b@h2 does not answer after 120 s; no running node was stopped\n"
+        assert finish(failed) == ("worker-cpu.b\n", reason, 1)
+
+
+def test_fails_if_the_cluster_is_unreachable() -> None:
+    def refuse() -> Celery:
+        raise ClusterUnreachableError("no broker")
+
+    with handover_server.serving(refuse) as command:
+        assert finish(start(command, "h1")) == ("", "cannot check the new worker nodes: no broker\n", 1)
+
+
+def test_socket_is_private_and_the_command_fails_without_it() -> None:
+    with handover_server.serving(connect) as command:
+        assert Path(command[-1]).parent.stat().st_mode & 0o077 == 0
+    assert finish(start(command, "h1"))[2] == 1
+
+
+def test_stops_checking_when_the_command_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
+    polled, finished, wait = threading.Event(), threading.Event(), handover.wait
+
+    def recorded(*arguments: Any, **options: Any) -> dict[str, str]:
+        reasons = wait(*arguments, **options)
+        finished.set()
+        return reasons
+
+    monkeypatch.setattr(handover, "_is_listening", lambda *_: polled.set())
+    monkeypatch.setattr(handover, "wait", recorded)
+    with handover_server.serving(connect) as command, start(command, "h1") as client:
+        assert polled.wait(60)
+        assert not finished.is_set()
+        client.kill()
+        assert finished.wait(60)
