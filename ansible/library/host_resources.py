@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
+from ansible.module_utils.clusterkit_capacity import cores_of, memory_of, read_text
 
 DOCUMENTATION = r"""
 ---
@@ -27,9 +28,6 @@ options:
     description: Process IDs to sample, by service name. Descendants are included.
     type: dict
     default: {}
-  files:
-    description: Glob pattern of files to list.
-    type: path
   root:
     description: Directory that contains C(proc) and C(sys).
     type: path
@@ -81,11 +79,6 @@ used:
     end of the sample (proportional set size), and the number of V(processes).
   type: dict
   returned: when O(seconds) is given
-files:
-  description: Existing files that match O(files).
-  type: list
-  elements: str
-  returned: always
 load:
   description: Load averages over 1, 5 and 15 minutes.
   type: list
@@ -93,66 +86,8 @@ load:
   returned: always
 """
 
-_MIB = 1024 * 1024
 # Fields of /proc/PID/stat, counted from after the name: the parent ID, and CPU times including children's.
 _PARENT, _TIMES = 1, slice(11, 15)
-# cgroup v1 reports "unlimited" as the largest possible number of pages.
-_NO_LIMIT = 1 << 60
-
-
-def cores_of(root: Path) -> int:
-    """Return how many whole cores this process may use, at least 1."""
-    allowed = len(os.sched_getaffinity(0))
-    quotas = [quota for group in _groups(root, "cpu") if (quota := _quota(group))]
-    return max(int(min([allowed, *quotas])), 1)
-
-
-def memory_of(root: Path) -> tuple[int, int]:
-    """Return the total and the available memory in MiB."""
-    fields = dict(line.split(":", 1) for line in (root / "proc/meminfo").read_text().splitlines())
-    total, available = (int(fields[name].split()[0]) * 1024 for name in ("MemTotal", "MemAvailable"))
-    for group in _groups(root, "memory"):
-        limit = _number(group / "memory.max") or _number(group / "memory.limit_in_bytes")
-        if limit and limit < _NO_LIMIT:
-            used = _number(group / "memory.current") or _number(group / "memory.usage_in_bytes") or 0
-            total, available = min(total, limit), min(available, max(limit - used, 0))
-    return total // _MIB, available // _MIB
-
-
-def _groups(root: Path, controller: str) -> list[Path]:
-    """Return the directories of this process's cgroup (v1 or v2) and of all its parent cgroups."""
-    found = []
-    for line in _text(root / "proc/self/cgroup").splitlines():
-        _, controllers, path = line.split(":", 2)
-        if controllers and controller not in controllers.split(","):
-            continue
-        # v1 is mounted as `cpu` or `cpu,cpuacct`, possibly through a symlink. v2 has no controller name.
-        top = root / "sys/fs/cgroup" / controllers
-        inside = top / path.lstrip("/")
-        found += [inside, *(above for above in inside.parents if above == top or top in above.parents)]
-    return found
-
-
-def _quota(group: Path) -> float | None:
-    quota, _, period = _text(group / "cpu.max").partition(" ")
-    if not period:
-        quota, period = _text(group / "cpu.cfs_quota_us"), _text(group / "cpu.cfs_period_us")
-    try:
-        return int(quota) / int(period) if int(quota) > 0 else None
-    except ValueError:  # "max", or no such file
-        return None
-
-
-def _number(path: Path) -> int | None:
-    text = _text(path)
-    return int(text) if text.isdigit() else None
-
-
-def _text(path: Path) -> str:
-    try:
-        return path.read_text().strip()
-    except OSError:
-        return ""
 
 
 def process_tree(root: Path, process: int) -> list[int]:
@@ -176,18 +111,18 @@ def cpu_seconds(root: Path, processes: list[int]) -> float:
 
 def host_cpu_seconds(root: Path) -> float:
     """Return the CPU seconds that the host has used since boot."""
-    user, nice, system, _, _, irq, softirq, steal = map(int, _text(root / "proc/stat").split()[1:9])
+    user, nice, system, _, _, irq, softirq, steal = map(int, read_text(root / "proc/stat").split()[1:9])
     return (user + nice + system + irq + softirq + steal) / os.sysconf("SC_CLK_TCK")
 
 
 def _pss(path: Path) -> int:
-    found = [line.split()[1] for line in _text(path).splitlines() if line.startswith("Pss:")]
+    found = [line.split()[1] for line in read_text(path).splitlines() if line.startswith("Pss:")]
     return int(found[0]) if found else 0
 
 
 def _fields(path: Path) -> list[str]:
     """Return the fields of /proc/PID/stat that follow the process name."""
-    return _text(path).rpartition(")")[2].split()
+    return read_text(path).rpartition(")")[2].split()
 
 
 def sample_usage(root: Path, seconds: float, processes: dict[str, int]) -> dict[str, Any]:
@@ -230,15 +165,12 @@ def main() -> None:
         argument_spec={
             "seconds": {"type": "float", "default": 0},
             "processes": {"type": "dict", "default": {}},
-            "files": {"type": "path"},
             "root": {"type": "path", "default": "/"},
         },
         supports_check_mode=True,
     )
     options, root = module.params, Path(module.params["root"])
     found = resources(root)
-    pattern = (options["files"] or "").lstrip("/")
-    found["files"] = [str(path) for path in Path("/").glob(pattern)] if pattern else []
     if options["seconds"]:
         found |= sample_usage(
             root, options["seconds"], {name: int(pid) for name, pid in options["processes"].items()}

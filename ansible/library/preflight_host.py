@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ansible.module_utils.basic import AnsibleModule
+from ansible.module_utils.clusterkit_capacity import cores_of
 from ansible.module_utils.clusterkit_firewall import admitted_operators, kernel_problem, rules_file
 from ansible.module_utils.clusterkit_packages import PACKAGE, found
 from ansible.module_utils.clusterkit_processes import (
@@ -202,6 +203,10 @@ machine:
   type: str
   returned: always
   sample: x86_64
+cores:
+  description: Processor cores that worker nodes may use, as in M(host_resources).
+  type: int
+  returned: always
 control_address:
   description: Address of the machine that runs Ansible as this host sees it; empty without SSH.
   type: str
@@ -679,6 +684,7 @@ def main() -> None:
         "running": host.running,
         "python": f"{sys.version_info.major}.{sys.version_info.minor}",
         "machine": os.uname().machine,
+        "cores": cores_of(Path("/")),
         "control_address": control_address(),
         "operators": admitted_operators(rules_file(options["cluster"])),
     }

@@ -39,12 +39,6 @@ def test_reports_whole_host_without_limits(call: Call, root: Path) -> None:
     assert not found["changed"]
 
 
-def test_lists_files_matching_a_glob(call: Call, root: Path) -> None:
-    found = call("host_resources", root=str(root), files=str(root / "*" / "meminfo"))
-    assert found["files"] == [str(root / "proc" / "meminfo")]
-    assert call("host_resources", root=str(root), files=str(root / "*" / "gone"))["files"] == []
-
-
 def test_respects_cpu_affinity(call: Call, root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: {3})
     assert call("host_resources", root=str(root))["cores"] == 1

@@ -88,8 +88,6 @@ def test_the_file_that_marks_releases_with_an_entry_point_exists() -> None:
 
 
 def test_the_file_that_enables_the_watchdog_exists() -> None:
-    tasks = "".join(file.read_text() for file in (ROOT / "ansible/roles/worker").rglob("*.yml"))
-    assert "clusterkit/runtime/base/watchdog.py" in tasks
     assert (RUNTIME / "base/watchdog.py").is_file()
 
 

@@ -5,3 +5,4 @@ worker_log_level: INFO
 worker_keep_removed: false
 worker_wait: true
 worker_entry_point: true
+worker_watchdog: true

@@ -22,6 +22,14 @@ argument_specs:
         type: bool
         default: true
         description: Whether the release has C(clusterkit.runtime.entry). In an older release, the app configures itself.
+      worker_watchdog:
+        type: bool
+        default: true
+        description: Whether the release sends watchdog notifications. Older releases do not.
+      worker_cores:
+        type: int
+        required: true
+        description: Processor cores that the nodes may use, as the role C(preflight) reports them.
       worker_release: &worker_release
         type: str
         required: true

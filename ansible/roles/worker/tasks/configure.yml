@@ -1,9 +1,4 @@
 ---
-- name: Count the cores and check whether the release has a watchdog
-  host_resources:
-    files: "{{ __worker_programs | dirname }}/lib/python3*/site-packages/clusterkit/runtime/base/watchdog.py"
-  register: __worker_resources
-
 - name: Compute the pool sizes
   ansible.builtin.import_tasks: sizes.yml
 

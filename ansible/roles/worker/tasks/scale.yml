@@ -5,6 +5,8 @@
 
 - name: Compute the pool sizes
   ansible.builtin.import_tasks: sizes.yml
+  vars:
+    worker_cores: "{{ __worker_resources.cores }}"
 
 # The directory exists, because the node is running.
 - name: Write the size of each worker node

@@ -3,9 +3,5 @@
 worker_container:
   services: "{{ lookup('ansible.builtin.template', 'services.yml.j2') | from_yaml }}"
   files: "{{ __worker_files }}"
-__worker_resources:
-  cores: "{{ worker_cores }}"
-  # The image has this kit's runtime, which sends watchdog notifications.
-  files: [watchdog.py]
 # A container is replaced, not handed over.
 __worker_slot: ""

@@ -24,7 +24,7 @@ __worker_slot: "{slot}"
 # connection after two missed heartbeats (60 s). Not for the solo pool, whose main process runs the tasks.
 __worker_watchdog: 40
 # Stock Celery and releases of kits without a watchdog send no notifications.
-__worker_has_watchdog: "{{ __worker_resources.files | length > 0 and not worker_cluster_file.stock | default(false) }}"
+__worker_has_watchdog: "{{ worker_watchdog and not worker_cluster_file.stock | default(false) }}"
 # Gossip and mingle cost N x N messages and one second per reconnect, and the kit uses neither.
 __worker_common: >-
   --without-gossip --without-mingle --task-events --loglevel {{ worker_log_level }}

@@ -23,6 +23,11 @@ def is_in(state_dir: Path, release_id: str) -> bool:
     return _has(state_dir, release_id, "entry.py")
 
 
+def has_watchdog(state_dir: Path, release_id: str) -> bool:
+    """Return whether a release's workers send watchdog notifications. Without an archive, assume True."""
+    return _has(state_dir, release_id, "base/watchdog.py")
+
+
 def _has(state_dir: Path, release_id: str, module: str) -> bool:
     for archive in (state_dir / "builds").glob(f"{release_id}-cp*.tar"):
         with tarfile.open(archive) as tar:

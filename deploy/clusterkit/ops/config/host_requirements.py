@@ -45,6 +45,8 @@ class HostFacts:
     """Whether any of the cluster's services is running on the host."""
     operators: Sequence[str] = ()
     """The operators' addresses and networks that the host's firewall admits."""
+    cores: int = 1
+    """The number of CPU cores that worker nodes may use."""
 
     @classmethod
     def of(cls, result: dict[str, Any]) -> Self:

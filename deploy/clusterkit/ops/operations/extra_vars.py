@@ -65,10 +65,12 @@ def for_release(
         "cluster_release": {
             "id": built.id,
             "entry_point": entry_point.is_in(cluster.state_dir, built.id),
+            "watchdog": entry_point.has_watchdog(cluster.state_dir, built.id),
             "archives": {
                 name: str(built.archives[target]) for name, target in targets(cluster, hosts).items()
             },
         },
+        "cluster_cores": {name: facts.cores for name, facts in hosts.items()},
         "cluster_footprint": footprint.command(cluster),
         "cluster_handover": [
             sys.executable,

@@ -53,3 +53,9 @@ def test_refuses_an_old_release_for_the_asyncio_pool(inventory: Inventory) -> No
     write_release(cluster.state_dir, "entry")
     with pytest.raises(ReleaseError, match="has no asyncio pool"):
         entry_point.check_keys(cluster, "r1")
+
+
+@pytest.mark.parametrize(("module", "expected"), [("base/watchdog", True), ("app", False)])
+def test_looks_for_the_watchdog_in_the_runtime_wheel(tmp_path: Path, module: str, expected: bool) -> None:
+    write_release(tmp_path, module)
+    assert entry_point.has_watchdog(tmp_path, "r1") is expected

@@ -51,6 +51,7 @@ FOUND: dict[str, Any] = {
 FACTS: dict[str, Any] = {
     "python": "3.11",
     "machine": "x86_64",
+    "cores": 2,
     "control_address": "192.0.2.9",
     "programs": {},
     "operators": [],
