@@ -591,6 +591,10 @@ def block_service_starts() -> Iterator[None]:
 
     A temporary policy-rc.d script denies the starts. The script has no effect once this process has died.
     """
+    for path in (_POLICY_BEFORE, _POLICY):
+        # A killed run leaves its script behind. Saved as the host's policy, it would execute itself forever.
+        if path.exists() and f"|| exec {_POLICY_BEFORE} ".encode() in path.read_bytes():
+            path.unlink()
     if _POLICY.exists() and not _POLICY_BEFORE.exists():
         _POLICY.rename(_POLICY_BEFORE)
     _POLICY.write_text(
@@ -605,7 +609,7 @@ def block_service_starts() -> Iterator[None]:
         if _POLICY_BEFORE.exists():
             _POLICY_BEFORE.rename(_POLICY)
         else:
-            _POLICY.unlink()
+            _POLICY.unlink(missing_ok=True)
 
 
 def existing_services(services: list[str]) -> set[str]:

@@ -201,6 +201,28 @@ def test_leftover_policy_file_is_harmless(host: Host, monkeypatch: pytest.Monkey
     assert not (host.here / "policy-rc.d").exists()
 
 
+@pytest.mark.parametrize(
+    ("leftovers", "own"),
+    [
+        (["_POLICY"], ""),
+        (["_POLICY", "_POLICY_BEFORE"], ""),
+        (["_POLICY"], "_POLICY_BEFORE"),
+        (["_POLICY_BEFORE"], "_POLICY"),
+    ],
+)
+def test_keeps_only_the_host_policy_after_killed_installs(host: Host, leftovers: list[str], own: str) -> None:
+    policy = host.here / "policy-rc.d"
+    with distribution_packages.block_service_starts():
+        script = policy.read_text()
+    for name in leftovers:
+        getattr(distribution_packages, name).write_text(script)
+    if own:
+        getattr(distribution_packages, own).write_text("#!/bin/sh\nexit 101\n")
+    host.install()
+    assert not distribution_packages._POLICY_BEFORE.exists()
+    assert policy.read_text() == "#!/bin/sh\nexit 101\n" if own else not policy.exists()
+
+
 def test_disables_newly_installed_services(host: Host) -> None:
     host.has("units/nginx.service", "units/rabbitmq-server.service")
     host.install()
