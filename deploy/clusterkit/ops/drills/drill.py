@@ -128,7 +128,7 @@ def _under_load(cluster: Cluster, fault: Fault, plan: Plan, directory: Path, pro
     dead |= dead_letters.take(cluster, drill, keep=False)
     failed = dead_letters.take(cluster, drill, keep=False, queue=FAILED)
     spec = fault.value
-    kept = scheduler_checks.count(executions)
+    kept = scheduler_checks.count(executions, until=window.end)
     return outcome.Outcome(
         fault=fault.title,
         does=spec.does,

@@ -6,7 +6,15 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING, Final
 
-from clusterkit.ops.drills import context, disks, fault_actions, key_faults, message_faults, paused_queues
+from clusterkit.ops.drills import (
+    context,
+    disks,
+    fault_actions,
+    key_faults,
+    message_faults,
+    paused_queues,
+    scheduler_checks,
+)
 from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.errors import BadInputError
 
@@ -218,7 +226,7 @@ class Fault(Enum):
         "the host of the active scheduler is shut down for 45 s; a task is due every second",
         "the standby takes over when the lock is 30 s old; nothing is sent twice",
         fault_actions.scheduler_host,
-        lasts=45,
+        lasts=scheduler_checks.OUTAGE,
         obstacle=_schedulers_on_lab,
     )
     ROLLING_RELEASE = Spec(

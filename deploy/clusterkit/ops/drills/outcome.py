@@ -85,7 +85,7 @@ class Outcome:
     @property
     def well(self) -> bool:
         """Whether the drill passed: no task was lost or mishandled, and the cluster is healthy again."""
-        return self.ledger.well and self.healthy is not None
+        return self.ledger.well and self.healthy is not None and (self.beats is None or self.beats.well)
 
 
 @with_config(ConfigDict(extra="forbid"))

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
 #: The sequence number of every scheduled task, which distinguishes these tasks from the producer's.
 SCHEDULED: Final = -1
+#: Seconds for which the active scheduler's host is down. A gap this long means that no standby took over.
+OUTAGE: Final = 45
 _INTERVAL: Final = 1.0
 #: Seconds after which the schedule entry expires.
 _LEFT_AFTER: Final = 1_800
@@ -36,6 +38,11 @@ class ScheduleCheck:
     longest_gap: float
     twice: int
     """The number of duplicate runs, which occur when two schedulers are active at once."""
+
+    @property
+    def well(self) -> bool:
+        """Whether a standby took over during the outage, and no task was sent twice."""
+        return self.longest_gap < OUTAGE and not self.twice
 
     def __str__(self) -> str:
         return f"schedule: {self.count} tasks, longest gap {self.longest_gap:g} s, sent twice {self.twice}"
@@ -56,8 +63,11 @@ def every_second(app: Celery, drill: str) -> Iterator[None]:
         entry.delete()
 
 
-def count(executions: Iterable[Execution]) -> ScheduleCheck:
-    """Count the runs of the once-a-second scheduled task, and find their longest gap and any duplicates."""
+def count(executions: Iterable[Execution], until: float = 0.0) -> ScheduleCheck:
+    """Count the runs of the once-a-second scheduled task, and find their longest gap and any duplicates.
+
+    The time from the last run to the Unix time ``until`` also counts as a gap.
+    """
     first: dict[str, float] = {}
     for each in executions:
         if each.number == SCHEDULED:  # a redelivered task counts only once
@@ -65,4 +75,6 @@ def count(executions: Iterable[Execution]) -> ScheduleCheck:
     starts = sorted(first.values())
     gaps = [later - earlier for earlier, later in itertools.pairwise(starts)]
     due = math.ceil(sum(gaps) / _INTERVAL) + 1
+    if starts and until > starts[-1]:
+        gaps.append(until - starts[-1])
     return ScheduleCheck(len(starts), round(max(gaps, default=0), 1), max(len(starts) - due, 0))

@@ -298,3 +298,8 @@ def test_detects_schedule_gap_and_duplicate_scheduler() -> None:
         record["task"] = record["run"]
     found = scheduler_checks.count(executions.collect(records))
     assert (found.longest_gap, found.twice) == (7.0, 1)
+
+
+def test_counts_the_gap_of_a_schedule_that_never_resumes() -> None:
+    found = scheduler_checks.count(executions.collect(run(-1, 4, 4.1, "r")), until=54)
+    assert (found.longest_gap, found.well) == (50, False)

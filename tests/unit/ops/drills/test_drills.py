@@ -20,7 +20,7 @@ from typer.testing import CliRunner
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config.topology import definitions
-from clusterkit.ops.drills import drill, outcome, publish_log, report, runs, tables
+from clusterkit.ops.drills import drill, outcome, publish_log, report, runs, scheduler_checks, tables
 from clusterkit.ops.drills.accounting import Window, make
 from clusterkit.ops.drills.faults import Fault
 from clusterkit.ops.drills.host_actions import Hosts
@@ -308,3 +308,12 @@ def test_the_command_lists_every_drill() -> None:
 
     printed = CliRunner().invoke(app, ["drill", "--list", "--json"]).stdout
     assert all(f'"{fault.title}"' in printed for fault in Fault)
+
+
+@pytest.mark.parametrize(("gap", "twice", "well"), [(36, 0, True), (50, 0, False), (5, 1, False)])
+def test_scheduler_drill_needs_a_takeover_and_no_duplicates(
+    run: Run, gap: float, twice: int, *, well: bool
+) -> None:
+    ledger = make("d", {}, [], dead_letters=[], results={}, window=Window(0, 50))
+    beats = scheduler_checks.ScheduleCheck(20, gap, twice)
+    assert replace(run.outcomes[0], ledger=ledger, beats=beats).well is well
