@@ -29,6 +29,7 @@ class Producer:
 
     def __init__(self, options: Options, log: Path) -> None:
         self._options = options
+        self._total = options.tasks
         self._log = log
         self._process = self._start(options)
 
@@ -91,7 +92,7 @@ class Producer:
             number for number in publish_log.read(Path(self._options.log)) if number < publish_log.SPECIAL
         ]
         first = max(sent, default=-1) + 1
-        self._options = replace(self._options, first=first, tasks=max(self._options.tasks - len(sent), 0))
+        self._options = replace(self._options, first=first, tasks=max(self._total - len(sent), 0))
         self._process = self._start(self._options)
 
     def end(self) -> None:

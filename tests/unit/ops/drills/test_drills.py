@@ -317,3 +317,20 @@ def test_scheduler_drill_needs_a_takeover_and_no_duplicates(
     ledger = make("d", {}, [], dead_letters=[], results={}, window=Window(0, 50))
     beats = scheduler_checks.ScheduleCheck(20, gap, twice)
     assert replace(run.outcomes[0], ledger=ledger, beats=beats).well is well
+
+
+def test_each_restarted_producer_sends_the_remaining_tasks(tmp_path: Path) -> None:
+    started: list[tuple[int, int]] = []
+
+    class Idle(Producer):
+        def _start(self, options: Options) -> subprocess.Popen[str]:
+            started.append((options.first, options.tasks))
+            return subprocess.Popen(["true"], text=True)
+
+    log = tmp_path / "sent.jsonl"
+    options = Options("d", "", str(log), queues=("cpu",), tasks=10, rate=1)
+    with PublishLog(log) as writer, Idle(options, tmp_path / "log") as producer:
+        for number in range(2):
+            writer.intent(number, "cpu")
+            producer.start_again()
+    assert started == [(0, 10), (1, 9), (2, 8)]
