@@ -73,7 +73,8 @@ def _changed(text: str, entry: CommentedMap, key: str, value: int) -> str:
     if key in places:
         _, _, row, column = places[key]
         line = lines[row]
-        length = len(str(entry[key]))
+        quotes = 2 if line.startswith(("'", '"'), column) else 0
+        length = len(str(entry[key])) + quotes
         lines[row] = f"{line[:column]}{value}{line[column + length :]}"
         return "".join(lines)
     row, column, _, _ = places["name"]

@@ -31,6 +31,14 @@ queues: {default: {}, cpu:   {}}   # two
             '- {name: "cpu", concurrency: auto, queues: [cpu, default]}',
             '- {name: "cpu", concurrency: 12, queues: [cpu, default]}',
         ),
+        (
+            '- {name: cpu, concurrency: "auto", queues: [cpu, default]}',
+            "- {name: cpu, concurrency: 12, queues: [cpu, default]}",
+        ),
+        (
+            "- name: cpu\n    queues: [cpu, default]\n    concurrency: 'auto' # all",
+            "- name: cpu\n    queues: [cpu, default]\n    concurrency: 12 # all",
+        ),
         ("- {queues: [cpu, default], name: cpu}", "- {queues: [cpu, default], concurrency: 12, name: cpu}"),
         (
             "-   # one\n    name: cpu  # short\n    queues:\n    - cpu\n    - default",
