@@ -41,7 +41,7 @@ def show(cluster: Cluster, service: str, *, lines: int, follow: bool, console: C
         time.sleep(_POLL_INTERVAL)
         found = _fetch(cluster, service, _BURST, cursors=cursors).of(playbook.Task.READ_LOGS)
         printer.show(_logs(cluster, found))
-        cursors = {host: cursors.get(host, {}) | new for host, new in _cursors(found).items()}
+        cursors |= {host: cursors.get(host, {}) | new for host, new in _cursors(found).items()}
 
 
 def show_task(cluster: Cluster, task_id: str, service: str, *, entries: int, console: Console) -> None:

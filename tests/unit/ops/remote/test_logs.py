@@ -46,3 +46,23 @@ def test_warns_about_a_host_whose_logs_cannot_be_read(
     assert (
         file.getvalue() == "cannot read the logs of h2: ssh: connect to host h2 port 22: Connection refused\n"
     )
+
+
+def test_keeps_the_cursors_of_a_host_that_misses_a_poll(
+    inventory: Inventory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    read = {"h1": {"services": ["beat"], "logs": [{"service": "beat", "cursor": "7", "lines": []}]}}
+    answers = [Outcome({Task.READ_LOGS: read}, []), Outcome({Task.READ_LOGS: {}}, [])]
+    cursors: list[object] = []
+
+    def query(_cluster: object, _name: str, variables: dict[str, object]) -> Outcome:
+        cursors.append(variables["service_log_cursors"])
+        if not answers:
+            raise KeyboardInterrupt
+        return answers.pop(0)
+
+    monkeypatch.setattr(session, "query", query)
+    monkeypatch.setattr(logs, "_POLL_INTERVAL", 0)
+    with pytest.raises(KeyboardInterrupt):
+        logs.show(inventory.load(), "", lines=5, follow=True, console=Console(quiet=True))
+    assert cursors[-1] == {"h1": {"beat": "7"}}
