@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import http.client
+import subprocess
 import time
 import urllib.error
 from typing import TYPE_CHECKING, Any
@@ -54,6 +55,9 @@ def run(module: AnsibleModule, act: Callable[[Mapping[str, Any], Api], dict[str,
         module.fail_json(msg=with_node_log(f"{node}: {error}", log_file))
     except BrokerError as error:
         module.fail_json(msg=str(error))
+    except subprocess.TimeoutExpired as error:
+        problem = f"{node}: {error.cmd[0]} did not finish within {error.timeout:.0f} s"
+        module.fail_json(msg=with_node_log(problem, log_file))
     except urllib.error.HTTPError as error:
         module.fail_json(msg=f"{node} rejected the request: {error_text(error)}")
     except (OSError, http.client.HTTPException) as error:

@@ -84,3 +84,14 @@ def test_check_mode_reports_without_changing(settle: Call, broker: Broker) -> No
         "leaders of quorum queues are spread over the nodes",
     ]
     assert broker.requests == []
+
+
+def test_reports_command_that_times_out(
+    settle: Call, broker: Broker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    broker.queues[0] |= {"members": [H1, H2], "online": [H1, H2]}
+    command = tmp_path / "rabbitmq-queues"
+    command.write_text("#!/bin/sh\nexec sleep 10\n")
+    command.chmod(0o755)
+    monkeypatch.setattr("ansible.module_utils.clusterkit_rabbitmq_queues._TIMEOUT", 0.1)
+    assert f"{H1}: {command} did not finish within" in settle()["msg"]
