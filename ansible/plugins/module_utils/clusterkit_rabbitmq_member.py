@@ -76,7 +76,7 @@ def remedy(options: Mapping[str, Any], name: str, node: str) -> str:
 
 def host_of(node: str) -> str:
     """Return the inventory host name of a RabbitMQ node: `h1` for `rabbit-demo@h1.demo.internal`."""
-    return node.partition("@")[2].partition(".")[0]
+    return node.partition("@")[2].rsplit(".", 2)[0]
 
 
 def wait_until(problems: Callable[[], Sequence[str]], timeout: float) -> Sequence[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -205,3 +206,17 @@ def test_describe_returns_versions_and_disabled_flags(run_module: Call, broker: 
     result = run_module("described")
     assert (result["version"], result["erlang"]) == ("4.0.5", "27.3.4.1")
     assert result["flags"] == ["stream_filtering"]
+
+
+@pytest.mark.parametrize(
+    ("name", "host"),
+    [
+        ("h1.demo.internal", "h1"),
+        ("mq.example.com.demo.internal", "mq.example.com"),
+        ("192.0.2.1.demo.internal", "192.0.2.1"),
+        ("localhost", "localhost"),
+    ],
+)
+def test_advice_names_the_inventory_host(name: str, host: str) -> None:
+    member = importlib.import_module("ansible.module_utils.clusterkit_rabbitmq_member")
+    assert member.host_of(f"rabbit-demo@{name}") == host
