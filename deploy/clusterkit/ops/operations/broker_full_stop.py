@@ -11,7 +11,7 @@ import time
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.ops.common.errors import ClusterUnhealthyError, PreflightError
+from clusterkit.ops.common.errors import ClusterUnhealthyError, DeployError, PreflightError
 from clusterkit.ops.config import addresses
 from clusterkit.ops.operations import definitions
 from clusterkit.ops.operations.extra_vars import for_brokers
@@ -130,6 +130,13 @@ def upgrade(
             raise InterruptedByUserError(
                 str(error),
                 next_step=f"clients are blocked until you finish with {cluster.make('broker-upgrade')}",
+            ) from error
+        except DeployError as error:
+            # The last playbook can fail before or after it unblocks clients.
+            blocked = "are still blocked" if run.state.stage == "exchange" else "may still be blocked"
+            raise DeployError(
+                f"{error}\nclients {blocked}; finish the upgrade with {cluster.make('broker-upgrade')}",
+                next_step=error.next_step,
             ) from error
         held = run.state.held
         away = round(time.time() - run.state.since, 1)

@@ -168,3 +168,17 @@ def test_force_accepts_only_the_reported_losses(
     result = forced()
     assert (result.messages, handed.names[-1]) == (1, "broker_open")
     assert BrokerUpgrade.load(cluster) is None
+
+
+@pytest.mark.usefixtures("handed", "holdings")
+@pytest.mark.parametrize(("stage", "blocked"), [("exchange", "are still"), ("open", "may still be")])
+def test_late_failure_says_that_clients_are_blocked(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, stage: str, blocked: str
+) -> None:
+    def fail(*_: object, **__: object) -> None:
+        raise DeployError("h2 is down", next_step="read the logs")
+
+    monkeypatch.setattr(broker_full_stop._Run, stage, fail)
+    with pytest.raises(DeployError, match=f"h2 is down\nclients {blocked} blocked") as caught:
+        broker_full_stop.upgrade(cluster, WANTED, QUIET, gate_timeout=9)
+    assert caught.value.next_step == "read the logs"
