@@ -165,7 +165,9 @@ class DeadLetter:
     @property
     def followers(self) -> list[str]:
         """The ids of the tasks that come after this task in its Celery chain."""
-        payload = _payload(self.message.body)
+        from clusterkit.runtime._store import rejections  # noqa: PLC0415 - imports Celery
+
+        payload = _payload(rejections.as_received(self.message).body)
         if isinstance(payload, list) and len(payload) == _BODY_PARTS and isinstance(payload[-1], dict):
             payload = payload[-1]
         return list(_followers(payload.get("chain"))) if isinstance(payload, dict) else []

@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 import pytest
+from kombu.compression import compress
 
 from clusterkit.ops.queues.transport import Message
 from clusterkit.runtime._config.x_death import DEATHS
@@ -147,3 +148,9 @@ def test_prefix_must_be_unique_and_an_exact_name_wins() -> None:
 def test_an_id_that_a_filter_excludes_is_not_reported_as_unknown() -> None:
     with pytest.raises(BadInputError, match="no dead letter '12' that matches the filters"):
         Selection(("12",), task="other").check([])
+
+
+def test_finds_the_followers_in_a_compressed_chain() -> None:
+    body, compression = compress(b'[[], {}, {"chain": [{"options": {"task_id": "next"}}]}]', "zlib")
+    assert dead_letter(body, compression=compression).followers == ["next"]
+    assert dead_letter(b"corrupt", compression=compression).followers == []
