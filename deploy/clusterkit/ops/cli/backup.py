@@ -73,7 +73,7 @@ def backup(
         f"{path}: {path.stat().st_size // 1000} kB, {len(made.schedule)} schedule entries. {_EXCLUDED}",
         markup=False,
     )
-    print_line("Store the file and its password on another machine.", markup=False)
+    print_line("Store the file and its password on another machine.")
 
 
 @locking
@@ -147,15 +147,15 @@ def restore(
 
 def _show(done: Restored, name: str) -> None:
     for what in done.definitions:
-        print_line(f"declared   {what}", markup=False)
+        print_line(f"declared   {what}")
     for what in done.not_restored:
         print_line(
             f"skipped    {what}: it is not in the inventory, so the next cluster-up would remove it",
             markup=False,
         )
     kept = f"; {len(done.kept)} already defined by the app" if done.kept else ""
-    print_line(f"schedule   {done.schedule} entries restored{kept}", markup=False)
-    print_line(f"restored   cluster {name}, {done.deployed.seconds:.0f} s. {_EXCLUDED}", markup=False)
+    print_line(f"schedule   {done.schedule} entries restored{kept}")
+    print_line(f"restored   cluster {name}, {done.deployed.seconds:.0f} s. {_EXCLUDED}")
 
 
 def _directory(cluster: str, name: str) -> Path:

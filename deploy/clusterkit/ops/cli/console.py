@@ -92,9 +92,9 @@ def report(error: ClusterkitError) -> int:
     return error.exit_code
 
 
-def print_line(line: object, *, markup: bool = True) -> None:
+def print_line(line: object, *, markup: bool = False) -> None:
     """Print ``line`` without highlighting or wrapping. ``markup`` enables Rich's style tags."""
-    stdout.print(line, markup=markup, highlight=False, soft_wrap=True)
+    stdout.print(line, markup=markup, emoji=False, highlight=False, soft_wrap=True)
 
 
 def print_warnings(*warnings: object) -> None:
@@ -131,7 +131,7 @@ def confirm_steps(steps: str, warning: str, *, yes: bool) -> None:
         BadInputError: if standard input is not a terminal. The message includes ``warning``.
         InterruptedByUserError: if the user answers no.
     """
-    stderr.print(steps, highlight=False, soft_wrap=True)
+    stderr.print(steps, markup=False, emoji=False, highlight=False, soft_wrap=True)
     if yes:
         return
     refusal = BadInputError(

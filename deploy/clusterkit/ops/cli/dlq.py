@@ -223,9 +223,9 @@ def replay_selected(loaded: Cluster, selection: Selection, *, to: str, force: bo
 
 def _show_replayed(done: Replayed, source: Source) -> None:
     for queue, number in sorted(done.queues.items()):
-        print_line(f"{number} replayed to queue {queue}", markup=False)
+        print_line(f"{number} replayed to queue {queue}")
     for why, number in done.left.items():
-        print_line(f"{number} skipped: {why}", markup=False)
+        print_line(f"{number} skipped: {why}")
     if done.succeeded:
         print_line(f"{done.succeeded} removed without a retry: already succeeded after a redelivery")
     if not (done.queues or done.left or done.succeeded):

@@ -52,15 +52,15 @@ def init(
         return
     for label, value in found.items():
         text = value if isinstance(value, str) else ", ".join(value) or "only the default queue"
-        print_line(f"{label:10}{text}", markup=False)
+        print_line(f"{label:10}{text}")
     for name, action in files.items():
-        print_line(f"{action:10}{name}", markup=False)
+        print_line(f"{action:10}{name}")
     # Not a make target: the app's repository does not have clusterkit's Makefile.
     program = (
         "clusterkit" if resources.INSTALLED else quote(str(Path(sys.executable).with_name("clusterkit")))
     )
     change = "" if root == Path.cwd() else f"cd {quote(str(directory))} && "
-    print_line(f"{'next':10}{change}{program} cluster up", markup=False)
+    print_line(f"{'next':10}{change}{program} cluster up")
 
 
 def schema() -> None:
@@ -82,4 +82,4 @@ def schema() -> None:
                 f"cannot write {path}: {error.strerror}",
                 next_step=f"run the command in your project; check that {CLUSTERS} exists and is writable",
             ) from None
-        print_line(path, markup=False)
+        print_line(path)

@@ -476,7 +476,7 @@ def destroy(cluster: ClusterName = DEFAULT_CLUSTER, yes: Yes = False) -> None:
     down.destroy(loaded, stderr)
     print_line(f"cluster {loaded.name} was destroyed")
     if had_vault:
-        print_line(f"commit the deletion of {keystore.path_of(loaded)}", markup=False)
+        print_line(f"commit the deletion of {keystore.path_of(loaded)}")
 
 
 @app.command()
@@ -588,7 +588,7 @@ def flower(
     else:
         for user, page in pages.items():
             password = f"  password {passwords[user]}" if passwords else ""
-            print_line(f"{page}  user {user}{password}", markup=False)
+            print_line(f"{page}  user {user}{password}")
         if not passwords:
             hint = loaded.make("flower", PASSWORDS="yes") if shared else f"under `flower` in {where}"
             print_line(f"passwords: {hint}")

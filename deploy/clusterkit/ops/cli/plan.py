@@ -42,6 +42,6 @@ def plan(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:
             stdout.print(table)
             verdict = f"{len(found.changes)} change(s) pending. To apply: {loaded.make('cluster-up')}"
         for line in (*(f"note: {note}" for note in found.notes), verdict):
-            print_line(line, markup=False)
+            print_line(line)
     if found.changes:
         raise typer.Exit(ChangesPendingError.exit_code)  # a result, so no error message

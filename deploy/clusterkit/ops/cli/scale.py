@@ -6,6 +6,7 @@ import math
 from typing import TYPE_CHECKING, Annotated
 
 import typer
+from rich.markup import escape
 
 from clusterkit.ops.cli.console import print_json, print_line, print_result, stderr, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, load, load_deployed
@@ -107,7 +108,7 @@ def _show_autoscaled(cluster: str, done: Scaled, *, dry_run: bool) -> None:
     }
     lines = {what: ", ".join(names) for what, names in hosts.items() if names} or {"hosts": "unchanged"}
     for what, text in {**lines, "why": done.why}.items():
-        print_line(f"{what:13} {text}", markup=False)
+        print_line(f"{what:13} {text}")
 
 
 def discover(
@@ -173,4 +174,4 @@ def tune(
         return
     again = loaded.make("cluster-up")
     hint = f"inventory updated; deploy it with {again}" if apply else f"save with APPLY=1, then {again}"
-    print_line(f"[green]next[/]      {hint}")
+    print_line(f"[green]next[/]      {escape(hint)}", markup=True)

@@ -51,6 +51,6 @@ def share(
         print_json({"cluster": loaded.name, "vault_file": str(path), "changed": changed})
         return
     outcome = "was written" if changed else "is up to date"
-    print_line(f"cluster {loaded.name} is shared: {path} {outcome}", markup=False)
+    print_line(f"cluster {loaded.name} is shared: {path} {outcome}")
     if source:
-        print_line(f"check that app_source ({loaded.app_source}) names the app in every clone", markup=False)
+        print_line(f"check that app_source ({loaded.app_source}) names the app in every clone")

@@ -33,7 +33,9 @@ def takeover(cluster: ClusterName = DEFAULT_CLUSTER, yes: Yes = False, as_json: 
         print_json(asdict(done))
         return
     how = "the interrupted takeover is complete" if done.resumed else f"the restart took {done.pause:.0f} s"
-    print_line(f"[green]done[/]      release {done.release} runs with a new CA and new passwords; {how}")
+    print_line(
+        f"[green]done[/]      release {done.release} runs with a new CA and new passwords; {how}", markup=True
+    )
     for name in done.producers:
         export = loaded.make("producer-export", NAME=name, OUT="...")
         print_line(f"next      {export}, then copy the files and restart the producer")

@@ -81,7 +81,7 @@ def move(
     if as_json:
         print_json(done.to_json())
     elif schedule_only:
-        print_line(f"[green]moved[/]     only {new.name} runs the schedule now")
+        print_line(f"[green]moved[/]     only {new.name} runs the schedule now", markup=True)
         print_line(f"next      point producers at {new.name}, then {old.make('cluster-move', TO=to)}")
     else:
         _show_moved(old, new, done)
@@ -105,5 +105,6 @@ def _show_moved(old: Cluster, new: Cluster, done: Moved) -> None:
     stdout.print(table)
     print_line(
         f"[green]moved[/]     these tasks, {done.dead_letters:,} dead letters, {done.failed_tasks:,} failed"
-        f" tasks, {done.results:,} results and the schedule to {new.name}; {old.name} is empty"
+        f" tasks, {done.results:,} results and the schedule to {new.name}; {old.name} is empty",
+        markup=True,
     )

@@ -332,6 +332,8 @@ def show_next(cluster: Cluster, status: str, console: Console) -> None:
     # Check the task list, not the app name: a user's app may also be called tasks.app:app.
     tasks = ClusterFile.load(cluster.state_dir / "client.json").tasks
     sample = {"TASK": _SAMPLE, "ARGS": "[30]"} if _SAMPLE in tasks else {"LIST": "yes"}
-    console.print(f"next      {cluster.make('submit', **sample)}", highlight=False, soft_wrap=True)
+    console.print(
+        f"next      {cluster.make('submit', **sample)}", markup=False, highlight=False, soft_wrap=True
+    )
     line = f"          {cluster.make('flower')}; {cluster.make(status)}"
-    console.print(line, highlight=False, soft_wrap=True)
+    console.print(line, markup=False, highlight=False, soft_wrap=True)

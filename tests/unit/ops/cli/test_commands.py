@@ -183,6 +183,12 @@ def test_release_prints_json(capsys: pytest.CaptureFixture[str]) -> None:
 # User input must be printed verbatim, although Rich treats brackets as markup.
 
 
+@pytest.mark.parametrize("path", ["cpu[old].jsonl", "dumps[/]cpu.jsonl", "cpu:new:1.jsonl"])
+def test_prints_paths_verbatim(path: str, capsys: pytest.CaptureFixture[str]) -> None:
+    console.print_line(f"wrote {path}")
+    assert capsys.readouterr().out == f"wrote {path}\n"
+
+
 def test_audit_shows_commands_verbatim_including_the_running_one(
     call: Call, inventory: Inventory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
