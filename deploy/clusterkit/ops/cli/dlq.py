@@ -26,7 +26,7 @@ from clusterkit.runtime._queues.dead_message import (
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.queues.dead_letters import Replayed, Survey
@@ -69,10 +69,11 @@ def list_dead_letters(
     from clusterkit.ops.queues import dead_letters
 
     loaded = load_deployed(cluster, containers=True)
-    found = dead_letters.read(loaded, Selection((), task, queue, reason), warn)
+    totals: list[int] = []
+    found = dead_letters.read(loaded, Selection((), task, queue, reason), warn, totals.append)
     shown = islice(found, limit or None)
     if as_json:
-        _print_list(shown, redact=redact)
+        _print_list((one for _, one in shown), totals.pop, redact=redact)
         return
     table, number, total = _table(), 0, 0
     for total, dead_letter in shown:  # noqa: B007 - used after the loop
@@ -111,15 +112,17 @@ def _row(dead_letter: DeadLetter, *, redact: bool) -> list[Text]:
     return [Text(readable(cell)) for cell in cells]
 
 
-def _print_list(found: Iterable[tuple[int, DeadLetter]], *, redact: bool) -> None:
+def _print_list(found: Iterable[DeadLetter], total: Callable[[], int], *, redact: bool) -> None:
     """Stream the dead letters as one JSON document, because they may not fit in memory."""
-    typer.echo('{"dead_letters": [', nl=False)
-    number, total = 0, 0
-    for total, dead_letter in found:  # noqa: B007 - used after the loop
-        typer.echo(",\n" if number else "\n", nl=False)
+    # Iterating connects to the broker. Print nothing before that, so that a failure leaves no partial JSON.
+    start, number = '{"dead_letters": [', 0
+    for dead_letter in found:
+        typer.echo(",\n" if number else f"{start}\n", nl=False)
         typer.echo(json.dumps(dead_letter.to_json(redact=redact)), nl=False)
         number += 1
-    typer.echo(f'\n], "shown": {number}, "total": {total}}}')
+    if not number:
+        typer.echo(start, nl=False)
+    typer.echo(f'\n], "shown": {number}, "total": {total()}}}')
 
 
 @commands.command()

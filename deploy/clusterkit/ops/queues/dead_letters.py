@@ -38,7 +38,7 @@ from clusterkit.runtime.errors import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
+    from collections.abc import Callable, Collection, Iterator
     from pathlib import Path
 
     from clusterkit.ops.inventory.model import Cluster
@@ -60,16 +60,19 @@ class Survey:
     """Reason -> number of matching messages that a replay would skip."""
 
 
-def read(cluster: Cluster, selection: Selection, warn: Report) -> Iterator[tuple[int, DeadLetter]]:
+def read(
+    cluster: Cluster, selection: Selection, warn: Report, on_total: Callable[[int], None] = lambda _: None
+) -> Iterator[tuple[int, DeadLetter]]:
     """Yield (queue length, dead letter) for each message that matches ``selection``, oldest first.
 
     Each dead letter includes the worker's reason for rejecting it, read from the result store. ``warn`` is
-    called if the result store is unreachable.
+    called if the result store is unreachable. ``on_total`` gets the queue length, even if nothing matches.
 
     Raises:
         BadInputError: another command is reading the dead-letter queue.
     """
     with connected(cluster) as connection, SoleReader(connection, selection.source.queue) as reader:
+        on_total(reader.ready)
         matching = filter(selection.matches, map(DeadLetter.of, reader.messages(reader.ready)))
         for dead in with_reasons(_file(cluster), matching, warn):
             yield reader.ready, dead

@@ -138,14 +138,10 @@ def dead_letter(**headers: Any) -> DeadLetter:
 
 @pytest.mark.parametrize("number", [0, 1, 3])
 def test_dlq_list_streams_one_json_document(number: int, capsys: pytest.CaptureFixture[str]) -> None:
-    dlq._print_list(((7, dead_letter()) for _ in range(number)), redact=True)
+    dlq._print_list((dead_letter() for _ in range(number)), lambda: 7, redact=True)
     printed = capsys.readouterr().out
     found = json.loads(printed)
-    assert (len(found["dead_letters"]), found["shown"], found["total"]) == (
-        number,
-        number,
-        7 if number else 0,
-    )
+    assert (len(found["dead_letters"]), found["shown"], found["total"]) == (number, number, 7)
     assert "Ann" not in printed
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import re
 import signal
 from collections.abc import Callable, Iterator
@@ -10,9 +11,11 @@ from datetime import UTC, datetime
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Self
+from unittest.mock import Mock
 
 import pytest
 
+from clusterkit.ops.cli import dlq
 from clusterkit.ops.inventory.model import Cluster
 from clusterkit.ops.queues import dead_letters, files
 from clusterkit.ops.queues.dead_letters import Replayed, Survey
@@ -205,3 +208,22 @@ def test_replay_refuses_an_internal_destination(to: str, cluster: Cluster, dead:
     dead.queued = [dead_letter(1)]
     with pytest.raises(BadInputError, match="it is internal"):
         replay(cluster, to=to)
+
+
+def test_json_list_reports_the_total_when_nothing_matches(
+    cluster: Cluster, dead: DeadLetters, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(dlq, "load_deployed", Mock(return_value=cluster))
+    dead.queued = [dead_letter(1), dead_letter(2)]
+    dlq.list_dead_letters(task="shop.other", as_json=True)
+    assert json.loads(capsys.readouterr().out) == {"dead_letters": [], "shown": 0, "total": 2}
+
+
+def test_json_list_prints_nothing_when_the_broker_is_unreachable(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(dlq, "load_deployed", Mock(return_value=cluster))
+    monkeypatch.setattr(dead_letters, "connected", Mock(side_effect=ClusterUnreachableError("down")))
+    with pytest.raises(ClusterUnreachableError):
+        dlq.list_dead_letters(as_json=True)
+    assert capsys.readouterr().out == ""
