@@ -21,7 +21,7 @@ from clusterkit.ops.queues.transport import (
     connected,
     interruptible,
 )
-from clusterkit.runtime._config.x_death import DEAD_LETTERS
+from clusterkit.runtime._config.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError
 
 if TYPE_CHECKING:
@@ -130,6 +130,7 @@ def load(cluster: Cluster, path: Path, queue: str, report: Report, *, force: boo
     queue = queue or summary.queue
     if queue != summary.queue:  # dropped dead letters and failed tasks may return to their own queue
         check_destination(cluster, queue)
+    is_dead = queue in {DEAD_LETTERS, NOTIFICATIONS}
     with connected(cluster) as connection:
         publisher = Publisher(connection, cluster)
         check_queue(connection, queue)
@@ -149,7 +150,7 @@ def load(cluster: Cluster, path: Path, queue: str, report: Report, *, force: boo
                         f" into queue {queue}",
                         next_step="run the same command to resume",
                     )
-                publisher.publish(message if queue == DEAD_LETTERS else message.without_deaths(), queue)
+                publisher.publish(message if is_dead else message.without_deaths(), queue)
                 progress.keep(number)
                 report(f"{number} of {summary.messages} messages")
     return Loaded(queue, summary.messages - before, before, summary.complete)

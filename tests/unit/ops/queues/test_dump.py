@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import MagicMock
 
 import pytest
 
 from clusterkit.ops.queues import dump, files
 from clusterkit.ops.queues.dump import _Progress
 from clusterkit.ops.queues.transport import Message
+from clusterkit.runtime._config.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime.errors import BadInputError, NoClusterError
 from tests.unit.ops.conftest import Inventory
 
@@ -64,3 +66,18 @@ def test_rejects_a_truncated_file_before_connecting(file: Path, inventory: Inven
 def test_rejects_an_internal_queue_that_the_file_did_not_come_from(file: Path, inventory: Inventory) -> None:
     with pytest.raises(BadInputError, match="it is internal"):
         dump.load(inventory.load(), file, "celery.failed", print)
+
+
+@pytest.mark.parametrize(("queue", "kept"), [(DEAD_LETTERS, True), (NOTIFICATIONS, True), ("cpu", False)])
+def test_keeps_x_death_only_for_dead_letters_and_notifications(
+    queue: str, kept: bool, inventory: Inventory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    publisher = MagicMock()
+    monkeypatch.setattr(dump, "connected", MagicMock())
+    monkeypatch.setattr(dump, "check_queue", lambda *_: None)
+    monkeypatch.setattr(dump, "Publisher", lambda *_: publisher)
+    with files.Writer(tmp_path / "dump", "lab", queue) as writer:
+        writer.add(Message(b"", {}, {"x-death": [{"queue": "cpu"}]}))
+    dump.load(inventory.load(), tmp_path / "dump", "", print)
+    message, _ = publisher.publish.call_args.args
+    assert ("x-death" in message.headers) == kept
