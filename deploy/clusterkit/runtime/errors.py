@@ -28,7 +28,7 @@ __all__ = [
 
 #: False where only the library is installed, such as on a web server or a worker host.
 IN_CHECKOUT = (Path(__file__).parent.parent / "ops").is_dir()
-_MAKE = re.compile(r"\bmake ((?:cluster|producer|broker|dlq)-[a-z-]+)((?: [A-Z]+=[\w./-]+)*)")
+_MAKE = re.compile(r"\bmake ((?:cluster|producer|broker|dlq|failed)-[a-z-]+)((?: [A-Z]+=[\w./-]+)*)")
 _OPTIONS = {"CLUSTER=": "--cluster ", "TASK=": "--task ", "NAME=": ""}
 
 

@@ -79,6 +79,7 @@ def test_client_still_exports_the_script_helpers(name: str) -> None:
         ("make cluster-status shows alarms", "clusterkit cluster status shows alarms"),
         ("make cluster-logs CLUSTER=lab TASK=a-1; b", "clusterkit cluster logs --cluster lab --task a-1; b"),
         ("make producer-export NAME=web, and copy", "clusterkit producer export web, and copy"),
+        ("run make failed-list", "run clusterkit failed list"),
     ],
 )
 def test_errors_advise_make_only_in_a_checkout(
