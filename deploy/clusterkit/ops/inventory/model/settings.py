@@ -82,7 +82,8 @@ class Settings(Model):
 
     writable: Directories = ()
     """Directories that all worker nodes may write to, such as `/srv/reports`. Missing directories are
-    created; existing ones keep their owner and mode. With systemd, other paths are read-only."""
+    created; existing ones keep their owner and mode. With systemd, most other paths are read-only; each
+    node has a private, writable `/tmp` and `/var/tmp`."""
 
     hooks: Annotated[Hooks, BeforeValidator(none_as_empty)] = Field(default={}, validate_default=True)
     """Commands to run with each release, such as a database migration."""
