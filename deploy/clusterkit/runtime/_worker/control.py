@@ -23,7 +23,7 @@ logger = get_logger(__name__)
 
 #: Seconds to wait before reconnecting for control commands.
 _RECONNECT_DELAY = 1.0
-#: Frequent commands that concern no task, so batches can go on. Flower sends the first every 5 s.
+#: Frequent commands that concern no task, so batches can go on. Stock Flower sends the first every 5 s.
 _STATELESS = ("enable_events", "ping")
 
 
