@@ -6,7 +6,6 @@ Unlike a task delegated to localhost, this action never uses `become`, so it nee
 
 from __future__ import annotations
 
-import contextlib
 import subprocess
 from typing import Any
 
@@ -14,10 +13,8 @@ from ansible.errors import AnsibleConnectionFailure
 
 from ansible.plugins.action import ActionBase
 
-# Seconds between checks of the services. Each check runs a module, which competes with them for CPU.
-_CHECK_INTERVAL = 10.0
-# Seconds before the first check. By then most services are ready, or have exited if they cannot start.
-_FIRST_CHECK_DELAY = 7.0
+# Seconds between checks that the services are still running.
+_CHECK_INTERVAL = 4.0
 
 
 class ActionModule(ActionBase):
@@ -30,12 +27,12 @@ class ActionModule(ActionBase):
     def run(self, tmp: Any = None, task_vars: dict[str, Any] | None = None) -> dict[str, Any]:
         """Return a failed result if the new services do not become ready. Changes nothing on the host."""
         result: dict[str, Any] = super().run(tmp, task_vars)
-        failure, services = self._wait(task_vars)
+        failure, services = self._wait()
         if failure:
             result.update(failed=True, msg=failure, service=next(iter(services), ""))
         return {**result, "changed": False}
 
-    def _wait(self, task_vars: dict[str, Any] | None) -> tuple[str, list[str]]:
+    def _wait(self) -> tuple[str, list[str]]:
         """Return the failure message (empty on success) and the names of the failed services."""
         with subprocess.Popen(
             [str(word) for word in self._task.args["argv"]],
@@ -44,13 +41,11 @@ class ActionModule(ActionBase):
             stderr=subprocess.PIPE,
             text=True,
         ) as command:
-            pause = _FIRST_CHECK_DELAY
             while True:
                 try:
-                    output, errors = command.communicate(timeout=pause)
+                    output, errors = command.communicate(timeout=_CHECK_INTERVAL)
                 except subprocess.TimeoutExpired:
-                    pause = _CHECK_INTERVAL
-                    if exited := self._exited(task_vars):
+                    if exited := self._exited():
                         command.kill()
                         return (
                             f"{', '.join(exited)} exited during start-up; no running node was stopped",
@@ -60,13 +55,13 @@ class ActionModule(ActionBase):
                     failure = errors.strip() or f"exit status {command.returncode}"
                     return (failure if command.returncode else ""), output.split()
 
-    def _exited(self, task_vars: dict[str, Any] | None) -> list[str]:
-        """Return the services whose main process has exited or changed. Ignores connection failures."""
-        found: dict[str, Any] = {}
-        with contextlib.suppress(AnsibleConnectionFailure):
-            arguments = {name: self._task.args[name] for name in ("backend", "home")}
-            found = self._execute_module("service_control", module_args=arguments, task_vars=task_vars)
-        current = {service["name"]: service["pid"] for service in found.get("services", ())}
-        return [
-            name for name, pid in self._task.args["pids"].items() if not pid or current.get(name, pid) != pid
-        ]
+    def _exited(self) -> list[str]:
+        """Return the services whose main process has exited. Ignores connection failures."""
+        pids = {name: str(int(pid)) for name, pid in self._task.args["pids"].items()}
+        # Not a module, which would compete with the starting services for CPU.
+        script = f"for pid in {' '.join(pids.values())}; do test -d /proc/$pid || echo $pid; done"
+        try:
+            gone = self._low_level_execute_command(script)["stdout"].split()
+        except AnsibleConnectionFailure:
+            return []
+        return [name for name, pid in pids.items() if pid in gone]

@@ -19,8 +19,6 @@
     - name: Wait until the new nodes are ready
       service_handover:
         argv: "{{ worker_handover_command + [inventory_hostname, __worker_unverified | to_json, __worker_queues | to_json] }}"
-        backend: "{{ service_backend }}"
-        home: "{{ service_home }}"
         pids: "{{ service_result.pids }}"
       when: __worker_unverified | length > 0 and __worker_replacing and not ansible_check_mode
   rescue:
