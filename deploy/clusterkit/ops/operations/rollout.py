@@ -220,7 +220,11 @@ def _roll(cluster: Cluster, console: Console, options: RolloutOptions, action: _
             ready.app_variables.save()
             record.complete()
             progress.start(session.PROBE)
-            checked = tuple(nodes) or _health_check(cluster, progress)
+            if not nodes:
+                _health_check(cluster, progress)
+        if cluster.hooks.after_release:  # old nodes may have exited meanwhile
+            nodes.clear()
+        checked = tuple(nodes) or _node_status(cluster)  # only for the report, so it must not fail the hooks
         return RolloutResult(ready.built.id, before.id if before else "", order, progress.seconds, checked)
 
 
@@ -322,8 +326,8 @@ def _early_health_check(cluster: Cluster, progress: Progress) -> Iterator[list[N
     nodes: list[NodeStatus] = []
 
     def check() -> None:
-        # After an error, the caller checks again.
-        nodes.extend(_health_check(cluster, progress, _EARLY_DEADLINE))
+        _health_check(cluster, progress, _EARLY_DEADLINE)  # after an error, the caller checks again
+        nodes.extend(_node_status(cluster))
 
     with ThreadPoolExecutor(1) as pool:
         progress.on_phase[_LAST_PLAY] = functools.partial(pool.submit, contextvars.copy_context().run, check)
@@ -333,18 +337,15 @@ def _early_health_check(cluster: Cluster, progress: Progress) -> Iterator[list[N
             progress.on_phase.clear()
 
 
-def _health_check(
-    cluster: Cluster, progress: Progress, deadline: float = session.PROBE_DEADLINE
-) -> tuple[NodeStatus, ...]:
+def _health_check(cluster: Cluster, progress: Progress, deadline: float = session.PROBE_DEADLINE) -> None:
     """Send a test task (probe) to each worker node through each of the node's empty queues.
 
-    Other queues are skipped, because a probe could wait behind their backlog for hours. Return the status of
-    the nodes.
+    Other queues are skipped, because a probe could wait behind their backlog for hours.
 
     Raises:
         ClusterUnhealthyError: a worker node did not respond.
     """
-    from clusterkit.ops.remote import metrics, probes, status  # noqa: PLC0415 - see `session`
+    from clusterkit.ops.remote import metrics, probes  # noqa: PLC0415 - see `session`
 
     with session.monitor(cluster) as broker:
         busy = {queue.name for queue in broker.queues().values() if queue.ready or queue.unacknowledged}
@@ -358,7 +359,12 @@ def _health_check(
             next_step=f"check {cluster.make('cluster-status')} and {cluster.make('cluster-logs')}, or run"
             f" {cluster.make('cluster-rollback')}",
         )
-    return status.nodes(cluster, app)
+
+
+def _node_status(cluster: Cluster) -> tuple[NodeStatus, ...]:
+    from clusterkit.ops.remote import status  # noqa: PLC0415 - see `session`
+
+    return status.nodes(cluster, session.operator_app(cluster))
 
 
 def _canary_failed(

@@ -165,7 +165,8 @@ def test_health_check_skips_busy_queues_and_reports_unresponsive_nodes(
 def test_early_health_check_counts_only_if_it_passes_in_the_last_play(
     monkeypatch: pytest.MonkeyPatch, last_play: int, divisor: int, passed: bool
 ) -> None:
-    monkeypatch.setattr(rollout, "_health_check", lambda *_: [1 / divisor])
+    monkeypatch.setattr(rollout, "_health_check", lambda *_: 1 / divisor)
+    monkeypatch.setattr(rollout, "_node_status", lambda _: ["cpu@h1"])
     progress = Progress("", [], Console(quiet=True))
     with rollout._early_health_check(CLUSTER, progress) as nodes:
         progress.start(playbook.phases(CLUSTER, "rollout")[last_play])
