@@ -207,6 +207,10 @@ cores:
   description: Processor cores that worker nodes may use, as in M(host_resources).
   type: int
   returned: always
+ca:
+  description: The CA certificates of the cluster in O(home), as PEM; empty if there are none.
+  type: str
+  returned: success
 control_address:
   description: Address of the machine that runs Ansible as this host sees it; empty without SSH.
   type: str
@@ -690,6 +694,8 @@ def main() -> None:
     }
     if problems:
         module.fail_json(msg=format_problems(problems), **result)
+    ca = Path(home, "ca.pem")
+    result["ca"] = ca.read_text(errors="replace") if ca.exists() else ""
     module.exit_json(changed=False, packages=missing, programs=programs, **result)
 
 

@@ -4,5 +4,8 @@
   hosts: all
   gather_facts: false
   tasks:
-    - name: Identify the host's cluster
-      ansible.builtin.import_tasks: tasks/identity.yml
+    # Raw, because a blank host may have no Python. For `sleep`, see status.yml.
+    - name: Read the host's CA certificate
+      ansible.builtin.raw: if test -e {{ cluster.home | quote }}/ca.pem; then cat {{ cluster.home | quote }}/ca.pem; fi && sleep 0
+      changed_when: false
+      when: cluster.tls

@@ -20,6 +20,3 @@
       preflight_firewall: "{{ cluster.tls and cluster.firewall }}"
       preflight_stop_command: "{{ cluster_stop_command }}"
       preflight_destroy_command: make cluster-destroy CLUSTER={cluster}
-  tasks:
-    - name: Identify the host's cluster
-      ansible.builtin.import_tasks: tasks/identity.yml
