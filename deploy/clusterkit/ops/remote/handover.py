@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 DEADLINE: Final = 120.0
 _REPLY_TIMEOUT: Final = 2.0
 #: Seconds between two checks. RabbitMQ logs each check of a control queue that does not exist yet.
-_POLL_INTERVAL: Final = 0.1
+_POLL_INTERVAL: Final = 0.25
 #: Probe tasks per idle node and check; the broker spreads them round-robin over a queue's consumers.
 _PROBES: Final = 4
 _IDLE: Final = "consumes its queues, but has not started a task"
