@@ -188,7 +188,10 @@ def runtime_wheel(root: Path) -> Path:
 
 
 def _built_before(known: Path, targets: Collection[Target]) -> Release | None:
-    """Return the release that the cache file ``known`` names, or None if it is missing or outdated."""
+    """Return the release that the cache file ``known`` names, if the release can be reused.
+
+    Return None if a local dependency has changed, or if an archive for one of the ``targets`` is missing.
+    """
     if not known.exists():
         return None
     recorded = json.loads(known.read_text())

@@ -30,7 +30,7 @@ class Variant:
     celery: bool = False
 
     def at_once(self, cores: int, wanted: int | None = None) -> int:
-        """Return this system's concurrency: `wanted` if given, else a default for `cores` CPU cores."""
+        """Return how many calls the compared tool runs at once: `wanted`, or its default on `cores` CPUs."""
         if self.kind == "one at a time":
             return 1
         return wanted or AUTO_CONCURRENCY[self.pool].on(cores)

@@ -47,7 +47,7 @@ class Service:
 
     @property
     def name(self) -> str:
-        """The program name without the suffix, such as `.b`, that tells old and new workers apart."""
+        """The service's name without its instance suffix: `worker-cpu` for `worker-cpu.b`."""
         return self.program.partition(".")[0]
 
     @property

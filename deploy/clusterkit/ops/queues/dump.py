@@ -206,8 +206,8 @@ class _Progress:
             saved, confirmed = None, 0
         if saved != self._identity:
             raise BadInputError(
-                f"cannot load {self._file}: its progress file is from a load into another cluster or queue,"
-                " belongs to a different dump, or is damaged",
+                f"cannot load {self._file}: an earlier load saved its position in {self.path}, but that file"
+                " is damaged, or is for a different dump, or for another cluster or queue",
                 next_step="to resume the earlier load, use the same cluster and queue as before;"
                 f" to start again from the first message, delete {self.path}",
             )

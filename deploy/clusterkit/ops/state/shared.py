@@ -252,8 +252,8 @@ def _check_view(quorum: Quorum, view: View) -> None:
     # If the hosts that replied are blank, the only copy may be on a host that did not.
     if not quorum.suffices(view.locked, newest) or (view.problems and not newest):
         raise PreflightError(
-            f"nothing was changed; cannot lock cluster {name!r} against concurrent changes, because too few"
-            f" of the hosts that keep the lock ({voters}) are usable:",
+            f"cannot lock cluster {name!r}, so nothing was changed. The lock is stored on {voters},"
+            " and too many of those hosts failed:",
             view.reasons(),
             next_step="fix the listed hosts: each needs SSH access with a key, passwordless sudo and"
             f" Python 3.11 or later. If these hosts are gone for good, see {RECOVERY}",

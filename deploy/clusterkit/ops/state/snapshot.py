@@ -68,7 +68,7 @@ class Snapshot(Model):
                 valid = False
             if not valid:
                 raise ValueError(
-                    f"the file {name!r} is malformed, has unsafe text, or is not a deployment state file"
+                    f"the file {name!r} is not a deployment state file, or has invalid content"
                 )
         return self
 

@@ -105,10 +105,9 @@ class Consumer(celery.worker.consumer.Consumer):
         return self.connection
 
     def loop_args(self) -> Any:
-        """Return the arguments for Celery's event loop.
+        """Return the arguments for Celery's event loop, and record which timers exist before it starts.
 
-        Celery calls this just before the loop starts, so also note which timers exist at that point. Those
-        timers must not be cancelled when the broker connection closes.
+        Those timers must not be cancelled when the broker connection closes.
         """
         self._lasting_timers = self._timers()
         return super().loop_args()

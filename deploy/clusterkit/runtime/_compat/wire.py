@@ -266,7 +266,7 @@ class Delivery:
         return message
 
     def replace_with(self, message: Message) -> None:
-        """Track ``message``, the parsed form of this delivery, as the message that awaits acknowledgement."""
+        """Replace this raw delivery with its parsed ``message`` among the unacknowledged messages."""
         if self.channel is self.splitter.acks._channel:
             self.splitter.acks.track(message)
 
