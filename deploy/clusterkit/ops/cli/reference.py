@@ -287,7 +287,7 @@ def _default(model: type[BaseModel], name: str) -> str:
     field = model.model_fields[name]
     if field.is_required():
         return "" if field.annotation is Ports else "required"  # the loader fills in the ports
-    return "" if field.default in (None, (), {}) else f"`{field.default}`"
+    return "" if field.default in (None, "", (), {}) else f"`{field.default}`"
 
 
 def _one_line(text: str | None) -> str:
