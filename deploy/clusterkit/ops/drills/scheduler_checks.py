@@ -41,7 +41,7 @@ class ScheduleCheck:
 
     @property
     def well(self) -> bool:
-        """Whether a standby took over during the outage, and no task was sent twice."""
+        """Whether a standby took over during the outage, and no more tasks ran than were due."""
         return self.longest_gap < OUTAGE and not self.twice
 
     def __str__(self) -> str:
