@@ -67,9 +67,7 @@ class Snapshot(Model):
             except (ValueError, LookupError, TypeError, AttributeError, yaml.YAMLError):
                 valid = False
             if not valid:
-                raise ValueError(
-                    f"the file {name!r} is not a deployment state file, or has invalid content"
-                )
+                raise ValueError(f"the file {name!r} is not a deployment state file, or has invalid content")
         return self
 
     def releases(self) -> list[str]:
