@@ -312,7 +312,7 @@ class Dispatcher:
                 self._pipeline.close()
                 self._pipeline = None
             if not isinstance(error, PublishTimeoutError):
-                failed += [task_id for task_id, chunk in self._sent.items() if chunk in args]
+                failed += [task_id for task_id, chunk in list(self._sent.items()) if chunk in args]
             for chunk in [self._sent.pop(task_id, None) for task_id in failed]:
                 if chunk is not None:
                     chunk.fail(error)
