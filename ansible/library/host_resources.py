@@ -122,7 +122,8 @@ def _pss(path: Path) -> int:
 
 def _fields(path: Path) -> list[str]:
     """Return the fields of /proc/PID/stat that follow the process name."""
-    return read_text(path).rpartition(")")[2].split()
+    text: str = read_text(path)
+    return text.rpartition(")")[2].split()
 
 
 def sample_usage(root: Path, seconds: float, processes: dict[str, int]) -> dict[str, Any]:
