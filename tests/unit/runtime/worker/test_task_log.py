@@ -87,6 +87,8 @@ class Log:
         )  # as Celery configures it
         monkeypatch.setattr(trace.logger, "propagate", False)
         monkeypatch.setattr(trace.logger, "level", logging.INFO)
+        # An earlier test in the same second may have cached its own handler.
+        monkeypatch.setattr(task_log.succeeded, "_second_and_pid", (0, 0))
 
     def lines(self, number: int) -> list[str]:
         """Log ``number`` task successes, and return the lines."""
