@@ -1,0 +1,72 @@
+"""The examples that are exported with an external node: Docker, Compose, Kamal, systemd and Kubernetes."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import jinja2
+
+from clusterkit.ops.config import topology, urls
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from clusterkit.ops.inventory.model import Cluster, WorkerNode
+
+#: The examples' CPU limit, from which `concurrency: auto` follows.
+_CORES: Final = 2
+#: Seconds. Kubernetes' default.
+_SCHEDULER_GRACE_PERIOD: Final = 30
+_KEDA: Final = "kubernetes/keda.yaml.j2"
+
+
+def texts(
+    cluster: Cluster,
+    node: WorkerNode | None,
+    files: Mapping[str, str],
+    wheel: str,
+    scaler: tuple[str, str] | None,
+) -> dict[str, str]:
+    """Return the examples for ``node`` (None for the scheduler), by path relative to the export's directory.
+
+    ``files`` has the export's other text files by name, ``wheel`` is the file name of the runtime's wheel,
+    and ``scaler`` is KEDA's user name and password. Only `cloud-init.yaml` and `secret.yaml` contain secrets.
+    """
+    settings = json.loads(files["node.json"])
+    mounted = {name: text for name, text in sorted(files.items()) if name != "worker.env"}
+    values = {
+        # Kubernetes allows at most 63 lower-case letters, digits and dashes; KEDA adds a prefix of 9.
+        "name": f"{cluster.name}-{settings['name']}".replace("_", "-")[-54:].strip("-"),
+        "node": node,
+        "wheel": wheel,
+        "extras": ",".join(sorted(set(settings["requires"].values()))),
+        "secrets": settings["secrets"],
+        "grace": cluster.stop_timeout_of(node) if node else _SCHEDULER_GRACE_PERIOD,
+        "cores": _CORES,
+        "variables": files["worker.env"],
+        "mounted": mounted,
+        "digest": hashlib.sha256(json.dumps(mounted).encode()).hexdigest(),
+        "scaler": scaler,
+        "brokers": [url.rstrip("/") for url in urls.brokers(cluster)],
+        "vhost": topology.VHOST,
+    }
+    templates = jinja2.Environment(  # noqa: S701 - not HTML
+        loader=jinja2.FileSystemLoader(Path(__file__).with_name("worker_templates")),
+        undefined=jinja2.StrictUndefined,
+        trim_blocks=True,
+        keep_trailing_newline=True,
+    )
+    templates.filters["regex"] = re.escape
+    return {
+        # A build receives nothing but the wheel, so no COPY can put a secret into the image.
+        ".dockerignore": f"*\n!{wheel}\n",
+        **{
+            f"examples/{name.removesuffix('.j2')}": templates.get_template(name).render(values)
+            for name in templates.list_templates(["j2"])
+            if scaler or name != _KEDA
+        },
+    }
