@@ -94,6 +94,7 @@ nav:
           - howto/upgrade.md
       - Monitor and repair:
           - troubleshooting.md
+          - howto/pages.md
           - howto/failed-tasks.md
           - howto/dead-letters.md
           - howto/doctor.md

@@ -2,39 +2,24 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
-import os
-import shutil
-import subprocess
+import json
 import uuid
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
+import browser
 import httpx
-import psutil
 import pytest
 from celery import Celery
 from harness import WAIT_TIMEOUT, LocalCluster, eventually
 from playwright.sync_api import Error as PlaywrightError
-from playwright.sync_api import Page, sync_playwright
-from ports import free_ports
+from playwright.sync_api import Page
 
 from clusterkit.ops.state import secrets
 from clusterkit.runtime._builtin.drill import DRILL
 from clusterkit.runtime._builtin.probe import PROBE
 from clusterkit.runtime._config.node_name import logical
-
-#: These flags stop Chromium's start-up network requests, which may be blocked.
-QUIET = [
-    "--no-sandbox",
-    "--disable-gpu",
-    "--disable-background-networking",
-    "--disable-component-update",
-    "--disable-sync",
-    "--no-first-run",
-]
 
 
 @pytest.fixture(scope="module")
@@ -45,21 +30,16 @@ def login(cluster: LocalCluster) -> tuple[str, str, str]:
 
 @pytest.fixture(scope="module")
 def page(login: tuple[str, str, str]) -> Iterator[Page]:
-    chromium = shutil.which("chromium")
-    if not chromium:
-        reason = "chromium is not installed: apt-get install chromium"
-        pytest.fail(reason) if os.environ.get("CI") else pytest.skip(reason)
-    url, user, password = login
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=chromium, args=QUIET)
-        context = browser.new_context(
-            base_url=url,
-            http_credentials={"username": user, "password": password},
-            viewport={"width": 1280, "height": 800},
-        )
-        context.set_default_timeout(WAIT_TIMEOUT * 1_000)
-        yield context.new_page()
-        browser.close()
+    with browser.opened(*login) as tab:
+        yield tab
+
+
+@pytest.fixture(scope="module")
+def viewer(
+    cluster: LocalCluster, login: tuple[str, str, str], tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[httpx.Client]:
+    with browser.viewer(cluster, login, tmp_path_factory.mktemp("viewer")) as web:
+        yield web
 
 
 @pytest.mark.core
@@ -216,10 +196,18 @@ def test_failures_page_shows_an_escaped_traceback_and_retries_the_task(
     page.get_by_text("raise RuntimeError(message)").wait_for()
     assert not page.locator("#injected").count()
     assert page.request.post("/failures", form={"id": result.id}).status == 403, "no XSRF token"
+    browser.check_layout(page, "failures")
     page.get_by_role("button", name="Retry").click()
+    browser.confirm(page, "Retry")
     page.get_by_text("The task was sent again.").wait_for()
     eventually(lambda: app.AsyncResult(result.id).date_done not in {None, first}, what="it has run again")
     search(page, cluster, mark, 1)
+    (entry,) = (
+        one
+        for one in json.loads(cluster.make("cluster-audit", "JSON=1").stdout)
+        if result.id in one["command"]
+    )
+    assert (entry["who"].split()[:3], entry["outcome"]) == (["admin", "via", "Flower"], "ok")
 
 
 def test_failures_page_shows_a_dead_letter_without_its_hidden_arguments(
@@ -237,34 +225,16 @@ def test_failures_page_shows_a_dead_letter_without_its_hidden_arguments(
 
 
 def test_read_only_flower_under_a_prefix_lists_failures_but_refuses_a_retry(
-    cluster: LocalCluster, app: Celery, login: tuple[str, str, str], tmp_path: Path
+    viewer: httpx.Client, app: Celery
 ) -> None:
-    (port,), folder, options = free_ports(1), cluster.home / "flower", tmp_path / "viewer.py"
-    changes = f"port = {port}\nread_only = True\nurl_prefix = 'view'\npersistent = False\n"
-    admin = f"{login[0]}/failures", ":".join(login[1:])
-    shared = (folder / "flower.py").read_text().partition("failure_page.install(")[0]
-    options.write_text(f"{shared}{changes}failure_page.install(admin={admin})\n")
-    deployed = psutil.Process(cluster.pid_of("flower"))
-    command = [f"--conf={options}" if word.startswith("--conf=") else word for word in deployed.cmdline()]
     result = app.send_task(DRILL, ["flower", 0, 0, "memory_error"])
-    with (
-        subprocess.Popen(command, env=deployed.environ()) as flower,
-        httpx.Client(base_url=f"http://127.0.0.1:{port}", auth=login[1:], timeout=60, trust_env=False) as web,
-    ):
-
-        def listing() -> str:
-            with contextlib.suppress(httpx.ConnectError):
-                return web.get("/view/failures").text
-            return ""
-
-        try:
-            eventually(lambda: result.id in listing(), what="the page lists the failure", every=0.5)
-            assert 'href="/view/failures?' in listing()
-            assert "Retry</button>" not in listing()
-            refused = web.post("/view/failures", data={"id": result.id, "_xsrf": web.cookies["_xsrf"]})
-            assert (refused.status_code, "can retry tasks" in refused.text) == (403, True)
-        finally:
-            flower.terminate()
+    eventually(lambda: result.id in viewer.get("failures").text, what="the page lists the failure", every=0.5)
+    listing = viewer.get("failures").text
+    assert 'href="/view/failures?' in listing
+    assert "Retry</button>" not in listing
+    assert 'href="/view/kit/kit.css?' in listing
+    assert ".kit-table" in viewer.get("kit/kit.css").text
+    browser.assert_refused(viewer, "failures", id=result.id)
 
 
 def opens(page: Page, path: str) -> bool:

@@ -28,7 +28,7 @@ ENVIRONMENTS = {
             " ._deploy.manifest .services.scheduler .services.deadletter_notifier .outbox.relay"
         ),
     ),
-    "monitor": (helpers._PACKAGES, "flower.command .app .services.exporter .services.failure_page"),
+    "monitor": (helpers._PACKAGES, "flower.command .app .services.exporter .services.flower"),
 }
 #: Packages that those modules import only if they are installed, and why a service does not need them.
 OPTIONAL = {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from typing import Annotated
 
 import typer
@@ -63,18 +64,23 @@ def audit(
 ) -> None:
     """Show who changed the cluster, when, and with what result.
 
-    Lists the commands of all operators, oldest first. The audit log survives `cluster destroy`.
+    Lists the commands of all operators and the actions on Flower's pages, oldest first. The audit log
+    survives `cluster destroy`.
 
     \b
     Examples:
       clusterkit cluster audit --cluster lab
       clusterkit cluster audit --lines 500 --json | jq '.[] | select(.outcome != "ok")'
     """
+    from clusterkit.ops.remote import session
     from clusterkit.ops.state import audit as record
     from clusterkit.ops.state import lock
 
     loaded = load(cluster, containers=True)
-    found = record.entries(loaded, lines)
+    if problem := session.merge_page_actions(loaded):
+        typer.echo(f"recent actions on Flower's pages may be missing: {problem}", err=True)
+    # An action on a page reaches the log after later commands.
+    found = sorted(record.entries(loaded, 0), key=lambda one: datetime.fromisoformat(one.since))[-lines:]
     running = lock.holder(loaded)
     if running:
         found.append(running)

@@ -99,9 +99,9 @@ _ROLES: Final = (
     ),
     ResultAcl(
         "retry",
-        "Deletes the failure of a task that the administrator's Flower retries; cannot store a result",
+        "Carries out and records the actions on the administrator's pages in Flower; cannot store a result",
         f"{_CONNECTION} (~{_RESULTS} +get +del) (~{store_keys.SETTLED}* +set)"
-        f" (~{_RESULTS} ~{store_keys.SETTLED}* +eval)",
+        f" (~{_RESULTS} ~{store_keys.SETTLED}* +eval) (~{store_keys.AUDIT} +rpush)",
         _FIND_MASTER,
     ),
     ResultAcl(

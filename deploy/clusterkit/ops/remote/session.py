@@ -16,8 +16,9 @@ from typing import TYPE_CHECKING, Any
 from clusterkit.ops.config import cluster_files, urls
 from clusterkit.ops.remote import playbook
 from clusterkit.ops.remote.management import Broker
-from clusterkit.ops.state import secrets
+from clusterkit.ops.state import audit, secrets
 from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.runtime._config.store_keys import AUDIT, AUDIT_PREFIX
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -73,6 +74,27 @@ def store_master(cluster: Cluster) -> str:
     file = ClusterFile.load(cluster.state_dir / "operator.json")
     with contextlib.closing(store_client(file, retry_for=RETRY_TIMEOUT)) as store:
         return master_of(cluster, store)
+
+
+def merge_page_actions(cluster: Cluster) -> str:
+    """Copy the actions on Flower's pages from the result store to the audit log. Return the error, or ""."""
+    from redis.exceptions import RedisError
+
+    from clusterkit.runtime._store.connection import store_client
+
+    if not (path := cluster.state_dir / "operator.json").exists():
+        return ""
+    try:
+        with contextlib.closing(store_client(ClusterFile.load(path), retry_for=0, timeout=5)) as store:
+            stored: Any = store.lrange(AUDIT, 0, -1)
+    except RedisError as error:
+        return f"the result store does not answer: {error}"
+    entries = {line: audit.validated(line) for line in (one.decode(errors="replace") for one in stored)}
+    # Flower must not be able to record a command, such as a backup, that the status relies on.
+    audit.merge(
+        cluster, (line for line, one in entries.items() if one and one.command.startswith(AUDIT_PREFIX))
+    )
+    return ""
 
 
 def master_of(cluster: Cluster, store: Redis) -> str:

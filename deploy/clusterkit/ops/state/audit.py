@@ -207,7 +207,7 @@ def record_killed(cluster: Cluster, earlier: AuditEntry | None) -> None:
 
 
 def entries(cluster: Cluster, last: int) -> list[AuditEntry]:
-    """Return the newest entries of the audit log, at most ``last`` of them, oldest first."""
+    """Return the newest entries of the audit log, at most ``last`` of them (0: all), oldest first."""
     return [entry for entry in map(AuditEntry.from_json, lines(cluster)[-last:]) if entry]
 
 

@@ -9,6 +9,8 @@ from typing import Final
 
 #: The sorted set of revoked task ids.
 REVOKED: Final = "clusterkit:revoked"
+#: The list of actions on Flower's pages, as lines of the audit log, and the prefix of their commands.
+AUDIT, AUDIT_PREFIX = "clusterkit:audit", "page: "
 #: Prefix of the records of why a worker rejected a message.
 REJECTIONS: Final = "clusterkit:executions:rejected:"
 #: Prefix of the records of dead letters that were already reported to the caller, or replayed.

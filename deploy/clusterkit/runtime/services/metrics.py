@@ -236,18 +236,22 @@ class Metrics:
     def collect(self) -> Iterator[Any]:
         """Yield all metric families. Families whose source (broker or result store) is down are empty."""
         families = {name: metric.family(name) for name, metric in METRICS.items()}
+        for name, labels, value in self.values():
+            families[name].add_metric(labels, *value)
+        for server, expiry in self._certificates.expiries.items():
+            families["clusterkit_certificate_expiry_timestamp_seconds"].add_metric(server, expiry)
+        yield from families.values()
+
+    def values(self) -> Iterator[Value]:
+        """Yield the samples from the result store and the broker, and whether each of the two answered."""
         for source, values in (("results", self._of_store), ("broker", self._of_broker)):
             try:
                 found, up = list(values()), 1
             except Exception as error:  # noqa: BLE001 - the other source is still exported
                 logger.warning("cannot read metrics from the %s: %r", SOURCES[source], error)
                 found, up = [], 0
-            families["clusterkit_source_up"].add_metric([source], up)
-            for name, labels, value in found:
-                families[name].add_metric(labels, *value)
-        for server, expiry in self._certificates.expiries.items():
-            families["clusterkit_certificate_expiry_timestamp_seconds"].add_metric(server, expiry)
-        yield from families.values()
+            yield "clusterkit_source_up", (source,), (up,)
+            yield from found
 
     def _of_store(self) -> Iterator[Value]:
         reports = counters.read(self._store)

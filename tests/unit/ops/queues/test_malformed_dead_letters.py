@@ -24,7 +24,7 @@ from clusterkit.runtime._config.x_death import DEATHS
 from clusterkit.runtime._queues.dead_message import DeadLetter, Groups, Selection
 from clusterkit.runtime._queues.messages import Message
 from clusterkit.runtime._queues.replay import Destination, Results
-from clusterkit.runtime.services import failure_page
+from clusterkit.runtime.services.flower import failures as failure_page
 from tests.unit.ops.queues.test_dead_letters import FILE, dead_letter
 
 

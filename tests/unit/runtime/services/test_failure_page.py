@@ -12,7 +12,7 @@ import pytest
 from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._queues.dead_message import DEAD
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
-from clusterkit.runtime.services import failure_page
+from clusterkit.runtime.services.flower import failures as failure_page
 from tests.unit.ops.queues.test_dead_letters import FILE, DeadLetters, dead_letter, tags
 
 RETRY_FILE: Any = SimpleNamespace(**vars(FILE), queues=("cpu",), broker_url="amqp://")

@@ -418,6 +418,8 @@ REFUSED: dict[str, list[tuple[Any, ...]]] = {
     "producer-sensor": [("SET", "celery-taskset-meta-x", 1), ("DEL", "celery-taskset-meta-x.s")],
     "flower": [("DEL", "celery-task-meta-x"), ("SET", "celery-taskset-meta-x", 1)],
     "retry": [
+        ("DEL", "clusterkit:audit"),
+        ("LTRIM", "clusterkit:audit", 1, 0),
         ("SET", "celery-task-meta-x", "forged"),
         ("SET", "clusterkit:executions:x", 1),
         ("ZADD", revokes.KEY, 1, "x"),

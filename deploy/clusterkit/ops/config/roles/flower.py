@@ -109,7 +109,7 @@ def services_in(
     files = [own, retry, file]
     (admin,) = (one for one in instances(cluster) if not one.read_only)
     page = {
-        "admin_page": f"http://{address}:{admin.port}{admin.path}failures",
+        "admin_page": f"http://{address}:{admin.port}{admin.path}",
         "admin_login": f"admin:{secrets.flower['admin']}",
         "directory": directory,
     }

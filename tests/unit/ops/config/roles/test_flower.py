@@ -18,13 +18,13 @@ if TYPE_CHECKING:
 
 
 def options(cluster: Cluster, secrets: Secrets = SECRETS) -> list[dict[str, Any]]:
-    """Return the settings of each instance. `page` has the arguments of the page for failed tasks."""
+    """Return the settings of each instance. `page` has the arguments of the kit's pages."""
     (entry,) = flower.entries(cluster, secrets, dict.fromkeys(cluster.hosts, "environments/e1")).values()
     instances = []
     for file in entry["service_set"]["files"]:
         if file["path"].endswith(".py"):
             found: dict[str, Any] = {}
-            with mock.patch("clusterkit.runtime.services.failure_page.install") as install:
+            with mock.patch("clusterkit.runtime.services.flower.install") as install:
                 exec(compile(file["content"], "flower.py", "exec"), {}, found)  # noqa: S102 - as Flower does
             instances.append(found | {"page": install.call_args.kwargs})
     return instances
@@ -51,8 +51,11 @@ def test_private_cluster_has_only_an_admin_instance(inventory: Inventory) -> Non
 
 def test_only_the_administrators_instance_gets_the_credentials_for_the_queues(inventory: Inventory) -> None:
     viewer, admin = options(inventory.load())
-    assert viewer["page"] == {"admin": (f"http://127.0.0.1:{admin['port']}/admin/failures", "admin:acts")}
-    assert admin["page"] == {"retry_file": "/opt/clusterkit/flower/retry.json"}
+    assert viewer["page"] == {"admin": (f"http://127.0.0.1:{admin['port']}/admin/", "admin:acts")}
+    assert admin["page"] == {
+        "retry_file": "/opt/clusterkit/flower/retry.json",
+        "broker_api": admin["broker_api"],
+    }
 
 
 def test_passwords_may_contain_special_characters(inventory: Inventory) -> None:

@@ -1,0 +1,45 @@
+"""The kit's pages in Flower (docs/howto/pages.md). Flower's configuration file calls `install`.
+
+The pages are rendered on the server and have no inline script or style sheet, so they need no exception in
+the proxy's content security policy. Tornado's templates escape every value.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import flower.urls
+from tornado import template, web
+
+from clusterkit.runtime._compat import registry
+from clusterkit.runtime.services.flower.failures import FailuresPage
+from clusterkit.runtime.services.flower.site import Site
+
+if TYPE_CHECKING:
+    from clusterkit.runtime.services.flower.page import Page
+
+_PAGES: Final[tuple[type[Page], ...]] = (FailuresPage,)
+_LINK: Final = """<li class="nav-item"><a href="{{ reverse_url('NAME') }}" {% if active_tab == 'NAME' %}
+  class="nav-link active" aria-current="page" {% else %} class="nav-link" {% end %}>TAB</a></li>"""
+
+
+def install(*, retry_file: str = "", broker_api: str = "", admin: tuple[str, str] = ("", "")) -> None:
+    """Add the pages to Flower. Call this before Flower starts.
+
+    The administrator's Flower passes ``retry_file``, the path of its credentials for actions, and the URL
+    ``broker_api``. The read-only Flower passes ``admin``: the other's URL and login (`user:password`).
+    """
+    registry.apply(registry.Role.DEAD_LETTER_READER)
+    here, settings = Path(__file__).parent, flower.urls.settings
+    paths = [*Path(settings["template_path"]).glob("*.html"), *here.glob("templates/*.html")]
+    templates = {path.name: path.read_text(encoding="utf-8") for path in paths}
+    links = "".join(_LINK.replace("NAME", page.name).replace("TAB", page.tab) for page in _PAGES if page.tab)
+    templates["navbar.html"] = templates["navbar.html"].replace("</ul>", f"{links}</ul>", 1)
+    templates["base.html"] = templates["base.html"].replace("</head>", "{% block head %}{% end %}</head>")
+    settings["template_loader"] = template.DictLoader(templates)
+    options = {"site": Site(retry_file, broker_api) if retry_file else None, "admin": admin}
+    flower.urls.handlers[:0] = [
+        web.url("/kit/(.*)", web.StaticFileHandler, {"path": here / "static"}, name="kit"),
+        *(web.url(page.path, page, options, name=page.name) for page in _PAGES),
+    ]

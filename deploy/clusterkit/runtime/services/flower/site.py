@@ -1,0 +1,60 @@
+"""What the pages of the administrator's Flower share: connections, and a cached view of the cluster."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from clusterkit.runtime._config.cluster_file import CONFIG_VARIABLE, ClusterFile
+from clusterkit.runtime._store.connection import store_client
+from clusterkit.runtime.services.exporter import Broker, Certificates
+from clusterkit.runtime.services.metrics import SOURCES, Metrics
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+_TIMEOUT: Final = 2.0  # seconds
+#: Seconds for which an answer is reused: the interval of RabbitMQ's statistics.
+_FRESH: Final = 5.0
+#: Metric -> whether any value but 0 is the problem (or else 0 is), and the problem, with the metric's labels.
+_PROBLEMS: Final = {
+    "clusterkit_source_up": (False, "the {0} does not answer"),
+    "clusterkit_broker_up": (False, "broker node {0} is down, or cut off from the others"),
+    "clusterkit_broker_alarm": (True, "the broker is blocking publishers: {0}: {1} alarm"),
+    "clusterkit_broker_replicas_down": (True, "replicas of queues are down on broker node {0}"),
+    "clusterkit_store_replicas_missing": (True, "a replica of the result store is down or lags"),
+    "clusterkit_node_consuming": (False, "worker node {0} is down, or does not consume all of its queues"),
+}
+_T = TypeVar("_T")
+
+
+class Site:
+    """``file`` and ``store`` read as the user `flower`; ``admin_file`` and ``admin_store`` act as `retry`."""
+
+    def __init__(self, retry_file: str, broker_api: str) -> None:
+        self.file, self.admin_file = map(ClusterFile.load, (os.environ[CONFIG_VARIABLE], retry_file))
+        self.store = store_client(self.file, retry_for=0, timeout=_TIMEOUT)
+        self.admin_store = store_client(self.admin_file, retry_for=0, timeout=_TIMEOUT)
+        self.broker = Broker(broker_api)
+        self._metrics = Metrics(self.store, self.broker, self.file.queues, Certificates(self.store))
+        self._answers: dict[Callable[[], Any], tuple[float, Any]] = {}
+        self._lock = threading.RLock()
+
+    def cached(self, read: Callable[[], _T]) -> _T:
+        """Return ``read()``, or its result of the last 5 s, so that more viewers cause no more load."""
+        with self._lock:
+            if self._answers.get(read, (0.0,))[0] < time.monotonic():
+                answer = read()
+                self._answers[read] = time.monotonic() + _FRESH, answer
+            found: _T = self._answers[read][1]
+            return found
+
+    def problems(self) -> list[str]:
+        """Return the cluster's problems that show in its metrics. This sends nothing to the workers."""
+        return [
+            _PROBLEMS[name][1].format(*(SOURCES.get(label, label) for label in labels))
+            for name, labels, value in self._metrics.values()
+            if name in _PROBLEMS and bool(value[0]) == _PROBLEMS[name][0]
+        ]
