@@ -114,7 +114,7 @@ class Scene:
     def _deployed(self, name: str) -> tuple[list[str], dict[str, str]]:
         """Return the command and environment of a deployed worker node."""
         with self.nodes(name) as [node]:
-            while "--hostname" not in node.cmdline():  # not yet exec'd by supervisord
+            while "--app" not in node.cmdline():  # not yet exec'd by supervisord and clusterkit-worker
                 time.sleep(0.01)
             return node.cmdline(), node.environ()
 

@@ -19,6 +19,7 @@ from clusterkit.ops.common.errors import DeployError
 from clusterkit.ops.dev.launcher import SLOT
 from clusterkit.ops.state.dev_session import APP_SERVICES
 from clusterkit.runtime._deploy import environment as app_environment
+from clusterkit.runtime._deploy import launch
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -72,7 +73,9 @@ def service(program: str, options: Mapping[str, str], inherited: Mapping[str, st
     words = shlex.split(options["command"])
     if app_environment.COMMAND in words:
         words = words[words.index(app_environment.COMMAND) + 1 :]
-    arguments = ["module", *words[2:]] if words[1] == "-m" else ["celery", *words[1:]]
+    # Not through `clusterkit-worker run`, whose new interpreter would discard the preloaded modules.
+    celery = ["celery", *launch.APP, "worker" if program.startswith("worker-") else "beat"]
+    arguments = [*(["module"] if words[1] == "-m" else celery), *words[2:]]
     if "--hostname" in arguments:
         index = arguments.index("--hostname") + 1
         node, _, host = arguments[index].partition("@")

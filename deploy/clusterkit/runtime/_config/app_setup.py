@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib.metadata
 import inspect
 import json
+import os
 from typing import Final
 
 from clusterkit.runtime.errors import BadInputError
@@ -12,6 +13,8 @@ from clusterkit.runtime.errors import BadInputError
 #: A package without code that the build adds to a release, and its file with the release's `app_setup`.
 SETTINGS_PACKAGE: Final = "clusterkit_release"
 SETTINGS_FILE: Final = "settings.json"
+#: The function's name on an external node, which runs no release.
+VARIABLE: Final = "CLUSTERKIT_APP_SETUP"
 
 
 def set_up() -> None:
@@ -23,8 +26,8 @@ def set_up() -> None:
     try:
         settings = importlib.metadata.distribution(SETTINGS_PACKAGE).read_text(SETTINGS_FILE)
     except importlib.metadata.PackageNotFoundError:
-        return
-    if not (name := json.loads(settings or "{}").get("app_setup")):
+        settings = None
+    if not (name := json.loads(settings or "{}").get("app_setup") or os.environ.get(VARIABLE)):
         return
     module, _, attribute = name.partition(":")
     advice = "name a plain function without arguments, as in app_setup: nautobot:setup"

@@ -22,7 +22,8 @@ def measure() -> dict[str, float]:
 
     Of the two filesystems that hold ``$CLUSTERKIT_HOME`` and /var/log, the fuller one is reported.
     """
-    disks = [os.statvfs(place) for place in (os.environ.get("CLUSTERKIT_HOME", "/"), "/var/log")]
+    places = (os.environ.get("CLUSTERKIT_HOME", "/"), "/var/log")
+    disks = [os.statvfs(place) for place in filter(os.path.exists, places)]  # an image may have no /var/log
     disk = min(disks, key=lambda one: one.f_bavail / max(one.f_blocks, 1))
     host = memory.of_host()
     return {

@@ -56,6 +56,7 @@ class Watchdog:
         # Both watchdogs send SIGABRT first; log the stacks then.
         if sys.__stderr__:
             faulthandler.enable(file=sys.__stderr__, all_threads=True)
+        _report(timeout=self.seconds)
         self._start()
 
     def beat(self) -> None:
@@ -63,6 +64,7 @@ class Watchdog:
         now = time.monotonic()
         if self._process != os.getpid() or now - self._sent_at < INTERVAL / 2:
             return
+        _report(timeout=self.seconds)
         state = ["WATCHDOG=1"]
         if self._stop_by is not None and now < self._stop_by:
             # The stop timeout of the unit is short; each keep-alive extends it.
@@ -72,6 +74,7 @@ class Watchdog:
     def stopping(self) -> None:
         """Make each later keep-alive also extend systemd's stop timeout, so that running tasks can finish."""
         if self._stop_by is None:
+            _report("stopping")
             self._stop_by = time.monotonic() + float(os.environ.get(STOP_VARIABLE) or 0)
             self._sent_at = 0.0
             self.beat()
@@ -103,6 +106,7 @@ class Watchdog:
                 )
             if done.returncode:  # it has logged the error
                 self.seconds = self._process = 0
+                _report(timeout=float("inf"))
                 return
         self._socket.settimeout(0)
         self._sent_at = time.monotonic()
@@ -120,6 +124,12 @@ class Watchdog:
     def _close(self) -> None:
         if self._socket:
             self._socket.close()
+
+
+def _report(state: str = "", timeout: float = 0) -> None:
+    from clusterkit.runtime._util.probes import status  # noqa: PLC0415 - only the worker can import it
+
+    status.report(state, timeout)
 
 
 watchdog = Watchdog()

@@ -27,7 +27,7 @@ from clusterkit.runtime._config.app_choices import KEPT
 from clusterkit.runtime._config.celery_settings import weakened
 from clusterkit.runtime._config.node_name import pool_of
 from clusterkit.runtime._store import rejections
-from clusterkit.runtime._util import safeguards
+from clusterkit.runtime._util import probes, safeguards
 from clusterkit.runtime._util.watchdog import INTERVAL as WATCHDOG_INTERVAL
 from clusterkit.runtime._util.watchdog import watchdog
 from clusterkit.runtime._worker.admit.keys import Keys
@@ -269,6 +269,7 @@ class Consumer(Lifecycle):
         elif self.acks and self.hub and not self.pool.uses_semaphore:  # threads or asyncio
             wire.Splitter(self.task_consumer, self.acks, self.app.tasks.get, wire.dispatch, ())
         super().on_ready()  # runs the app's `worker_ready` receivers, which may be slow
+        probes.status.report(probes.READY)
         self._notifier.start()
         self.reporter.report()
         if not isinstance(self.pool, solo.TaskPool):  # its loop is blocked while a task runs
@@ -365,6 +366,7 @@ class Consumer(Lifecycle):
         starting. That task would not be acknowledged, and would run twice.
         """
         self._flush_scheduled = False  # the hub drops its pending calls after a connection error
+        probes.status.report("disconnected")
         if not self._drain:
             self.withdraw()
             super().on_close()

@@ -23,6 +23,7 @@ import clusterkit.runtime._worker.node.commands  # noqa: F401 - registers contro
 from clusterkit.runtime._compat import versions
 from clusterkit.runtime._compat.events import without_confirms
 from clusterkit.runtime._config.counters import counters
+from clusterkit.runtime._util import probes
 from clusterkit.runtime._util.watchdog import INTERVAL, watchdog
 from clusterkit.runtime._worker.node import resize
 from clusterkit.runtime._worker.node.autosize import Bounds
@@ -101,6 +102,7 @@ class SupervisionStep(bootsteps.StartStopStep):
     def start(self, consumer: Consumer) -> None:
         """Start the timer that sends metrics and watchdog keep-alives. Celery calls this on every connect."""
         self._timer = consumer.timer.call_repeatedly(resize.INTERVAL, self._tick, (consumer,))
+        probes.status.report(probes.READY)
 
     def stop(self, _consumer: Consumer) -> None:
         """Cancel this step's timer, because the worker is about to reconnect or exit.
@@ -110,6 +112,7 @@ class SupervisionStep(bootsteps.StartStopStep):
         if self._timer:
             self._timer.cancel()
         self._timer = None
+        probes.status.report("disconnected")
         if self._thread is None:
             self._thread = threading.Thread(target=self._beat_while_stopped, name="watchdog", daemon=True)
             self._thread.start()

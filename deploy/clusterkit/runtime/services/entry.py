@@ -1,4 +1,4 @@
-"""The entry point of worker nodes and the scheduler: the user's app, configured for the cluster.
+"""The app that `clusterkit-worker` gives to Celery: the user's app, configured for the cluster.
 
     CLUSTERKIT_APP=mycompany.worker:app celery --app clusterkit.runtime.services.entry:app worker
 

@@ -29,6 +29,7 @@ from clusterkit.runtime._compat.crontabs import EPOCH
 from clusterkit.runtime._config import pauses
 from clusterkit.runtime._config.schedule_keys import CLOCK_TOLERANCE, DUE, PREFIX, STATICS, ClockCheck
 from clusterkit.runtime._store.connection import RETRY_TIMEOUT, store_client
+from clusterkit.runtime._util import probes
 from clusterkit.runtime.services import app_scheduler
 
 if TYPE_CHECKING:
@@ -186,6 +187,8 @@ def scheduler_of(app: Celery, **options: Any) -> BeatScheduler:
     if (host := os.environ.get("CLUSTERKIT_HOST")) and not options.get("lazy"):
         _wait_while_paused(app, host)
     scheduler = _create(app, **options)
+    if not options.get("lazy"):  # a standby too, or a rolling update would wait for it forever
+        probes.status.report(probes.READY)
     if path := os.environ.get("CLUSTERKIT_READY_FILE"):
         _report_first_tick(scheduler, Path(path))
     return scheduler

@@ -154,14 +154,12 @@ def test_services_get_files_and_command_from_their_role(planned: dict[str, Servi
     assert "listeners.tcp.1 = 0.0.0.0:26672" in broker.files["rabbitmq/rabbitmq.conf"]
     assert "port 26379" in store.files["valkey/settings.conf"]
     command = planned["worker-cpu"].environment["CLUSTERKIT_COMMAND"]
-    assert command.startswith(
-        "/opt/clusterkit/releases/r1/venv/bin/celery --app clusterkit.runtime.services.entry:app "
-    )
+    assert command.startswith("/opt/clusterkit/releases/r1/venv/bin/clusterkit-worker run ")
     assert (
         "--hostname cpu@worker --pool ${CLUSTERKIT_POOL} --concurrency ${CLUSTERKIT_CONCURRENCY}" in command
     )
     assert planned["worker-cpu"].environment["CLUSTERKIT_CONCURRENCY"] == str(CORES)
-    assert " beat " in planned["scheduler"].environment["CLUSTERKIT_COMMAND"]
+    assert "/clusterkit-worker run --pidfile= " in planned["scheduler"].environment["CLUSTERKIT_COMMAND"]
     assert " flower " in planned["flower"].environment["CLUSTERKIT_COMMAND"]
 
 

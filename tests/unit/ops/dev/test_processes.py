@@ -37,7 +37,7 @@ def test_a_worker_keeps_its_options_and_secrets_and_gets_a_new_slot() -> None:
     secrets = packed({"TOKEN": "a,b='c' #%", "PYTHONPATH": "/theirs"})
     options = {
         **OPTIONS,
-        "command": f"{UNPACK} /venv/bin/celery --app shop worker --hostname io.b@localhost --pool gevent",
+        "command": f"{UNPACK} /venv/bin/clusterkit-worker run --hostname io.b@localhost --pool gevent",
         "environment": f'CLUSTERKIT_ENVIRONMENT="{secrets}",CLUSTERKIT_SERVICE="io.b",SHARE="5%%"',
     }
     found = service("worker-io.b", options, {"LANG": "C.UTF-8"}, Path("/project/src"))
@@ -46,7 +46,10 @@ def test_a_worker_keeps_its_options_and_secrets_and_gets_a_new_slot() -> None:
         Path("/venv/bin/python"),
         Path("/100%/worker.log"),
     )
-    assert " ".join(found.arguments) == "celery --app shop worker --hostname io{slot}@localhost --pool gevent"
+    assert " ".join(found.arguments) == (
+        "celery --app clusterkit.runtime.services.entry:app worker"
+        " --hostname io{slot}@localhost --pool gevent"
+    )
     assert found.environment == {
         "LANG": "C.UTF-8",
         "SHARE": "5%",

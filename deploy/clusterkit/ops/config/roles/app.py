@@ -7,7 +7,10 @@ from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.config import cluster_files
 from clusterkit.ops.config.roles.shapes import fingerprint
+from clusterkit.ops.state import app_environment
+from clusterkit.runtime._config import app_setup
 from clusterkit.runtime._config.cluster_file import CONFIG_VARIABLE
+from clusterkit.runtime._config.node_file import EXTERNAL_VARIABLE, NodeFile
 from clusterkit.runtime._deploy import environment
 
 if TYPE_CHECKING:
@@ -18,8 +21,28 @@ if TYPE_CHECKING:
     from clusterkit.ops.state.app_environment import AppEnvironment
     from clusterkit.ops.state.secrets import Secrets
 
-#: Celery's command, with the entry point that loads the app.
-CELERY: Final = "celery --app clusterkit.runtime.services.entry:app"
+#: Starts a worker node or the scheduler. Celery's options follow.
+RUN: Final = "clusterkit-worker run"
+
+
+def node_file(
+    cluster: Cluster, name: str, options: str, variables: Mapping[str, str], requires: dict[str, str]
+) -> NodeFile:
+    """Return what an external worker node and an external scheduler have in common. See `NodeFile`."""
+    declared = app_environment.declared(cluster)
+    own = declared.get(f"worker-{name}", declared[app_environment.COMMON])
+    plain = {key: one for key, one in own.items() if isinstance(one, str)}
+    kit = {
+        "CLUSTERKIT_APP": cluster.celery_app,
+        "CLUSTERKIT_RELEASE": "external",
+        "CLUSTERKIT_SERVICE": name,
+        "PYTHONUNBUFFERED": "1",
+        app_setup.VARIABLE: cluster.app_setup,
+        EXTERNAL_VARIABLE: "1",
+    }
+    return NodeFile(
+        name, options.split(), {**kit, **variables, **plain}, sorted(own.keys() - plain), requires
+    )
 
 
 @dataclass(frozen=True)

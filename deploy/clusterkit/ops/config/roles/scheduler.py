@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from clusterkit.ops.config.roles.app import CELERY
+from clusterkit.ops.config.roles.app import RUN
+from clusterkit.ops.config.roles.app import node_file as common_file
 from clusterkit.ops.config.roles.shapes import service_set
 
 if TYPE_CHECKING:
     from clusterkit.ops.config.roles.app import App
     from clusterkit.ops.config.roles.shapes import Service, ServiceSet
+    from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.runtime._config.node_file import NodeFile
 
 
 def entries(app: App) -> dict[str, dict[str, Any]]:
@@ -17,12 +21,21 @@ def entries(app: App) -> dict[str, dict[str, Any]]:
     return {host: {"service_set": _services(app, host)} for host in app.cluster.group("schedulers")}
 
 
+def node_file(cluster: Cluster) -> NodeFile:
+    """Return the settings of an external scheduler."""
+    common = common_file(cluster, "scheduler", _options(cluster), {}, {"redbeat": "scheduler"})
+    return replace(common, outbox=cluster.outbox)
+
+
+def _options(cluster: Cluster) -> str:
+    return f"--pidfile= --loglevel {cluster.log_level}"  # no pid file: the service manager tracks the process
+
+
 def _services(app: App, host: str) -> ServiceSet:
     cluster = app.cluster
     # In a container, the last service is the main process.
     commands = {"outbox": f"python -m clusterkit.runtime.outbox {cluster.outbox}"} if cluster.outbox else {}
-    # No pid file: the service manager tracks the process.
-    commands["scheduler"] = f"{CELERY} beat --pidfile= --loglevel {cluster.log_level}"
+    commands["scheduler"] = f"{RUN} {_options(cluster)}"
     return service_set(
         cluster,
         "scheduler",

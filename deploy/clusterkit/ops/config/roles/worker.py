@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import json
 import shlex
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.ops.config.roles.app import CELERY
+from clusterkit.ops.config.roles.app import RUN
+from clusterkit.ops.config.roles.app import node_file as common_file
 from clusterkit.ops.config.roles.shapes import service_set
 from clusterkit.ops.inventory.model.fields import kibibytes
 from clusterkit.ops.inventory.model.workers import RESIZED_POOLS, Sizes
@@ -19,6 +21,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.config.roles.app import App
     from clusterkit.ops.config.roles.shapes import Directory, File, Service
     from clusterkit.ops.inventory.model import Cluster, WorkerNode
+    from clusterkit.runtime._config.node_file import NodeFile
 
 _USER: Final = "clusterkit-worker"
 #: The module `services` replaces it with the suffix of the node's slot, such as `.b`.
@@ -78,9 +81,19 @@ def celery_pool(node: WorkerNode) -> str:
     return "custom" if node.pool == "asyncio" else node.pool
 
 
-def service(app: App, node: WorkerNode, host: str, pool_options: str, slot: str = _SLOT) -> Service:
-    """Return the service of ``node`` on ``host``. ``pool_options`` has `--pool` and any `--concurrency`."""
-    cluster = app.cluster
+def node_file(cluster: Cluster, node: WorkerNode) -> NodeFile:
+    """Return the settings of the external ``node``."""
+    options = f"--pool {celery_pool(node)} {_options(cluster, node)}"
+    requires: dict[str, str] = {node.pool: node.pool} if node.pool in {"gevent", "eventlet"} else {}
+    requires |= {"opentelemetry.exporter.otlp.proto.http": "traces"} if cluster.traces else {}
+    return replace(
+        common_file(cluster, node.name, options, _variables(cluster, node), requires),
+        settings=node.model_dump(mode="json", exclude={"environment", "secrets"}),
+        auto=node.auto_concurrency.model_dump(),
+    )
+
+
+def _options(cluster: Cluster, node: WorkerNode) -> str:
     options = {
         "queues": ",".join(node.queues),
         "prefetch-multiplier": node.prefetch_multiplier,
@@ -90,14 +103,20 @@ def service(app: App, node: WorkerNode, host: str, pool_options: str, slot: str 
         "max-memory-per-child": node.max_memory_per_child and kibibytes(node.max_memory_per_child),
     }
     command = [
-        f"{CELERY} worker --hostname {node.name}{slot}@{host} {pool_options}",
         *(f"--{name} {value}" for name, value in options.items() if value),
         # Gossip and mingle cost N x N messages and one second per reconnect, and the kit uses neither.
         f"--without-gossip --without-mingle --task-events --loglevel {cluster.log_level}",
     ]
+    return " ".join(command)
+
+
+def service(app: App, node: WorkerNode, host: str, pool_options: str, slot: str = _SLOT) -> Service:
+    """Return the service of ``node`` on ``host``. ``pool_options`` has `--pool` and any `--concurrency`."""
+    cluster = app.cluster
+    command = f"{RUN} --hostname {node.name}{slot}@{host} {pool_options} {_options(cluster, node)}"
     variables = {"CLUSTERKIT_SERVICE": node.name + slot, **_variables(cluster, node)}
     return {
-        **app.service(f"worker-{node.name}", " ".join(command), app.cluster_file("worker"), variables),
+        **app.service(f"worker-{node.name}", command, app.cluster_file("worker"), variables),
         "stop_timeout": cluster.stop_timeout_of(node),
         "watchdog": _WATCHDOG if watchdog.VARIABLE in variables else 0,
         "start_seconds": 3,

@@ -6,7 +6,6 @@ The module `autosize` uses these measurements to adjust the worker's concurrency
 from __future__ import annotations
 
 import math
-import os
 import time
 from pathlib import Path
 from statistics import median_low
@@ -18,6 +17,7 @@ from clusterkit.runtime._compat.internals import snapshot
 from clusterkit.runtime._config.counters import counters
 from clusterkit.runtime._config.node_name import logical
 from clusterkit.runtime._util import memory
+from clusterkit.runtime._util.capacity import cores_of
 from clusterkit.runtime._worker.node.autosize import Load, share
 from clusterkit.runtime._worker.protocols import PoolOwner, Prefetching
 
@@ -113,7 +113,7 @@ class Host:
 
         ``size`` is the current number of pool processes, and ``busy`` is how many of them are running a task.
         """
-        cores = len(os.sched_getaffinity(0))
+        cores = cores_of(Path("/"))
         self._update_share({pid: _cpu_demand(pid) for pid in pids}, busy)
         largest = max(map(memory.resident, pids), default=0)
         more = memory.available() * MEMORY_SHARE // largest if largest else math.inf

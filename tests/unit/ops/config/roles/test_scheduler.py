@@ -25,5 +25,5 @@ def test_outbox_adds_a_relay_service_with_the_schedulers_environment() -> None:
 
 def test_beat_loads_the_app_through_the_entry_point() -> None:
     (beat,) = services("")
-    assert " --app clusterkit.runtime.services.entry:app beat " in beat["command"]
+    assert "/clusterkit-worker run --pidfile= " in beat["command"]
     assert beat["environment"]["CLUSTERKIT_APP"] == "tasks.app:app"

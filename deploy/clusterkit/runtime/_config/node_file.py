@@ -1,0 +1,62 @@
+"""The files of `clusterkit worker export`, from which `clusterkit-worker` runs an external node.
+
+Do not import `errors` here: it imports kombu, which would slow down every start.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import zlib
+from dataclasses import asdict, dataclass, field
+from typing import Any, Final
+
+from clusterkit.runtime import __version__
+
+CLUSTER_FILE: Final = "cluster.json"
+NODE_FILE: Final = "node.json"
+#: Holds the files (`packed`) where no folder can be mounted.
+EXPORT_VARIABLE: Final = "CLUSTERKIT_EXPORT"
+#: Set in the processes of an external node.
+EXTERNAL_VARIABLE: Final = "CLUSTERKIT_EXTERNAL"
+
+
+@dataclass(frozen=True)
+class NodeFile:
+    """The settings of an external worker node or scheduler. They contain no secrets.
+
+    Attributes:
+        name: The node's name in the inventory, or ``scheduler``.
+        options: The options of ``celery worker`` or ``celery beat``, except the name and the concurrency.
+        environment: Variables that apply unless the process already has them.
+        secrets: The names of the variables that the process must already have.
+        requires: Each optional module that the node imports -> the runtime's extra that installs it.
+        settings: A worker node's inventory keys.
+        auto: The formula of ``concurrency: auto``: ``per_core`` x cores + ``plus``.
+        outbox: The app's outbox, whose relay runs beside the scheduler.
+        version: The version of clusterkit that wrote the file. No other version reads it.
+    """
+
+    name: str
+    options: list[str]
+    environment: dict[str, str]
+    secrets: list[str]
+    requires: dict[str, str]
+    settings: dict[str, Any] = field(default_factory=dict)
+    auto: dict[str, int] = field(default_factory=dict)
+    outbox: str = ""
+    version: str = __version__
+
+    def text(self) -> str:
+        """Return the content of `NODE_FILE`."""
+        return json.dumps(asdict(self), indent=1) + "\n"
+
+
+def packed(files: dict[str, str]) -> str:
+    """Return the value of `EXPORT_VARIABLE` for ``files`` (name -> text), in Base64."""
+    return base64.b64encode(zlib.compress(json.dumps(files).encode())).decode()
+
+
+def unpacked(value: str) -> dict[str, str]:
+    """Return the files in ``value``, the result of `packed`. Raise `ValueError` or `zlib.error`."""
+    return dict(json.loads(zlib.decompress(base64.b64decode(value))))

@@ -1,0 +1,185 @@
+"""Prepares the environment of a worker node or the scheduler, then executes Celery's own command.
+
+On a host, ``$CLUSTERKIT_CONFIG`` names a cluster file, and the service has the node's options and variables.
+An external node takes the same options and variables from its export (`_config.node_file`).
+
+Celery gets a new interpreter, so that gevent and eventlet patch it before anything else is imported.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import signal
+import sys
+import zlib
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, NoReturn
+
+from clusterkit.runtime import __version__
+from clusterkit.runtime._util import probes
+
+if TYPE_CHECKING:
+    from clusterkit.runtime._config.node_file import NodeFile
+
+#: The options with which Celery's command loads the app.
+APP: Final = ("--app", "clusterkit.runtime.services.entry:app")
+_CONFIG: Final = "CLUSTERKIT_CONFIG"
+_EXPORT_AGAIN: Final = "run clusterkit worker export again, and use its wheel together with its files"
+_SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - where sem_open(3) creates semaphores
+_SIGNALS: Final = {
+    signal.SIGTERM,
+    signal.SIGINT,
+    signal.SIGQUIT,
+    signal.SIGHUP,
+    signal.SIGUSR1,
+    signal.SIGCHLD,
+}
+
+
+def run(options: list[str]) -> NoReturn:
+    """Run the node until it exits. ``options`` are Celery's, and override those of the export."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)  # the kernel would discard a signal for PID 1
+    if sys.platform == "linux":
+        os.environ[probes.VARIABLE] = probes.prefix(os.environ.get(_CONFIG, ""))
+    if starting := probes.status.report():
+        os.set_inheritable(starting, True)  # noqa: FBT003 - positional only
+    role, node = _prepare()
+    if node:
+        options = [*node.options, *(_worker_options(node) if role == "worker" else ()), *options]
+    # Some apps look for `celery` in sys.argv[0].
+    script = Path(sys.argv[0]).with_name("celery")
+    celery = [str(script)] if script.is_file() else ["-P", "-m", "celery"]
+    commands = [[sys.executable, *celery, *APP, "worker" if role == "worker" else "beat", *options]]
+    if node and node.outbox:
+        commands.append([sys.executable, "-m", "clusterkit.runtime.outbox", node.outbox])
+    if os.getpid() == 1 or len(commands) > 1:
+        sys.exit(supervise(commands))
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+    os.execv(sys.executable, commands[0])  # noqa: S606 - no shell needed
+
+
+def check(options: list[str]) -> NoReturn:
+    """Run `_deploy.check` with ``options``, in the node's environment."""
+    _, node = _prepare()
+    if not node:
+        _fail(f"${_CONFIG} names a file, not an export's folder", "on hosts, each release is checked already")
+    command = [sys.executable, "-m", "clusterkit.runtime._deploy.check", node.text(), *options]
+    os.execv(sys.executable, command)  # noqa: S606 - as above
+
+
+def supervise(commands: list[list[str]]) -> int:
+    """Run ``commands`` as an init process does: forward signals and reap orphans. `_SIGNALS` must be blocked.
+
+    When one command exits, stop the others. Return the exit status of that command, as a shell reports it.
+    """
+    # In their own process groups, or a terminal's Ctrl-C would arrive twice, which means a cold shutdown.
+    children = {os.posix_spawn(one[0], one, os.environ, setsigmask=(), setpgroup=0) for one in commands}
+    codes = []
+    while children:
+        numbers = {signal.sigwait(_SIGNALS)} - {signal.SIGCHLD}
+        with contextlib.suppress(ChildProcessError):
+            while (exited := os.waitpid(-1, os.WNOHANG))[0]:
+                if exited[0] in children:
+                    children.remove(exited[0])
+                    codes.append(os.waitstatus_to_exitcode(exited[1]))
+                    numbers.add(signal.SIGTERM)
+        for number in numbers:
+            for child in children:
+                os.kill(child, number)
+    return codes[0] if codes[0] >= 0 else 128 - codes[0]
+
+
+def _prepare() -> tuple[str, NodeFile | None]:
+    """Set the node's environment variables. Return its role and, if it is external, its settings."""
+    config, value = os.environ.get(_CONFIG, ""), os.environ.pop("CLUSTERKIT_EXPORT", "")
+    if bool(config) == bool(value):
+        _fail(
+            f"exactly one of ${_CONFIG} and $CLUSTERKIT_EXPORT must be set",
+            "set the first to the folder from clusterkit worker export, or the second as in its worker.env",
+        )
+    try:
+        if os.path.isfile(config):  # noqa: PTH113 - Path raises for a folder that cannot be read
+            return json.loads(Path(config).read_bytes())["role"], None
+        role, node = _read_export(Path(config).absolute(), value)
+    except (OSError, ValueError, KeyError, TypeError, zlib.error) as error:
+        _fail(
+            f"cannot read {config or '$CLUSTERKIT_EXPORT'}: {type(error).__name__}: {error}",
+            f"give user {os.getuid()} a complete, readable copy of the files from clusterkit worker export",
+        )
+    if missing := [name for name in node.secrets if name not in os.environ]:
+        _fail(
+            f"the inventory's secrets are not set: {', '.join(missing)}", "pass them as environment variables"
+        )
+    if extras := ",".join(extra for module, extra in node.requires.items() if not _has(module)):
+        _fail(f"node {node.name} needs the runtime's extras {extras}", f"pip install 'WHEEL[{extras}]'")
+    os.environ.update(node.environment | dict(os.environ))
+    return role, node
+
+
+def _read_export(folder: Path, value: str) -> tuple[str, NodeFile]:
+    """Read the export in the variable's ``value`` or else in ``folder``, and point to its cluster file."""
+    from clusterkit.runtime._config import node_file  # noqa: PLC0415 - hosts start 10 ms sooner
+
+    names = (node_file.NODE_FILE, node_file.CLUSTER_FILE)
+    files = (
+        node_file.unpacked(value) if value else {name: (folder / name).read_text("utf-8") for name in names}
+    )
+    settings, cluster = (json.loads(files[name]) for name in names)
+    if (version := settings["version"]) != __version__:
+        _fail(
+            f"the export is from clusterkit {version}, but the installed wheel is {__version__}",
+            _EXPORT_AGAIN,
+        )
+    if cluster["ca_file"] and value:
+        cluster["ca_file"] = _in_memory("ca", files[cluster["ca_file"]])
+    elif cluster["ca_file"]:
+        (folder / cluster["ca_file"]).read_bytes()  # or the node would retry its connection forever
+    os.environ[_CONFIG] = _in_memory("cluster", json.dumps(cluster)) if value else str(folder / names[1])
+    return cluster["role"], node_file.NodeFile(**settings)
+
+
+def _worker_options(node: NodeFile) -> list[str]:
+    """Return the name and the concurrency of this replica, and find a place for the pool's shared memory."""
+    from clusterkit.runtime._util import capacity  # noqa: PLC0415 - as above
+
+    if node.settings["pool"] == "prefork" and sys.platform == "linux":
+        if not os.access(_SHARED_MEMORY, os.W_OK):
+            _fail(
+                f"the prefork pool needs a writable {_SHARED_MEMORY}",
+                "mount a tmpfs there, or use another pool",
+            )
+        if not os.access(os.environ.get("TMPDIR", "/tmp"), os.W_OK):  # noqa: S108 - only tested
+            os.environ["TMPDIR"] = _SHARED_MEMORY
+    host = re.sub(r"[^A-Za-z0-9]", "-", os.uname().nodename.partition(".")[0])
+    name = ["--hostname", f"{node.name}@{host}-{os.urandom(3).hex()}"]
+    size = node.settings["concurrency"]
+    if isinstance(size, dict):
+        os.environ["CLUSTERKIT_NODE_FILE"] = _in_memory("size", json.dumps({"concurrency": size}))
+        return name
+    if size == "auto":
+        size = node.auto["per_core"] * capacity.cores_of(Path("/")) + node.auto["plus"]
+    return [*name, "--concurrency", str(size)]
+
+
+def _has(module: str) -> bool:
+    parent = module.rpartition(".")[0]
+    return (not parent or _has(parent)) and find_spec(module) is not None
+
+
+def _in_memory(name: str, content: str) -> str:
+    """Return a path at which this user's processes can read ``content`` until this process exits."""
+    from clusterkit.runtime._util.memory_file import MemoryFile  # noqa: PLC0415 - as above
+
+    descriptor = int(Path(MemoryFile(name, content)).name)
+    os.set_inheritable(descriptor, True)  # noqa: FBT003 - positional only
+    return f"/proc/{os.getpid()}/fd/{descriptor}"
+
+
+def _fail(problem: str, next_step: str) -> NoReturn:
+    from clusterkit.runtime.errors import BadInputError, report  # noqa: PLC0415 - it imports kombu
+
+    sys.exit(report(BadInputError(problem, next_step=next_step)))
