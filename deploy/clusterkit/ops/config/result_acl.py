@@ -45,6 +45,8 @@ _READER: Final = (
 )
 #: Deletes results. The store does not know which producer a result belongs to.
 _FORGET: Final = f"(~{_RESULTS} +del)"
+#: Lets an external node compare its version with the cluster's.
+_VERSION: Final = f"(~{store_keys.VERSION} +get)"
 #: Revokes and aborts tasks.
 _REVOKER: Final = f"(~{_REVOKED} +zadd)"
 
@@ -78,7 +80,7 @@ _ROLES: Final = (
         " +get +mget +exists +set +setex +del +expire +incrby"
         " +sadd +sismember +zadd +zcount +zrange +zmscore +zscan +zrem +zremrangebyscore"
         " +rpush +llen +lrange +lrem"
-        " +eval +evalsha +script|load +script|exists",
+        f" +eval +evalsha +script|load +script|exists {_VERSION}",
         _FIND_MASTER,
     ),
     ResultAcl(
@@ -87,7 +89,7 @@ _ROLES: Final = (
         f"{_CLIENT} {_CHORDS} {_READER} +script|load +script|exists"
         f" (~{_SCHEDULE} +get +set +del +exists +pttl +pexpire +hget +hset +hsetnx +sadd +srem +smembers"
         " +zadd +zrem +zrank +zscore +zrangebyscore +eval +evalsha)"
-        f" (~{_OUTBOX} +set)",
+        f" (~{_OUTBOX} +set) {_VERSION}",
         _FIND_MASTER,
     ),
     ResultAcl(

@@ -14,6 +14,8 @@ from clusterkit.ops.config import addresses, alerts, cluster_files, dashboard, m
 from clusterkit.ops.health import certificates
 from clusterkit.ops.state import secrets
 from clusterkit.ops.state.secrets import METRICS_USER
+from clusterkit.runtime import __version__
+from clusterkit.runtime._config import store_keys
 from clusterkit.runtime._config.counters import EXPECTED
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 
@@ -44,6 +46,7 @@ def expect(cluster: Cluster, store: redis.Redis) -> None:
     # A full or unreachable store must not block a drain, or the `up` that would repair it.
     with contextlib.suppress(RedisError):
         store.set(EXPECTED, json.dumps(expected))
+        store.set(store_keys.VERSION, __version__)  # for external nodes
 
 
 def login(cluster: Cluster) -> tuple[str, str]:

@@ -17,8 +17,6 @@ CLUSTER_FILE: Final = "cluster.json"
 NODE_FILE: Final = "node.json"
 #: Holds the files (`packed`) where no folder can be mounted.
 EXPORT_VARIABLE: Final = "CLUSTERKIT_EXPORT"
-#: Set in the processes of an external node.
-EXTERNAL_VARIABLE: Final = "CLUSTERKIT_EXTERNAL"
 
 
 @dataclass(frozen=True)

@@ -11,6 +11,8 @@ from typing import Final
 REVOKED: Final = "clusterkit:revoked"
 #: The list of actions on Flower's pages, as lines of the audit log, and the prefix of their commands.
 AUDIT, AUDIT_PREFIX = "clusterkit:audit", "page: "
+#: The version of clusterkit that last deployed the cluster.
+VERSION: Final = "clusterkit:version"
 #: Prefix of the records of why a worker rejected a message.
 REJECTIONS: Final = "clusterkit:executions:rejected:"
 #: Prefix of the records of dead letters that were already reported to the caller, or replayed.

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 #: The options with which Celery's command loads the app.
 APP: Final = ("--app", "clusterkit.runtime.services.entry:app")
 _CONFIG: Final = "CLUSTERKIT_CONFIG"
-_EXPORT_AGAIN: Final = "run clusterkit worker export again, and use its wheel together with its files"
+EXPORT_AGAIN: Final = "run clusterkit worker export again, and use its wheel together with its files"
 _SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - where sem_open(3) creates semaphores
 _SIGNALS: Final = {
     signal.SIGTERM,
@@ -49,7 +49,7 @@ def run(options: list[str]) -> NoReturn:
         os.set_inheritable(starting, True)  # noqa: FBT003 - positional only
     role, node = _prepare()
     if node:
-        options = [*node.options, *(_worker_options(node) if role == "worker" else ()), *options]
+        options = [*node.options, *(_worker_options(node, options) if role == "worker" else ()), *options]
     # Some apps look for `celery` in sys.argv[0].
     script = Path(sys.argv[0]).with_name("celery")
     celery = [str(script)] if script.is_file() else ["-P", "-m", "celery"]
@@ -117,6 +117,11 @@ def _prepare() -> tuple[str, NodeFile | None]:
     if extras := ",".join(extra for module, extra in node.requires.items() if not _has(module)):
         _fail(f"node {node.name} needs the runtime's extras {extras}", f"pip install 'WHEEL[{extras}]'")
     os.environ.update(node.environment | dict(os.environ))
+    if not re.fullmatch(r"[1-9]\d*", timeout := os.environ.get("CLUSTERKIT_STOP_TIMEOUT", "1")):
+        _fail(
+            f"$CLUSTERKIT_STOP_TIMEOUT is {timeout!r}",
+            "set it to the grace period in whole seconds, such as 30",
+        )
     return role, node
 
 
@@ -132,7 +137,7 @@ def _read_export(folder: Path, value: str) -> tuple[str, NodeFile]:
     if (version := settings["version"]) != __version__:
         _fail(
             f"the export is from clusterkit {version}, but the installed wheel is {__version__}",
-            _EXPORT_AGAIN,
+            EXPORT_AGAIN,
         )
     if cluster["ca_file"] and value:
         cluster["ca_file"] = _in_memory("ca", files[cluster["ca_file"]])
@@ -142,10 +147,29 @@ def _read_export(folder: Path, value: str) -> tuple[str, NodeFile]:
     return cluster["role"], node_file.NodeFile(**settings)
 
 
-def _worker_options(node: NodeFile) -> list[str]:
+def _worker_options(node: NodeFile, given: list[str]) -> list[str]:
     """Return the name and the concurrency of this replica, and find a place for the pool's shared memory."""
     from clusterkit.runtime._util import capacity  # noqa: PLC0415 - as above
 
+    size = node.settings["concurrency"]
+    # The cluster's status, timeouts and checks rely on the inventory's values.
+    fixed = (
+        "-P",
+        "--pool",
+        "-Q",
+        "--queues",
+        "-n",
+        "--hostname",
+        "--time-limit",
+        "--prefetch",
+        "--autoscale",
+    )
+    for option in given:
+        if option.startswith(fixed + (("-c", "--concurrency") if isinstance(size, dict) else ())):
+            _fail(
+                f"{option} would override the inventory",
+                "set the node's key there, and export the node again",
+            )
     if node.settings["pool"] == "prefork" and sys.platform == "linux":
         if not os.access(_SHARED_MEMORY, os.W_OK):
             _fail(
@@ -156,7 +180,6 @@ def _worker_options(node: NodeFile) -> list[str]:
             os.environ["TMPDIR"] = _SHARED_MEMORY
     host = re.sub(r"[^A-Za-z0-9]", "-", os.uname().nodename.partition(".")[0])
     name = ["--hostname", f"{node.name}@{host}-{os.urandom(3).hex()}"]
-    size = node.settings["concurrency"]
     if isinstance(size, dict):
         os.environ["CLUSTERKIT_NODE_FILE"] = _in_memory("size", json.dumps({"concurrency": size}))
         return name

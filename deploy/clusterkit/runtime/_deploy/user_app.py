@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
+import logging
+import sys
+
 from celery import Celery
 from celery.app.utils import find_app
+from kombu.utils.encoding import bytes_to_str
 
 import clusterkit.runtime
 from clusterkit.runtime._compat import apps, registry, versions
+from clusterkit.runtime._config import store_keys
 from clusterkit.runtime._config.app_setup import set_up
-from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime._deploy.launch import EXPORT_AGAIN
+from clusterkit.runtime.errors import BadInputError, ClusterkitError, report
 
 
 def load(name: str) -> Celery:
@@ -38,6 +45,29 @@ def load(name: str) -> Celery:
     from clusterkit.runtime._setup import configure, is_configured  # noqa: PLC0415
 
     return app if is_configured(app) else configure(app)
+
+
+def check_cluster_version(app: Celery) -> None:
+    """Exit unless the cluster was deployed with this major and minor version of clusterkit.
+
+    A node must be able to start while the result store is down, so an error of the store is only logged.
+    """
+    from redis.exceptions import RedisError  # noqa: PLC0415 - as in `load`
+
+    from clusterkit.runtime._store.connection import store_client  # noqa: PLC0415
+
+    own = clusterkit.runtime.__version__
+    try:
+        with contextlib.closing(
+            store_client(app.conf.clusterkit_cluster_file, retry_for=0, timeout=2)
+        ) as store:
+            found = bytes_to_str(store.get(store_keys.VERSION) or own)
+    except (RedisError, OSError, ClusterkitError) as error:
+        logging.getLogger(__name__).warning("cannot check the cluster's version: %s", error)
+        return
+    if found.split(".")[:2] != own.split(".")[:2]:
+        problem = f"the cluster runs clusterkit {found}, but this node has {own}"
+        sys.exit(report(BadInputError(problem, next_step=EXPORT_AGAIN)))
 
 
 def configure_new_apps() -> None:

@@ -7,7 +7,9 @@ The `celery` command applies gevent's or eventlet's monkey patches before it imp
 
 import os
 
-from clusterkit.runtime._deploy.user_app import connect_other_apps, load
+from clusterkit.runtime._deploy.user_app import check_cluster_version, connect_other_apps, load
 
 app = load(os.environ["CLUSTERKIT_APP"])
 connect_other_apps(app)
+if os.environ.get("CLUSTERKIT_EXTERNAL"):
+    check_cluster_version(app)

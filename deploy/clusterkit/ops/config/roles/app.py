@@ -10,7 +10,7 @@ from clusterkit.ops.config.roles.shapes import fingerprint
 from clusterkit.ops.state import app_environment
 from clusterkit.runtime._config import app_setup
 from clusterkit.runtime._config.cluster_file import CONFIG_VARIABLE
-from clusterkit.runtime._config.node_file import EXTERNAL_VARIABLE, NodeFile
+from clusterkit.runtime._config.node_file import NodeFile
 from clusterkit.runtime._deploy import environment
 
 if TYPE_CHECKING:
@@ -34,11 +34,11 @@ def node_file(
     plain = {key: one for key, one in own.items() if isinstance(one, str)}
     kit = {
         "CLUSTERKIT_APP": cluster.celery_app,
+        "CLUSTERKIT_EXTERNAL": "1",
         "CLUSTERKIT_RELEASE": "external",
         "CLUSTERKIT_SERVICE": name,
         "PYTHONUNBUFFERED": "1",
         app_setup.VARIABLE: cluster.app_setup,
-        EXTERNAL_VARIABLE: "1",
     }
     return NodeFile(
         name, options.split(), {**kit, **variables, **plain}, sorted(own.keys() - plain), requires

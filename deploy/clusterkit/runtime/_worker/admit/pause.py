@@ -25,7 +25,7 @@ from redis.exceptions import RedisError
 
 from clusterkit.runtime._compat.internals import snapshot
 from clusterkit.runtime._config import pauses
-from clusterkit.runtime._config.queues import EXCHANGE, named
+from clusterkit.runtime._config.queues import named
 from clusterkit.runtime._store.backend import store_of
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util.backoff import Backoff
@@ -42,7 +42,7 @@ _STEP: Final = 0.5
 #: Seconds between reads of the pauses, and between attempts while the node cannot consume without them.
 _POLL_INTERVAL, _RETRY_INTERVAL = 10.0, 2.0
 #: Seconds that the main process waits for the result store, and for the broker to confirm a message.
-_STORE_TIMEOUT, _PUBLISH_TIMEOUT = 1.0, 10.0
+_STORE_TIMEOUT = 1.0
 #: Seconds for which the main process republishes before it attends to other work.
 _SLICE: Final = 0.2
 
@@ -115,10 +115,10 @@ class Pauses(Policy):
         running, reserved = (
             snapshot(one) if self.queues else set() for one in (active_requests, reserved_requests)
         )
-        unstarted, tasks = {self._queue_of(each) for each in reserved - running}, self._consumer.task_consumer
+        unstarted, tasks = {self.queue_of(each) for each in reserved - running}, self._consumer.task_consumer
         settling = (self.queues.keys() ^ self._stopped.keys()) | (self.queues.keys() & unstarted)
         settling |= {queue for queue, _ in tuple(self._held)}
-        active, kept = [self._queue_of(each) for each in running], [queue for queue, _ in self._kept]
+        active, kept = [self.queue_of(each) for each in running], [queue for queue, _ in self._kept]
         return {
             "known": self._known,
             "queues": [queue.name for queue in tasks.queues] if tasks else [],
@@ -134,7 +134,7 @@ class Pauses(Policy):
 
     def ask(self, request: Any) -> Answer | None:
         """Hold ``request`` if its queue is paused."""
-        queue = self._queue_of(request)
+        queue = self.queue_of(request)
         if queue not in self.queues:
             return None
         self._held.append((queue, request))
@@ -147,7 +147,8 @@ class Pauses(Policy):
         self._kept.clear()
         return requests
 
-    def _queue_of(self, request: Any) -> str:
+    def queue_of(self, request: Any) -> str:
+        """Return the queue from which ``request`` was delivered."""
         # The routing key is another queue's after `queue remove` has redirected delayed tasks.
         info, tasks = request.message.delivery_info, self._consumer.task_consumer
         return (tasks and tasks.queue_of(info.get("consumer_tag"))) or named(info) or ""
@@ -213,7 +214,7 @@ class Pauses(Policy):
         if not self._is_stopping:
             return
         consumer.synchronize()
-        paused = {each for each in requeue.waiting(consumer) if self._queue_of(each) in self.queues}
+        paused = {each for each in requeue.waiting(consumer) if self.queue_of(each) in self.queues}
         for request in requeue.withdraw_waiting(consumer, paused):
             consumer.on_task_request(request)  # which asks this policy again
 
@@ -233,16 +234,8 @@ class Pauses(Policy):
         return queue in self.queues and time.monotonic() - self._stopped.get(queue, math.inf) >= _STEP
 
     def _republish(self, queue: str, request: Any) -> None:
-        message = request.message
-        headers = dict(message.headers)
-        if message.delivery_info.get("redelivered"):
-            headers[pauses.REDELIVERED] = True
-        options = {"exchange": EXCHANGE, "routing_key": queue, "timeout": _PUBLISH_TIMEOUT}
-        if request.expires:
-            options["expiration"] = max(request.expires.timestamp() - time.time(), 0)
-        problem = republish.publish(message.body, headers, republish.properties_of(message) | options)
-        if not problem:
-            message.ack_log_error(logger, self._consumer.connection_errors)
+        if not (problem := republish.to_queue(request, queue)):
+            request.message.ack_log_error(logger, self._consumer.connection_errors)
             return
         # Not tried again: each attempt that times out may add a copy.
         self._kept += [(queue, request), *(each for each in self._held if each[0] == queue)]

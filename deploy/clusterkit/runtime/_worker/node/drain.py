@@ -7,16 +7,23 @@ With the ``threads`` pool, the worker also stops its heartbeats and is disconnec
 
 from __future__ import annotations
 
+import contextlib
+import os
+import signal
 import threading
+import time
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from amqp.exceptions import RecoverableConnectionError
+from celery import signals
 from celery.utils.log import get_logger
 from celery.worker.state import active_requests, reserved_requests
 
 from clusterkit.runtime._compat import prefork
 from clusterkit.runtime._compat.consumer import delegate_timers, run_timers, slot_waiters
 from clusterkit.runtime._compat.internals import cancel_task, snapshot
+from clusterkit.runtime._util.watchdog import STOP_VARIABLE
+from clusterkit.runtime._worker.settle import republish
 from clusterkit.runtime._worker.settle.requeue import Backlog
 
 if TYPE_CHECKING:
@@ -27,10 +34,18 @@ logger = get_logger(__name__)
 #: Seconds between checks of the connection, and for which each check waits for data.
 INTERVAL: Final = 1.0
 _READ_TIMEOUT: Final = 0.01
+#: Seconds before the end of the stop timeout at which running tasks return to their queues.
+_MARGIN: Final = 3.0
+#: When each signal to stop arrived. The worker's loop may take seconds to notice one.
+_signalled: list[float] = []
+signals.worker_shutting_down.connect(lambda **_: _signalled.append(time.monotonic()), weak=False)
 
 
 class _Consumer(Backlog, Protocol):
     batches: Any
+    keys: Any
+    pauses: Any
+    reporter: Any
 
     def withdraw(self) -> list[Any]: ...
 
@@ -65,6 +80,40 @@ class Drain:
             request.acknowledged = True
         logger.info("stopping: %d messages requeued, %d tasks running", len(waiting), len(active_requests))
         self._timer = consumer.timer.call_repeatedly(INTERVAL, self._check_connection)
+        if timeout := float(os.environ.get(STOP_VARIABLE) or 0):
+            passed = time.monotonic() - min(_signalled, default=time.monotonic())
+            consumer.timer.call_after(max(timeout - _MARGIN - passed, 0), self._give_up)
+
+    def _give_up(self) -> None:
+        """Return the running tasks to their queues and exit, because the worker is about to be killed.
+
+        After a kill, each task would count a delivery, and frequent scaling could dead-letter a healthy task.
+        """
+        consumer = self._consumer
+        running = [request for request in snapshot(active_requests) if not request.acknowledged]
+        if self._stopped.is_set() or not running:
+            return
+        # Not killed yet: Celery would handle the tasks as lost.
+        self._signal_pool(signal.SIGSTOP)
+        try:
+            for request in running:
+                request.acknowledged = True
+            for request in running:
+                problem = republish.to_queue(request, consumer.pauses.queue_of(request), started=True)
+                logger.warning("stop timeout: task %s[%s] is requeued %s", request.name, request.id, problem)
+                if not problem:  # otherwise the broker requeues it
+                    request.message.ack_log_error(logger, consumer.connection_errors)
+            consumer.keys.close()
+            consumer.reporter.report(final=True)
+            self._connection.close()  # waits until the broker has the acknowledgements
+        finally:
+            self._signal_pool(signal.SIGKILL)
+            os._exit(0)  # threads cannot be stopped
+
+    def _signal_pool(self, number: int) -> None:
+        for pid in prefork.process_ids(self._consumer.pool) if self._consumer.pool.uses_semaphore else ():
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, number)
 
     def stop(self) -> None:
         """Stop monitoring the connection, which is about to be closed."""

@@ -19,7 +19,7 @@ from kombu.exceptions import OperationalError
 from clusterkit.runtime._compat.delays import delayed_key
 from clusterkit.runtime._config import x_death
 from clusterkit.runtime._config.pauses import REDELIVERED
-from clusterkit.runtime._config.queues import DELAY_EXCHANGE
+from clusterkit.runtime._config.queues import DELAY_EXCHANGE, EXCHANGE
 from clusterkit.runtime._config.task_keys import DELIVERIES
 
 if TYPE_CHECKING:
@@ -29,6 +29,8 @@ logger = get_logger(__name__)
 
 #: The default `delivery_limit`. A worker does not know a queue's actual limit.
 _MAX_DELIVERIES: Final = 20
+#: Seconds to wait for the broker's confirmation in `to_queue`.
+_TIMEOUT: Final = 10.0
 #: Message properties that are dropped, or passed separately, when republishing.
 _NOT_COPIED: Final = frozenset(
     {"application_headers", "content_type", "content_encoding", "delivery_mode", "expiration", "user_id"}
@@ -92,6 +94,21 @@ class Delay:
         """Requeue the original message of ``request``, because republishing it with a delay has failed."""
         if not request.acknowledged:
             self._boundary.abandon(request, OperationalError(f"cannot republish the task: {problem}"))
+
+
+def to_queue(request: Any, queue: str, *, started: bool = False) -> str:
+    """Publish a copy of the message of ``request`` to ``queue``. Return "" on success, or the error as text.
+
+    Unlike a requeue, this does not count towards the delivery limit. ``started`` says that the task has run.
+    """
+    message = request.message
+    headers = dict(message.headers)
+    if started or message.delivery_info.get("redelivered"):
+        headers[REDELIVERED] = True
+    options = {"exchange": EXCHANGE, "routing_key": queue, "timeout": _TIMEOUT}
+    if request.expires:
+        options["expiration"] = max(request.expires.timestamp() - time.time(), 0)
+    return publish(message.body, headers, properties_of(message) | options)
 
 
 def properties_of(message: Any) -> dict[str, Any]:

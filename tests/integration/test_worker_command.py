@@ -1,0 +1,189 @@
+"""`clusterkit-worker` runs an external node from its export, also in what a hardened container leaves it."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import subprocess
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import everypool
+import psutil
+import pytest
+from celery import Celery
+from harness import ENVIRONMENT, WAIT_TIMEOUT, LocalCluster, eventually
+from workers import Workers
+
+from clusterkit.ops.config.roles import scheduler, worker
+from clusterkit.ops.inventory.model import WorkerNode
+from clusterkit.ops.queues import transport
+from clusterkit.ops.remote.session import operator_app
+from clusterkit.runtime import __version__
+from clusterkit.runtime._config import node_file, store_keys
+from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.runtime._config.task_keys import DELIVERIES
+
+SETTINGS = everypool.SETTINGS
+QUEUE = "default"
+#: Runs its arguments as PID 1, as a user without a passwd entry, who can write only to $0 and /dev/shm.
+CONTAINER = """
+mount --bind "$0" "$0" && mount --rbind /tmp /tmp
+mount -o remount,bind,ro /tmp && mount -o remount,bind,ro /
+exec unshare --map-user=54321 --map-group=54321 "$@"
+"""
+
+
+class Replicas(Workers):
+    """Replicas of an external node that runs `batchapp`."""
+
+    def export(self, node: node_file.NodeFile | None = None, **keys: Any) -> dict[str, str]:
+        """Return the files of ``node``, or of a worker node with these inventory ``keys``."""
+        model = self.cluster.model.model_copy(update={"celery_app": "batchapp:app", "traces": ""})
+        node = node or worker.node_file(model, WorkerNode(name="away", queues=(QUEUE,), **keys))
+        return {"cluster.json": json.dumps(self.file.to_json()), "node.json": node.text()}
+
+    def start(self, files: dict[str, str], *wrapper: str, **variables: str) -> str:
+        """Start `clusterkit-worker` with the export ``files`` in a variable; return a name for `log`."""
+        name = f"replica{len(self.nodes)}"
+        own = {"RUNS": str(self.folder / "runs"), "PYTHONPATH": str(self.folder / "modules")}
+        own |= {node_file.EXPORT_VARIABLE: node_file.packed(files)} if files else {}
+        with (self.folder / f"{name}.log").open("ab") as log:
+            self.nodes[name] = subprocess.Popen(
+                [*wrapper, self.cluster.release_bin / "clusterkit-worker"],
+                env=ENVIRONMENT | own | variables,
+                cwd="/",
+                start_new_session=True,
+                stdout=log,
+                stderr=log,
+            )
+        return name
+
+    def start_from_folder(self, files: dict[str, str], **variables: str) -> str:
+        """Like `start`, but with the export in the folder that `probe` asks about."""
+        for name, text in files.items():
+            (self.folder / name).write_text(text)
+        return self.start({}, CLUSTERKIT_CONFIG=str(self.folder), **variables)
+
+    def probe(self, kind: str, *wrapper: str) -> str:
+        """Return why the probe ``kind`` fails, or "" if it passes."""
+        done = subprocess.run(
+            [*wrapper, self.cluster.release_bin / "clusterkit-worker", kind],
+            env=ENVIRONMENT | ({} if wrapper else {"CLUSTERKIT_CONFIG": str(self.folder)}),
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        assert bool(done.returncode) == bool(done.stderr), done
+        return done.stderr.strip()
+
+    def runs(self) -> list[dict[str, Any]]:
+        return [json.loads(line) for line in (self.folder / "runs").read_text().split("\n")[:-1]]
+
+
+@pytest.fixture
+def replicas(cluster: LocalCluster, queue_without_node: str, tmp_path: Path) -> Iterator[Replicas]:
+    with contextlib.closing(Replicas(cluster, queue_without_node, tmp_path, "batchapp")) as made:
+        yield made
+
+
+def test_runs_as_pid_1_without_a_user_name_or_a_writable_tmp(replicas: Replicas, app: Celery) -> None:
+    namespaces = ("unshare", "--pid", "--fork", "--mount-proc", "--kill-child")
+    if subprocess.run([*namespaces, "true"], check=False).returncode:
+        pytest.skip("creating a PID namespace needs root")
+    files = replicas.export(concurrency={"min": 1, "max": 2})
+    name = replicas.start(files, *namespaces, "sh", "-ec", CONTAINER, str(replicas.folder))
+    replicas.wait_until_ready(name)
+    (init,) = psutil.Process(replicas.nodes[name].pid).children()
+    inside = ("nsenter", "--target", str(init.pid), "--pid", "--mount")
+    eventually(lambda: not replicas.probe("ready", *inside), what="the node is ready")
+    app.send_task("step", [0], queue=QUEUE, ignore_result=True)
+    (run,) = eventually(replicas.runs, what="the task ran")
+    assert re.fullmatch(r"away@[A-Za-z0-9-]+-[0-9a-f]{6}", run["node"])
+
+    # Both were orphaned at their start, so only PID 1 can reap them.
+    def helper(word: str) -> list[psutil.Process]:
+        with contextlib.suppress(psutil.Error):
+            return [one for one in init.children() if word in " ".join(one.cmdline())]
+        return []
+
+    eventually(lambda: helper("deadletter_notifier"), what="the dead-letter notifier runs")
+    (monitor,) = eventually(lambda: helper("watchdog.py"), what="the watchdog runs")
+    monitor.kill()
+    eventually(lambda: not monitor.is_running(), what="the zombie is reaped")
+    assert "this node runs without" not in replicas.log(name)
+    init.terminate()
+    assert replicas.nodes[name].wait(WAIT_TIMEOUT) == 0, replicas.log(name)
+
+
+@pytest.mark.parametrize(
+    "pool",
+    ["prefork", "gevent", *(pytest.param(one, marks=pytest.mark.long) for one in ("threads", "eventlet"))],
+)
+def test_a_task_that_outlasts_the_grace_period_is_requeued_without_using_a_delivery(
+    cluster: LocalCluster, replicas: Replicas, app: Celery, pool: str
+) -> None:
+    name = replicas.start_from_folder(replicas.export(pool=pool, concurrency=1), CLUSTERKIT_STOP_TIMEOUT="4")
+    sent = app.send_task("step", [0, "block"], queue=QUEUE, ignore_result=True)
+    eventually(replicas.runs, what="the task started")
+    processes = psutil.Process(replicas.nodes[name].pid).children()
+    replicas.stop(name)
+    assert replicas.nodes[name].wait(WAIT_TIMEOUT) == 0, replicas.log(name)
+    assert "MonkeyPatchWarning" not in replicas.log(name)
+    for one in processes:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            eventually(lambda one=one: one.status() == psutil.STATUS_ZOMBIE, what="the pool has exited")  # type: ignore[misc]
+    with transport.connected(cluster.model) as connection, connection.channel() as channel:
+        message = eventually(lambda: channel.basic_get(QUEUE), what="the task is in its queue")
+        channel.basic_ack(message.delivery_tag)
+        assert channel.basic_get(QUEUE) is None
+    assert message.headers["id"] == sent.id
+    assert not message.headers.get("x-delivery-count")
+    assert not message.headers.get(DELIVERIES)
+
+
+def test_probes_follow_the_node_from_its_start_to_its_exit(replicas: Replicas, app: Celery) -> None:
+    assert "no clusterkit-worker runs here" in replicas.probe("alive")
+    name = replicas.start_from_folder(replicas.export(concurrency=1))
+    app.send_task("step", [0, "block"], queue=QUEUE, ignore_result=True)
+    eventually(replicas.runs, what="the task started")
+    assert (replicas.probe("alive"), replicas.probe("ready")) == ("", "")
+    replicas.stop(name)
+    eventually(lambda: replicas.probe("ready") == "the node is stopping", what="the node is not ready")
+    assert replicas.probe("alive") == ""
+    (replicas.folder / "release-0").touch()
+    assert replicas.nodes[name].wait(WAIT_TIMEOUT) == 0
+    assert "no clusterkit-worker runs here" in replicas.probe("alive")
+    assert len(replicas.runs()) == 1
+
+
+def test_a_node_without_its_servers_is_alive_but_not_ready(replicas: Replicas) -> None:
+    replicas.file = replace(
+        replicas.file, broker_url="amqp://127.0.0.1:1//", result_url="redis://127.0.0.1:1/0"
+    )
+    name = replicas.start_from_folder(replicas.export(pool="threads"))
+    eventually(lambda: "Cannot connect to amqp" in replicas.log(name), what="the node tries to connect")
+    assert (replicas.probe("alive"), replicas.probe("ready")) == ("", "the node is starting")
+    assert "cannot check the cluster's version" in replicas.log(name)
+
+
+def test_a_node_refuses_a_cluster_of_another_version(cluster: LocalCluster, replicas: Replicas) -> None:
+    store = operator_app(cluster.model).backend.client
+    assert store.getset(store_keys.VERSION, "99.1.0") == __version__.encode()
+    try:
+        name = replicas.start(replicas.export())
+        assert replicas.nodes[name].wait(WAIT_TIMEOUT) == 2
+    finally:
+        store.set(store_keys.VERSION, __version__)
+    assert f"runs clusterkit 99.1.0, but this node has {__version__}" in replicas.log(name)
+
+
+def test_an_external_scheduler_is_ready_as_a_standby(cluster: LocalCluster, replicas: Replicas) -> None:
+    replicas.file = ClusterFile.load(cluster.home / "scheduler" / "cluster.json")
+    name = replicas.start_from_folder(replicas.export(scheduler.node_file(cluster.model)))
+    eventually(lambda: not replicas.probe("ready"), what="the scheduler is ready")
+    assert "celery beat v" in replicas.log(name)
+    assert "cannot check the cluster's version" not in replicas.log(name)
