@@ -9,11 +9,10 @@ import re
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.common.errors import ReleaseError
-from clusterkit.ops.config import app_settings
 from clusterkit.ops.inventory.model.fields import overlap, queue_name
 from clusterkit.ops.inventory.model.workers import QueueSettings
 from clusterkit.runtime._config import capabilities
-from clusterkit.runtime._deploy import import_error
+from clusterkit.runtime._deploy import import_error, review
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -69,13 +68,7 @@ def refusal(cluster: Cluster, manifest: dict[str, Any]) -> ReleaseError | None:
 
 
 def _async_refusal(cluster: Cluster, manifest: dict[str, Any]) -> ReleaseError | None:
-    found = [
-        f"{task}: queue {queue}, worker node {node.name} ({node.pool})"
-        for task, routed in manifest.get("async", {}).items()
-        for node in cluster.worker_nodes
-        if node.pool in {"gevent", "eventlet"}
-        and (queue := routed or _default_queue(cluster, manifest)) in node.queues
-    ]
+    found = review.async_on_greenlets(cluster, manifest, _default_queue(cluster, manifest))
     if not found:
         return None
     return ReleaseError(
@@ -88,16 +81,12 @@ def _async_refusal(cluster: Cluster, manifest: dict[str, Any]) -> ReleaseError |
 
 def _uses(cluster: Cluster, manifest: dict[str, Any]) -> dict[str, str]:
     """Map each of the app's tasks, schedule entries and routing settings to the queue that it needs."""
-    tasks = manifest["tasks"]
-    schedule = {f"schedule entry {name!r}": queue for name, queue in manifest.get("schedule", {}).items()}
-    named = dict(manifest.get("named", {}))
+    named: dict[str, str] = {}
     if cluster.derivation:
-        named |= {f"task_queues {name}": name for name in manifest.get("declared", ())}
+        named = {f"task_queues {name}": name for name in manifest.get("declared", ())}
         if cluster.derivation.includes_default:
             named["task_default_queue"] = _default_queue(cluster, manifest)
-    # Report a routing setting only if no task already reveals its queue.
-    settings = {what: queue for what, queue in named.items() if queue not in tasks.values()}
-    return {what: queue for what, queue in {**tasks, **schedule, **settings}.items() if queue}
+    return review.queues_used(manifest, named)
 
 
 def _default_queue(cluster: Cluster, manifest: dict[str, Any]) -> str:
@@ -150,32 +139,6 @@ def _check_names(uses: dict[str, str], names: tuple[str, ...]) -> None:
                 f"nothing was changed: cannot create the queue of {what}: {error}",
                 next_step="rename the queue in the app",
             ) from error
-
-
-def remarks(cluster: Cluster, manifest: dict[str, Any]) -> list[str]:
-    """Return warnings about a replaced JSON decoder, ignored task options and overridden settings."""
-    found = []
-    if manifest.get("choices", {}).get("own_json_decoder"):
-        found.append(
-            "the app replaces Celery's JSON decoder, which reads every producer's messages;"
-            " check that the replacement is safe for untrusted input (SECURITY.md)"
-        )
-    unaccepted = manifest.get("choices", {}).get("unaccepted", {})
-    if tasks := [f"{task}: {name}" for task, name in unaccepted.items() if name not in cluster.serializers]:
-        title = (
-            "workers would dead-letter a call of these tasks, because neither the app's accept_content nor"
-            " the inventory's `serializers` has their serializer (docs/howto/app-settings.md):"
-        )
-        found.append("\n  ".join([title, *tasks]))
-    if unprefixed := manifest.get("unprefixed"):
-        title = (
-            "clusterkit ignores these task attributes, because its options have a prefix, as in"
-            " clusterkit_unique_key; add the prefix, or set the prefixed option to None if the attribute is"
-            " the app's own (docs/howto/keys.md):"
-        )
-        tasks = [f"{name}: {', '.join(options)}" for name, options in unprefixed.items()]
-        found.append("\n  ".join([title, *tasks]))
-    return [*found, *app_settings.remarks(cluster, manifest)]
 
 
 def ignored_priorities(urgent: list[str], version: str) -> list[str]:

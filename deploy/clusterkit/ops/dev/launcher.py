@@ -39,12 +39,11 @@ def check(name: str, source: str) -> None:
     """
     from celery.app.utils import find_app  # noqa: PLC0415 - not before gevent's patches
 
-    from clusterkit.runtime._deploy.manifest import manifest  # noqa: PLC0415
+    from clusterkit.runtime._deploy.manifest import manifest, own_output  # noqa: PLC0415
     from clusterkit.runtime.errors import ClusterkitError, report  # noqa: PLC0415
 
     os.environ["CLUSTERKIT_APP"] = name
-    with os.fdopen(os.dup(1), "w") as output:
-        os.dup2(2, 1)  # the app may print
+    with own_output() as output:
         try:
             json.dump(manifest(find_app(_ENTRY_POINT)), output)
         except ClusterkitError as error:

@@ -17,6 +17,7 @@ from clusterkit.ops.config import routes
 from clusterkit.ops.health import problems
 from clusterkit.ops.health.services import TIMEOUT, of_supervisor, of_systemd, timed_out
 from clusterkit.ops.remote import session
+from clusterkit.runtime._deploy import review
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 if TYPE_CHECKING:
@@ -91,7 +92,7 @@ def status_of(
 
 def remarks(cluster: Cluster, manifest: dict[str, Any]) -> list[str]:
     """Return warnings if the cluster ignores any of the app's Celery settings or task priorities."""
-    found = routes.remarks(cluster, manifest)
+    found = review.remarks(cluster, manifest)
     if manifest.get("urgent"):
         # A warning must not fail the deployment; the steps that need the broker report an outage.
         with contextlib.suppress(ClusterUnreachableError), session.monitor(cluster) as broker:

@@ -17,7 +17,7 @@ import redis.exceptions
 from clusterkit.ops.common.errors import ClusterUnhealthyError, PreflightError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.health import queue_problems
-from clusterkit.ops.operations import down, rollout, schedule, store_migration
+from clusterkit.ops.operations import down, schedule, store_migration
 from clusterkit.ops.queues.shovel import Shovel
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.remote.replies import from_all
@@ -29,6 +29,7 @@ from clusterkit.runtime._config.failure_record import FAILED
 from clusterkit.runtime._config.node_name import logical
 from clusterkit.runtime._config.schedule_keys import LOCK
 from clusterkit.runtime._config.x_death import DEAD_LETTERS, NOTIFICATIONS
+from clusterkit.runtime._deploy import review
 from clusterkit.runtime._store import revokes
 from clusterkit.runtime._store.connection import RETRY_TIMEOUT, store_addresses, store_client
 from clusterkit.runtime.errors import (
@@ -152,7 +153,7 @@ def _no_room_for_failed_tasks(old: Cluster, new: Cluster, broker: Broker) -> Ite
 
 def _missing_tasks(old: Cluster, new: Cluster) -> Iterator[str]:
     offered = releases.tasks_of_clients(new)
-    required = rollout.required_tasks(releases.tasks_of_clients(old))
+    required = review.required_tasks(releases.tasks_of_clients(old))
     if missing := [name for name in required if name not in offered]:
         yield f"its app lacks tasks: {', '.join(missing)}; with --force, their messages are dead-lettered"
 

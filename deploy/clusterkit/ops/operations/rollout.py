@@ -19,7 +19,6 @@ from clusterkit.ops.config import addresses, app_settings, routes, topology
 from clusterkit.ops.health import checks
 from clusterkit.ops.inventory.hooks import Hooks
 from clusterkit.ops.inventory.model.app import checked_source
-from clusterkit.ops.inventory.model.fields import kibibytes
 from clusterkit.ops.inventory.model.workers import RESIZED_POOLS
 from clusterkit.ops.operations import extra_vars, membership, prepare
 from clusterkit.ops.operations.canary import Watch
@@ -28,6 +27,7 @@ from clusterkit.ops.remote.handover_server import Checks
 from clusterkit.ops.state import app_environment, deployed, releases, snapshot
 from clusterkit.ops.state.clone import Clone
 from clusterkit.ops.state.lock import add_to_audit, locked_progress
+from clusterkit.runtime._deploy import review
 from clusterkit.runtime._queues.dead_message import readable
 from clusterkit.runtime._util.redaction import redacted
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
@@ -577,8 +577,7 @@ def check_app(cluster: Cluster, installed: Outcome) -> None:
             raise refusal
         needed = manifest["memory"]  # KiB
         for node in cluster.nodes_on(host):
-            is_written = node.max_memory_per_child != manifest.get("defaults", {}).get("max_memory_per_child")
-            if is_written and node.max_memory_per_child and kibibytes(node.max_memory_per_child) <= needed:
+            if review.exceeds_memory(node.max_memory_per_child, manifest):
                 raise ReleaseError(
                     f"nothing was changed: max_memory_per_child of worker node {node.name} is"
                     f" {node.max_memory_per_child}, but importing the app on {host}"
@@ -614,14 +613,6 @@ def _check_queues(cluster: Cluster) -> None:
         )
 
 
-def required_tasks(old: Tasks) -> list[str]:
-    """Return the names of the tasks that the next release must still define.
-
-    These are all tasks of the current release (``old``), except the built-in `clusterkit.*` tasks.
-    """
-    return sorted(name for name in old if not name.startswith("clusterkit."))
-
-
 def check_tasks(cluster: Cluster, old: Tasks, new: Tasks, *, strict: bool = True) -> None:
     """Check that the ``new`` release has every task of the ``old`` one. Both map task names to queues.
 
@@ -630,7 +621,9 @@ def check_tasks(cluster: Cluster, old: Tasks, new: Tasks, *, strict: bool = True
     Raises:
         ReleaseError: lists each missing task with its queue and the queue's message count.
     """
-    missing = {name: old[name] or cluster.default_queue for name in required_tasks(old) if name not in new}
+    missing = {
+        name: old[name] or cluster.default_queue for name in review.required_tasks(old) if name not in new
+    }
     if not missing:
         return
     counts: dict[str, int | str]

@@ -16,8 +16,7 @@ import sys
 import traceback
 import weakref
 from collections.abc import Mapping
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TextIO
 
 from celery import signals
 from celery.app.defaults import DEFAULTS
@@ -56,10 +55,10 @@ _REQUEST_HANDLERS: Final = ("on_accepted", "on_success", "on_retry", "on_failure
 _STEP_METHODS: Final = ("create", "start", "stop", "close", "terminate", "shutdown")
 
 
-def manifest(app: Celery) -> dict[str, Any]:
+def manifest(app: Celery, *, with_schedule: bool = True) -> dict[str, Any]:
     """Import all task modules of `app`, and return a dict that describes its tasks and their queues.
 
-    The keys are:
+    ``with_schedule`` also checks that the scheduler can load the schedule. The keys are:
 
     - `tasks`: task name -> queue, or None for the default queue.
     - `async`: the same mapping, for `async def` tasks only.
@@ -82,7 +81,8 @@ def manifest(app: Celery) -> dict[str, Any]:
     django_threads.limit_of(app)
     _check_keys(app)
     cluster = app.conf.get("clusterkit_cluster_file")
-    check_schedule(app, cluster.app_scheduler if cluster else os.environ.get(SCHEDULER_VARIABLE, ""))
+    if with_schedule:
+        check_schedule(app, cluster.app_scheduler if cluster else os.environ.get(SCHEDULER_VARIABLE, ""))
     default = app.conf.task_default_queue
     if default in {DEFAULT, DEFAULTS["task_default_queue"]}:  # the second with `celery_settings: stock`
         default = None
@@ -269,36 +269,46 @@ def _routes(app: Celery) -> Iterator[tuple[str, Any]]:
             yield from dict(routes).items()
 
 
-def _inspect_app(name: str) -> dict[str, Any]:
+def _inspect_app(name: str, *, with_schedule: bool) -> dict[str, Any]:
     """Import the app `name`. Return its tasks, its queues and its own settings."""
     app = load(name)
     if not app.conf.get("clusterkit_cluster_file"):  # as in an image
         protect(app)
-    found = manifest(app)
+    found = manifest(app, with_schedule=with_schedule)
     if (queue := apps.own(app).task_default_queue) != DEFAULTS["task_default_queue"]:
         found["named"]["task_default_queue"] = queue
     return found | settings.of(app, found["tasks"])
+
+
+def load_or_exit(name: str, outbox: str, *, with_schedule: bool = True) -> dict[str, Any]:
+    """Return the manifest of the app ``name``, or exit with the reason. Check ``outbox`` unless it is ""."""
+    atexit.register(gc.freeze)  # skips the collection at exit
+    os.environ.setdefault("HOME", os.path.expanduser("~"))  # noqa: PTH111 - Path needs a passwd entry
+    NO_LOSS["task_default_queue"] = DEFAULT  # where there is no cluster file, as in an image
+    try:
+        found = _inspect_app(name, with_schedule=with_schedule)
+        if outbox:
+            database.find(outbox)
+    except ClusterkitError as error:
+        sys.exit(report(error))
+    except Exception as error:  # noqa: BLE001 - the app's code may raise anything
+        sys.exit("".join(traceback.format_exception(error)) + import_error.summary(error))
+    return found
+
+
+def own_output() -> TextIO:
+    """Return standard output, and redirect the app's output to standard error, to keep the JSON valid."""
+    output = os.fdopen(os.dup(_STDOUT), "w")
+    os.dup2(_STDERR, _STDOUT)
+    return output
 
 
 def main() -> None:
     """Print the task names, queues and settings of the app named on the command line, as JSON."""
     if len(sys.argv) not in {2, 3}:
         sys.exit("usage: python -m clusterkit.runtime._deploy.manifest MODULE:APP [OUTBOX]")
-    atexit.register(gc.freeze)  # skips the collection at exit
-    os.environ.setdefault("HOME", str(Path("~").expanduser()))  # services have one
-    NO_LOSS["task_default_queue"] = DEFAULT  # where there is no cluster file, as in an image
-    # Redirect the app's output to standard error, so that standard output is valid JSON.
-    with os.fdopen(os.dup(_STDOUT), "w") as output:
-        os.dup2(_STDERR, _STDOUT)
-        try:
-            found = _inspect_app(sys.argv[1])
-            for outbox in sys.argv[2:]:
-                database.find(outbox)
-            json.dump(found, output, indent=1)
-        except ClusterkitError as error:
-            sys.exit(report(error))
-        except Exception as error:  # noqa: BLE001 - the app's code may raise anything
-            sys.exit("".join(traceback.format_exception(error)) + import_error.summary(error))
+    with own_output() as output:
+        json.dump(load_or_exit(sys.argv[1], "".join(sys.argv[2:])), output, indent=1)
 
 
 if __name__ == "__main__":

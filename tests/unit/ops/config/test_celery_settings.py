@@ -15,7 +15,7 @@ from clusterkit.ops.config import app_settings, topology
 from clusterkit.ops.state import snapshot
 from clusterkit.runtime._config import celery_settings as rules
 from clusterkit.runtime._config.cluster_file import ClusterFile
-from clusterkit.runtime._deploy import settings
+from clusterkit.runtime._deploy import review, settings
 from clusterkit.runtime._setup import configure, join
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ def deploy(cluster: Cluster, app: Celery, **tasks: str | None) -> tuple[Cluster,
     """Return the cluster with the app's settings, and the lines of the deployment's warnings."""
     manifest = json.loads(json.dumps(settings.of(app, tasks)))
     cluster = app_settings.adopted(cluster, manifest)
-    remarks = app_settings.remarks(cluster, manifest)
+    remarks = review.of_settings(cluster, manifest)
     return cluster, [line.strip() for remark in remarks for line in remark.splitlines()[1:]]
 
 

@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 
 from clusterkit.ops.common.errors import ReleaseError
-from clusterkit.ops.config import choices, routes
+from clusterkit.ops.config import choices
 from clusterkit.ops.inventory import loader
+from clusterkit.runtime._deploy import review
 
 CLUSTER = loader.load("local", Path(__file__).parents[4])
 KEYS = {"serializers": ("pickle",), "result_backend": "app", "beat_scheduler": "app"}
@@ -25,8 +26,8 @@ def test_warns_about_each_key_that_weakens_a_guarantee() -> None:
 
 def test_a_kept_setting_is_not_reported_as_overridden() -> None:
     manifest = {"own_settings": {"result_backend": "django-db", "beat_scheduler": "shop:Scheduler"}}
-    assert routes.remarks(CLUSTER, manifest)
-    assert not routes.remarks(OWN, manifest)
+    assert review.remarks(CLUSTER, manifest)
+    assert not review.remarks(OWN, manifest)
 
 
 def test_refuses_an_image_that_needs_another_serializer() -> None:
@@ -38,9 +39,9 @@ def test_refuses_an_image_that_needs_another_serializer() -> None:
 
 def test_warns_about_a_task_that_no_worker_accepts() -> None:
     manifest = {"choices": {"unaccepted": {"thumbnail": "pickle"}}}
-    (warning,) = routes.remarks(CLUSTER, manifest)
+    (warning,) = review.remarks(CLUSTER, manifest)
     assert warning.endswith("\n  thumbnail: pickle")
-    assert not routes.remarks(OWN, manifest)
+    assert not review.remarks(OWN, manifest)
 
 
 def test_warns_about_variants_of_pickle() -> None:
@@ -58,5 +59,5 @@ def test_warns_if_the_app_replaces_the_json_decoder(tmp_path: Path, content_type
         "def work(): pass\n"
     )
     command = [sys.executable, "-m", "clusterkit.runtime._deploy.manifest", "own:app"]
-    remarks = routes.remarks(CLUSTER, json.loads(subprocess.check_output(command, cwd=tmp_path)))
+    remarks = review.remarks(CLUSTER, json.loads(subprocess.check_output(command, cwd=tmp_path)))
     assert any("JSON decoder" in remark for remark in remarks) is (content_type == "application/json")

@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
-from clusterkit.ops.config.routes import ignored_priorities, refusal, remarks
+from clusterkit.ops.config.routes import ignored_priorities, refusal
 from clusterkit.ops.inventory import loader
+from clusterkit.runtime._deploy.review import remarks
 
 CLUSTER = loader.load("local", Path(__file__).resolve().parents[4])
 

@@ -8,13 +8,13 @@ from pydantic import Field, NonNegativeInt, PositiveInt
 
 from clusterkit.ops.inventory.model.fields import Size
 from clusterkit.ops.inventory.strict import Model
+from clusterkit.runtime._deploy.review import PREFORK_KEYS, batch
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model.workers import WorkerNode
 
 #: In the state directory: the `AppSettings` of the last deployments, as a JSON list, oldest first.
 APP_SETTINGS_FILE: Final = "app-settings.json"
-PREFORK_KEYS: Final = frozenset({"max_tasks_per_child", "max_memory_per_child"})
 #: Seconds that a task has to clean up if the app has a soft time limit beyond the default hard limit.
 _CLEAN_UP: Final = 300
 
@@ -48,10 +48,6 @@ class AppSettings(Model):
         if not self.time_limit and (self.soft_time_limit or 0) >= found.get("time_limit", float("inf")):
             found["time_limit"] = (self.soft_time_limit or 0) + _CLEAN_UP
         if "prefetch_multiplier" in found:
-            found["prefetch_multiplier"] = max(found["prefetch_multiplier"], self.batch(node, default_queue))
+            needed = batch(self.batched, node.queues, default_queue)
+            found["prefetch_multiplier"] = max(found["prefetch_multiplier"], needed)
         return node.model_copy(update=found)
-
-    def batch(self, node: WorkerNode, default_queue: str) -> int:
-        """Return the messages that ``node`` must prefetch from a queue to fill celery-batches' buffers."""
-        sizes = self.batched | {default_queue: self.batched.get(default_queue, 0) + self.batched.get("", 0)}
-        return max((sizes.get(queue, 0) for queue in node.queues), default=0)

@@ -15,6 +15,7 @@ from clusterkit.ops.inventory.model.producers import BUILTIN_PRODUCERS, Producer
 from clusterkit.ops.inventory.model.settings import Settings
 from clusterkit.ops.inventory.strict import Model
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
+from clusterkit.runtime._deploy.review import batch
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model.workers import WorkerNode
@@ -186,7 +187,9 @@ class Cluster(Settings):
 
     def batch_of(self, node: WorkerNode) -> int:
         """Return the messages that ``node`` must prefetch for the app's celery-batches tasks, or 0."""
-        return self.app_settings[-1].batch(node, self.default_queue) if self.app_settings else 0
+        return batch(
+            self.app_settings[-1].batched if self.app_settings else {}, node.queues, self.default_queue
+        )
 
     def longest_task_of(self, node: WorkerNode) -> int:
         """Return the seconds for which a task may run on ``node``, in this release or a recent one.

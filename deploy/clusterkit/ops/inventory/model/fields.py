@@ -129,11 +129,6 @@ def _size(value: Any) -> Any:
     return value
 
 
-def kibibytes(size: str) -> int:
-    """Convert a `Size` such as `512M` to KiB."""
-    return int(size[:-1]) << 10 * "KMG".index(size[-1])
-
-
 Name = Annotated[
     str,
     _matching(r"[a-z][a-z0-9_-]{0,39}", "name", "use up to 40 of a-z, 0-9, - and _, starting with a letter"),

@@ -41,8 +41,8 @@ logger = get_logger(__name__)
 _STEP: Final = 0.5
 #: Seconds between reads of the pauses, and between attempts while the node cannot consume without them.
 _POLL_INTERVAL, _RETRY_INTERVAL = 10.0, 2.0
-#: Seconds that the main process waits for the result store, and for the broker to confirm a message.
-_STORE_TIMEOUT = 1.0
+#: Seconds that the main process waits for the result store.
+_STORE_TIMEOUT: Final = 1.0
 #: Seconds for which the main process republishes before it attends to other work.
 _SLICE: Final = 0.2
 

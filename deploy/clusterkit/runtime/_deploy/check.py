@@ -1,0 +1,90 @@
+"""`clusterkit-worker check`: the checks of a release, for the app of an external node."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+from clusterkit.runtime._config.cluster_file import CONFIG_VARIABLE, ClusterFile
+from clusterkit.runtime._config.node_file import NodeFile
+from clusterkit.runtime._deploy import manifest, review
+from clusterkit.runtime.errors import ClusterkitError, report
+
+
+def findings(
+    file: ClusterFile, node: NodeFile, found: dict[str, Any], previous: dict[str, str | None]
+) -> tuple[list[ClusterkitError], list[str]]:
+    """Return the errors and warnings for the manifest ``found``. ``previous`` maps older tasks to queues."""
+    size, queues = node.settings.get("concurrency"), node.settings.get("queues", ())
+    slots = sum(node.auto.values()) if size == "auto" else size["max"] if isinstance(size, dict) else size
+    nodes = [SimpleNamespace(**node.settings, concurrency_on=lambda _: slots)] if node.settings else []
+    backend = "app" if file.app_backend else "cluster"
+    cluster = SimpleNamespace(**vars(file), worker_nodes=nodes, omitted={}, result_backend=backend)
+    limit = node.settings.get("max_memory_per_child")
+    errors = {
+        ("the app uses queues that are not in the inventory:", "add them, then deploy and export again"): [
+            f"{what}: queue {queue}"
+            for what, queue in review.queues_used(found, {}).items()
+            if queue not in file.queues
+        ],
+        ("gevent and eventlet cannot run these async tasks:", "set `pool: asyncio` for the node"): (
+            review.async_on_greenlets(cluster, found, file.default_queue)
+        ),
+        (
+            "the app lacks task names that clients may have sent:",
+            "keep each task until no client sends it and its queue is empty, then pass --allow-missing",
+        ): [
+            f"{name}: queue {queue}"
+            for name in review.required_tasks(previous)
+            if name not in found["tasks"] and (queue := previous[name] or file.default_queue) in queues
+        ],
+        ("each pool process would be replaced after every task:", "raise the node's max_memory_per_child"): (
+            [f"the limit is {limit}, but the app takes {found['memory'] // 1024 + 1}M"]
+            * review.exceeds_memory(limit, found)
+        ),
+    }
+    warnings = review.remarks(cluster, found)
+    if degraded := found["degraded"]:
+        title = f"Celery {degraded['celery']} is untested, so the node lacks these guarantees:"
+        warnings.append("\n  ".join([title, *degraded["suspended"]]))
+    return [
+        ClusterkitError("\n  ".join([title, *lines]), next_step=step)
+        for (title, step), lines in errors.items()
+        if lines
+    ], warnings
+
+
+def main() -> None:
+    """Check the app. The first argument is the node's settings as JSON, and the user's options follow."""
+    parser = argparse.ArgumentParser(prog="clusterkit-worker check")
+    parser.add_argument("--json", action="store_true", help="print the app's manifest")
+    parser.add_argument(
+        "--previous", type=Path, metavar="FILE", help="also require the tasks of this manifest"
+    )
+    parser.add_argument("--allow-missing", action="store_true", help="accept an app that lacks tasks")
+    node, options = NodeFile(**json.loads(sys.argv[1])), parser.parse_args(sys.argv[2:])
+    try:
+        previous = json.loads(options.previous.read_bytes())["tasks"] if options.previous else {}
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        parser.error(f"{options.previous} is not the output of check --json: {error!r}")
+    with manifest.own_output() as output:
+        found = manifest.load_or_exit(
+            os.environ["CLUSTERKIT_APP"], node.outbox, with_schedule=not node.settings
+        )
+        file = ClusterFile.load(os.environ[CONFIG_VARIABLE])
+        errors, warnings = findings(file, node, found, {} if options.allow_missing else file.tasks | previous)
+        sys.stderr.writelines(f"warning: {warning}\n" for warning in warnings)
+        if any([report(error) for error in errors]):  # noqa: C419 - reports all of them
+            sys.exit(1)
+        output.write(
+            (json.dumps(found, indent=1) if options.json else f"ok: node {node.name} can run the app") + "\n"
+        )
+
+
+if __name__ == "__main__":
+    main()
