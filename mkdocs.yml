@@ -109,6 +109,7 @@ nav:
   - Reference:
       - reference/api.md
       - reference/cli.md
+      - reference/clusterkit-worker.md
       - reference/inventory.md
       - reference/celery-settings.md
       - reference/exit-codes.md

@@ -84,6 +84,12 @@ class Replicas(Workers):
         return [json.loads(line) for line in (self.folder / "runs").read_text().split("\n")[:-1]]
 
 
+def is_running(process: psutil.Process) -> bool:
+    with contextlib.suppress(psutil.NoSuchProcess):
+        return process.status() != psutil.STATUS_ZOMBIE
+    return False
+
+
 @pytest.fixture
 def replicas(cluster: LocalCluster, queue_without_node: str, tmp_path: Path) -> Iterator[Replicas]:
     with contextlib.closing(Replicas(cluster, queue_without_node, tmp_path, "batchapp")) as made:
@@ -121,7 +127,11 @@ def test_runs_as_pid_1_without_a_user_name_or_a_writable_tmp(replicas: Replicas,
 
 @pytest.mark.parametrize(
     "pool",
-    ["prefork", "gevent", *(pytest.param(one, marks=pytest.mark.long) for one in ("threads", "eventlet"))],
+    [
+        "prefork",
+        "gevent",
+        *(pytest.param(one, marks=pytest.mark.long) for one in ("threads", "asyncio", "eventlet")),
+    ],
 )
 def test_a_task_that_outlasts_the_grace_period_is_requeued_without_using_a_delivery(
     cluster: LocalCluster, replicas: Replicas, app: Celery, pool: str
@@ -133,14 +143,11 @@ def test_a_task_that_outlasts_the_grace_period_is_requeued_without_using_a_deliv
     replicas.stop(name)
     assert replicas.nodes[name].wait(WAIT_TIMEOUT) == 0, replicas.log(name)
     assert "MonkeyPatchWarning" not in replicas.log(name)
-    for one in processes:
-        with contextlib.suppress(psutil.NoSuchProcess):
-            eventually(lambda one=one: one.status() == psutil.STATUS_ZOMBIE, what="the pool has exited")  # type: ignore[misc]
+    eventually(lambda: not any(map(is_running, processes)), what="the pool has exited")
     with transport.connected(cluster.model) as connection, connection.channel() as channel:
-        message = eventually(lambda: channel.basic_get(QUEUE), what="the task is in its queue")
-        channel.basic_ack(message.delivery_tag)
-        assert channel.basic_get(QUEUE) is None
-    assert message.headers["id"] == sent.id
+        (message,) = (
+            one for one in iter(lambda: channel.basic_get(QUEUE), None) if one.headers["id"] == sent.id
+        )
     assert not message.headers.get("x-delivery-count")
     assert not message.headers.get(DELIVERIES)
 
