@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import json
-import re
-from dataclasses import replace
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from itertools import islice
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from rich.table import Table
@@ -32,11 +30,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.queues.dead_letters import Replayed, Survey
+    from clusterkit.ops.queues.dead_letters import Survey
+    from clusterkit.runtime._queues.replay import Replayed
 
 #: Default number of dead letters listed, and characters shown of an error or of arguments.
 _LIMIT, _SHORT = 50, 50
-_UNITS: Final = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
 
 commands = command_group("List, replay and drop dead letters (dead-lettered messages).")
 
@@ -46,6 +44,8 @@ Queue = Annotated[str, typer.Option("--queue", help="Filter by source queue.")]
 Why = Annotated[Reason | None, typer.Option("--reason", help="Filter by dead-letter reason.")]
 Since = Annotated[str, typer.Option("--since", help="Filter by earliest failure: an age (2h) or a UTC time.")]
 Until = Annotated[str, typer.Option("--until", help="Filter by latest failure: an age (2h) or a UTC time.")]
+Kind = Annotated[str, typer.Option("--kind", help="Filter by the exact class name of the error.")]
+Search = Annotated[str, typer.Option("--search", help="Filter by words in any field, as in Flower's search.")]
 All = Annotated[bool, typer.Option("--all", help="Select all dead letters.")]
 To = Annotated[str, typer.Option("--to", help="Publish to this queue instead of the original one.")]
 Force = Annotated[bool, typer.Option("--force", help="Also replay expired and unregistered tasks.")]
@@ -60,6 +60,8 @@ def list_dead_letters(
     reason: Why = None,
     since: Since = "",
     until: Until = "",
+    kind: Kind = "",
+    search: Search = "",
     limit: Annotated[int, typer.Option(min=0, help="Maximum number to list; 0 lists all.")] = _LIMIT,
     redact: Redact = False,
     as_json: Json = False,
@@ -76,7 +78,7 @@ def list_dead_letters(
     """
     from clusterkit.ops.queues import dead_letters
 
-    selection = between(Selection((), task, queue, reason), since, until)
+    selection = Selection((), task, queue, reason, kind=kind, search=search).between(since, until)
     loaded = load_deployed(cluster, containers=True)
     totals: list[int] = []
     found = dead_letters.read(loaded, selection, warn, totals.append)
@@ -196,6 +198,8 @@ def replay(
     reason: Why = None,
     since: Since = "",
     until: Until = "",
+    kind: Kind = "",
+    search: Search = "",
     every: All = False,
     to: To = "",
     force: Force = False,
@@ -215,9 +219,8 @@ def replay(
       clusterkit dlq replay --task shop.orders.confirm
       clusterkit dlq replay --all --to default
     """
-    selection = required(
-        between(Selection(tuple(names or ()), task, queue, reason), since, until), every=every
-    )
+    selection = Selection(tuple(names or ()), task, queue, reason, kind=kind, search=search)
+    selection = required(selection.between(since, until), every=every)
     replay_selected(load_deployed(cluster, containers=True), selection, to=to, force=force, as_json=as_json)
 
 
@@ -260,6 +263,8 @@ def drop(
     reason: Why = None,
     since: Since = "",
     until: Until = "",
+    kind: Kind = "",
+    search: Search = "",
     every: All = False,
     yes: Yes = False,
     as_json: Json = False,
@@ -274,9 +279,8 @@ def drop(
       clusterkit dlq drop --reason expired --yes
       clusterkit queue load .cluster/local/dropped/20260102-030405-678901.jsonl   # undo
     """
-    selection = required(
-        between(Selection(tuple(names or ()), task, queue, reason), since, until), every=every
-    )
+    selection = Selection(tuple(names or ()), task, queue, reason, kind=kind, search=search)
+    selection = required(selection.between(since, until), every=every)
     drop_selected(load_deployed(cluster, containers=True), selection, yes=yes, as_json=as_json)
 
 
@@ -314,36 +318,13 @@ def _confirm_drop(cluster: Cluster, found: Survey, source: Source, *, yes: bool)
     confirm(question, refusal, "nothing was dropped")
 
 
-def between(selection: Selection, since: str, until: str) -> Selection:
-    """Return ``selection`` limited by the options `--since` and `--until`. Raise BadInputError if invalid."""
-    start, end = _time("--since", since), _time("--until", until)
-    if start and end and start > end:
-        raise BadInputError(f"--since {since} is later than --until {until}", next_step="swap the two values")
-    return replace(selection, since=start, until=end)
-
-
-def _time(option: str, text: str) -> datetime | None:
-    if not text:
-        return None
-    if age := re.fullmatch(r"(\d{1,5})([smhd])", text):
-        return datetime.now(UTC) - timedelta(**{_UNITS[age[2]]: int(age[1])})
-    try:
-        time = datetime.fromisoformat(text)
-    except ValueError:
-        raise BadInputError(
-            f"{option} {text!r} is neither an age nor a time",
-            next_step="pass an age such as 30m, 2h or 7d, or a UTC time such as 2026-01-02T03:04",
-        ) from None
-    return time if time.tzinfo else time.replace(tzinfo=UTC)
-
-
 def required(selection: Selection, *, every: bool) -> Selection:
     """Return ``selection``. Raise BadInputError if it selects everything without `--all`."""
     if selection == Selection(source=selection.source) and not every:
         cause = "--reason" if selection.source == DEAD else "--error"
         raise BadInputError(
             f"no {selection.source.noun}s selected",
-            next_step=f"pass IDs, --task, {cause}, --queue, --since or --until, or --all for all of them",
+            next_step=f"pass IDs, a filter such as --task, {cause} or --search, or --all for all of them",
         )
     return selection
 

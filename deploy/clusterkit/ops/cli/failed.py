@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import asdict, replace
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
 
 #: Default number of failed tasks listed.
 _LIMIT = 20
+_failed = partial(Selection, source=FAILURES)
 
 commands = command_group("List, retry and drop failed tasks.")
 
@@ -53,6 +55,8 @@ def list_failed(
     since: dlq.Since = "",
     until: dlq.Until = "",
     release: Release = "",
+    kind: dlq.Kind = "",
+    search: dlq.Search = "",
     limit: Annotated[int, typer.Option(min=0, help="Maximum number to list; 0 lists all.")] = _LIMIT,
     redact: dlq.Redact = False,
     as_json: Json = False,
@@ -69,7 +73,8 @@ def list_failed(
     """
     from clusterkit.ops.queues import dead_letters
 
-    selection = _selection(None, task, error, queue, since, until, release)
+    selection = _failed((), task, queue, error=error, release=release, kind=kind, search=search)
+    selection = selection.between(since, until)
     loaded = _load(cluster)
     groups, newest = Groups(), deque[dict[str, Any]](maxlen=limit or None)
     for _, failed in dead_letters.read(loaded, selection, dlq.warn):
@@ -79,7 +84,7 @@ def list_failed(
     if as_json:
         print_json({"groups": counted, "failed": list(newest), "shown": len(newest), "matched": groups.total})
     elif not newest:
-        print_line("no failed tasks" + ("" if selection == Selection(source=FAILURES) else " match"))
+        print_line("no failed tasks" + ("" if selection == _failed() else " match"))
     else:
         _print_table(("count", "kind", "task", "last", "error"), counted)
         print_line("")
@@ -108,7 +113,7 @@ def _to_json(failed: DeadLetter, *, redact: bool) -> dict[str, Any]:
         "queue": failed.queue,
         "task": failed.task,
         "node": failed.node,
-        "release": failed.failure.release if failed.failure else "",
+        "release": failed.release,
         "kind": failed.kind,
         "error": HIDDEN if redact else failed.error,
         "arguments": HIDDEN if redact else failed.shown_arguments,
@@ -158,6 +163,8 @@ def retry(
     since: dlq.Since = "",
     until: dlq.Until = "",
     release: Release = "",
+    kind: dlq.Kind = "",
+    search: dlq.Search = "",
     every: All = False,
     to: dlq.To = "",
     force: dlq.Force = False,
@@ -175,10 +182,14 @@ def retry(
     Examples:
       clusterkit failed retry 1adc7e9e
       clusterkit failed retry --error ConnectionError --since 2h
+      clusterkit failed retry --search "timeout tenant-7"
       clusterkit failed retry --release 1f0c2a9b7d3e
       clusterkit failed retry --all
     """
-    selection = dlq.required(_selection(names, task, error, queue, since, until, release), every=every)
+    selection = _failed(
+        tuple(names or ()), task, queue, error=error, release=release, kind=kind, search=search
+    )
+    selection = dlq.required(selection.between(since, until), every=every)
     loaded = _load(cluster)
     dead = (
         [replace(selection, source=DEAD, periods=_periods(loaded, release))] if release and not names else []
@@ -207,6 +218,8 @@ def drop(
     since: dlq.Since = "",
     until: dlq.Until = "",
     release: Release = "",
+    kind: dlq.Kind = "",
+    search: dlq.Search = "",
     every: All = False,
     yes: Yes = False,
     as_json: Json = False,
@@ -220,7 +233,10 @@ def drop(
       clusterkit failed drop 1adc7e9e
       clusterkit failed drop --error ValueError --until 7d --yes
     """
-    selection = dlq.required(_selection(names, task, error, queue, since, until, release), every=every)
+    selection = _failed(
+        tuple(names or ()), task, queue, error=error, release=release, kind=kind, search=search
+    )
+    selection = dlq.required(selection.between(since, until), every=every)
     dlq.drop_selected(_load(cluster), selection, yes=yes, as_json=as_json)
 
 
@@ -233,10 +249,3 @@ def _load(name: str) -> Cluster:
             next_step=f"remove `celery_settings` from the inventory, and run {cluster.command('cluster up')}",
         )
     return cluster
-
-
-def _selection(
-    names: list[str] | None, task: str, error: str, queue: str, since: str, until: str, release: str
-) -> Selection:
-    selection = Selection(tuple(names or ()), task, queue, error=error, source=FAILURES, release=release)
-    return dlq.between(selection, since, until)

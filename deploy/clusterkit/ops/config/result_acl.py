@@ -103,6 +103,7 @@ _ROLES: Final = (
         "retry",
         "Carries out and records the actions on the administrator's pages in Flower; cannot store a result",
         f"{_CONNECTION} (~{_RESULTS} +get +del) (~{store_keys.SETTLED}* +set)"
+        f" (~{store_keys.READERS}* +get +set)"
         f" (~{_RESULTS} ~{store_keys.SETTLED}* +eval) (~{store_keys.AUDIT} +rpush)",
         _FIND_MASTER,
     ),

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from clusterkit.ops.drills.publish_log import id_prefix
-from clusterkit.ops.queues.transport import SoleReader, connected
+from clusterkit.ops.queues.dead_letters import sole_reader
+from clusterkit.ops.queues.transport import connected
 from clusterkit.runtime._config.x_death import DEAD_LETTERS
 from clusterkit.runtime._queues.dead_message import DeadLetter
 
@@ -24,7 +25,7 @@ def take(cluster: Cluster, drill: str, *, keep: bool, queue: str = DEAD_LETTERS)
     """
     found: set[str] = set()
     prefix = id_prefix(drill)
-    with connected(cluster) as connection, SoleReader(connection, queue) as reader:
+    with connected(cluster) as connection, sole_reader(cluster, connection, queue) as reader:
         for message in reader.messages(reader.ready):
             task = DeadLetter.of(message).id
             if task.startswith(prefix):

@@ -9,6 +9,7 @@ import contextlib
 from collections import Counter
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from redis.exceptions import RedisError
@@ -27,7 +28,7 @@ from clusterkit.ops.queues.transport import (
 from clusterkit.runtime._config import pauses
 from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._queues.dead_message import DEAD, FAILURES, DeadLetter, Selection, Source
-from clusterkit.runtime._queues.replay import Destination, Report, Results, with_reasons
+from clusterkit.runtime._queues.replay import Destination, Replayed, Report, Results, announce, with_reasons
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.errors import (
     BadInputError,
@@ -40,6 +41,8 @@ from clusterkit.runtime.errors import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Sequence
     from pathlib import Path
+
+    from kombu import Connection
 
     from clusterkit.ops.inventory.model import Cluster
 
@@ -71,15 +74,30 @@ def read(
     Raises:
         BadInputError: another command is reading the dead-letter queue.
     """
-    with connected(cluster) as connection, SoleReader(connection, selection.source.queue) as reader:
+    with connected(cluster) as connection, sole_reader(cluster, connection, selection.source.queue) as reader:
         on_total(reader.ready)
-        matching = filter(selection.matches, map(DeadLetter.of, reader.messages(reader.ready)))
+        matching = filter(selection.matches, _parsed(cluster, reader, selection))
         for dead in with_reasons(_file(cluster), matching, warn):
             yield reader.ready, dead
 
 
 def _file(cluster: Cluster) -> ClusterFile:
     return ClusterFile.load(cluster.state_dir / "operator.json")
+
+
+def sole_reader(cluster: Cluster, connection: Connection, queue: str) -> SoleReader:
+    """Return a reader of ``queue`` to which Flower's background read gives way."""
+    return SoleReader(connection, queue, partial(announce, _file(cluster), queue))
+
+
+def _parsed(cluster: Cluster, reader: Reader, selection: Selection) -> Iterator[DeadLetter]:
+    """Parse the queue's messages. Add the workers' reasons if ``selection`` depends on them."""
+
+    def refuse(problem: str) -> None:
+        raise ClusterUnreachableError(problem, next_step="try again later, or select by ID, task or time")
+
+    found = map(DeadLetter.of, reader.messages(reader.ready))
+    return with_reasons(_file(cluster), found, refuse) if selection.kind or selection.search else found
 
 
 def survey(
@@ -93,10 +111,10 @@ def survey(
         BadInputError: a selected task id is unknown or ambiguous, or another command is reading the queue.
         ClusterUnreachableError: the broker is unreachable or stopped delivering.
     """
-    with connected(cluster) as connection, SoleReader(connection, selection.source.queue) as reader:
+    with connected(cluster) as connection, sole_reader(cluster, connection, selection.source.queue) as reader:
         found = Survey(reader.ready)
         names: set[str] = set()
-        for number, dead in enumerate(map(DeadLetter.of, reader.messages(reader.ready)), 1):
+        for number, dead in enumerate(_parsed(cluster, reader, selection), 1):
             if number % _REPORT_EVERY == 0:
                 report(f"{number} of {reader.ready} checked")
             if not selection.matches(dead):
@@ -109,21 +127,6 @@ def survey(
     selection.check(names)
     found.names = selection.exact(names)
     return found
-
-
-@dataclass
-class Replayed:
-    """The result of a replay: messages replayed per queue, and messages skipped (``left``) per reason."""
-
-    queues: Counter[str] = field(default_factory=Counter)
-    left: Counter[str] = field(default_factory=Counter)
-    succeeded: int = 0
-    """The number of failed tasks that were removed instead of replayed, because they have since succeeded."""
-
-    @property
-    def number(self) -> int:
-        """The total number of replayed messages."""
-        return self.queues.total()
 
 
 def replay(
@@ -158,25 +161,20 @@ def replay(
         publisher = Publisher(publishing, cluster)
         if to:
             check_queue(publishing, to)
-        with SoleReader(connection, selection.source.queue) as reader, interruptible() as interrupted:
-            for dead in map(DeadLetter.of, reader.messages(reader.ready)):
+        with (
+            sole_reader(cluster, connection, selection.source.queue) as reader,
+            interruptible() as interrupted,
+        ):
+            for dead in _parsed(cluster, reader, selection):
                 if interrupted():
                     raise InterruptedByUserError(
                         f"interrupted: replayed {replayed.number} of {found.matched}"
                         f" {selection.source.noun}s; the rest are still in the queue",
                         next_step="run the same command to resume",
                     )
-                if not _is_selected(dead, selection, found):
-                    continue
-                if reason := destination.skip_reason(dead):
-                    replayed.left[reason] += 1
-                    continue
-                queue = destination.queue(dead)
-                if results.resend(dead, queue, publisher, reader):
-                    replayed.queues[queue] += 1
-                else:
-                    replayed.succeeded += 1
-                report(f"{replayed.number} of {found.matched} replayed")
+                if _is_selected(dead, selection, found):
+                    results.replay(dead, destination, publisher, reader, replayed)
+                    report(f"{replayed.number} of {found.matched} replayed")
     if replayed.left and not (replayed.queues or replayed.succeeded):
         raise _AllSkippedError(replayed.left, selection.source)
     return replayed
@@ -252,10 +250,10 @@ def drop(cluster: Cluster, selection: Selection, found: Survey, path: Path, repo
         with (
             connected(cluster) as connection,
             Writer(path, cluster.name, selection.source.queue) as file,
-            SoleReader(connection, selection.source.queue) as reader,
+            sole_reader(cluster, connection, selection.source.queue) as reader,
             interruptible() as interrupted,
         ):
-            for dead in map(DeadLetter.of, reader.messages(reader.ready)):
+            for dead in _parsed(cluster, reader, selection):
                 if interrupted():
                     break
                 if _is_selected(dead, selection, found):

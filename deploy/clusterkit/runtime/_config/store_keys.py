@@ -17,3 +17,5 @@ VERSION: Final = "clusterkit:version"
 REJECTIONS: Final = "clusterkit:executions:rejected:"
 #: Prefix of the records of dead letters that were already reported to the caller, or replayed.
 SETTLED: Final = "clusterkit:executions:deaths:"
+#: Followed by a queue's name. The value changes whenever a command is about to read that queue.
+READERS: Final = "clusterkit:readers:"

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
+import re
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from clusterkit.runtime._config import x_death
+from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._config.failure_record import FAILED, Failure
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from clusterkit.runtime._queues.messages import Message
     from clusterkit.runtime._store.rejections import Rejection
@@ -29,6 +32,7 @@ _LONGEST_ARGUMENTS: Final = 1_024
 #: The deepest nesting of a header or a displayed field. A few hundred levels exceed Python's recursion limit.
 _MAX_DEPTH: Final = 100
 _TOO_DEEP: Final = "(nested too deeply)"
+_UNITS: Final = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
 
 
 @dataclass(frozen=True)
@@ -132,6 +136,20 @@ class DeadLetter:
         )
 
     @property
+    def key(self) -> str:
+        """14 hex digits that identify this call. A resent task that fails again has another key.
+
+        Two copies of one failed call share the key. 65,535 keys fit in the proxy's 1 MiB request limit.
+        """
+        identity = self.fingerprint, str(self.message.headers.get(SENT) or self.died), self.times
+        return hashlib.sha256(ascii(identity).encode()).hexdigest()[:14]
+
+    @property
+    def release(self) -> str:
+        """The id of the release that ran a failed task. A dead letter has none."""
+        return self.failure.release if self.failure else ""
+
+    @property
     def kind(self) -> str:
         """The exception's class name. If no exception was recorded, the broker's dead-letter reason."""
         record = self.failure or self.worker
@@ -175,6 +193,17 @@ class DeadLetter:
         if isinstance(payload, list) and len(payload) == _BODY_PARTS and isinstance(payload[-1], dict):
             payload = payload[-1]
         return list(_followers(payload.get("chain"))) if isinstance(payload, dict) else []
+
+    def summary(self, shared: Callable[[str], str]) -> Self:
+        """Return a copy with only what a list shows. ``shared`` returns one object for equal texts."""
+        sent = self.message.headers.get(SENT)
+        headers = {"argsrepr": shared(self.shown_arguments), SENT: shared(str(sent or ""))}
+        message = type(self.message)(b"", {}, headers)
+        failure = self.failure and Failure(**{name: shared(one) for name, one in vars(self.failure).items()})
+        texts: dict[str, Any] = {
+            name: shared(getattr(self, name)) for name in ("name", "task", "id", "queue")
+        }
+        return replace(self, message=message, arguments="", failure=failure, **texts)
 
     def why(self, *, redact: bool = False) -> str:
         """Describe why the message was dead-lettered. ``redact`` omits the error's details."""
@@ -324,6 +353,17 @@ def _datetime(value: Any) -> datetime | None:
     return value if value.tzinfo else value.replace(tzinfo=UTC)
 
 
+def _time(option: str, text: str) -> datetime | None:
+    if age := re.fullmatch(r"(\d{1,5})([smhd])", text):
+        return datetime.now(UTC) - timedelta(**{_UNITS[age[2]]: int(age[1])})
+    if (time := _datetime(text)) or not text:
+        return time
+    raise BadInputError(
+        f"{option} {text!r} is neither an age nor a time",
+        next_step="pass an age such as 30m, 2h or 7d, or a UTC time such as 2026-01-02T03:04",
+    )
+
+
 def _json_value(value: Any) -> Any:
     if isinstance(value, dict):
         return {str(key): _json_value(item) for key, item in value.items()}
@@ -354,19 +394,43 @@ class Selection:
     """The id of the release that ran the task."""
     periods: tuple[tuple[datetime, datetime], ...] = ()
     """When ``release`` ran. RabbitMQ cannot record a release, so dead letters are selected by their time."""
+    kind: str = ""
+    """The exact `DeadLetter.kind`. With ``task``, it selects one `Group`."""
+    search: str = ""
+    """Words that must all occur, in any case, in the fields that are shown. Hidden arguments never match."""
+
+    def between(self, since: str, until: str) -> Self:
+        """Return a copy limited to a period. Each end is an age (`2h`), a UTC time or "".
+
+        Raises:
+            BadInputError: a value is invalid, or ``since`` is later than ``until``.
+        """
+        start, end = _time("--since", since), _time("--until", until)
+        if start and end and start > end:
+            raise BadInputError(
+                f"--since {since} is later than --until {until}", next_step="swap the two values"
+            )
+        return replace(self, since=start, until=end)
 
     def matches(self, dead: DeadLetter) -> bool:
         """Return whether ``dead`` matches the filter."""
         return (
             (not self.names or dead.name.startswith(self.names))
-            and self.task in ("", dead.task)
+            and self.task in ("", dead.task or "none")
+            and (not self.kind or self.kind == (dead.kind or "none"))
             and self.queue in ("", dead.queue)
             and self.reason in (None, dead.reason)
             and (not self.error or self.error.casefold() in f"{dead.kind} {dead.error}".casefold())
             and (not self.since or (dead.died is not None and dead.died >= self.since))
             and (not self.until or (dead.died is not None and dead.died <= self.until))
             and (not self.release or self._is_of_release(dead))
+            and (not self.search or self._is_found(dead))
         )
+
+    def _is_found(self, dead: DeadLetter) -> bool:
+        fields = dead.name, dead.task, dead.queue, dead.node, dead.kind, dead.error, dead.shown_arguments
+        text = " ".join([*fields, dead.traceback]).casefold()
+        return all(word in text for word in self.search.casefold().split())
 
     def _is_of_release(self, dead: DeadLetter) -> bool:
         if dead.failure:
@@ -426,9 +490,11 @@ class Group:
 class Groups:
     """Counts messages by kind of error and task."""
 
-    def __init__(self) -> None:
+    def __init__(self, messages: Iterable[DeadLetter] = ()) -> None:
         self._groups: dict[tuple[str, str], Group] = {}
         self.total = 0
+        for dead in messages:
+            self.add(dead)
 
     def add(self, dead: DeadLetter) -> None:
         """Count ``dead`` under its task and kind of error. Add the newest last: its error text is shown."""

@@ -24,7 +24,7 @@ from clusterkit.runtime._publish import priorities
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError, PublishTimeoutError
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
+    from collections.abc import Callable, Collection, Iterator
 
     from kombu import Connection
 
@@ -176,8 +176,15 @@ class Reader:
 class SoleReader(Reader):
     """A `Reader` that must be the queue's only consumer, and waits up to 10 s for others to finish.
 
-    Otherwise it would miss the unacknowledged messages that another consumer holds.
+    Otherwise it would miss the unacknowledged messages that another consumer holds. ``announce`` is called
+    before each attempt, to make Flower's background read give way (`replay.announce`).
     """
+
+    def __init__(
+        self, connection: Connection, queue: str, announce: Callable[[], None] = lambda: None
+    ) -> None:
+        super().__init__(connection, queue)
+        self._announce = announce
 
     def __enter__(self) -> Self:
         """Start consuming. Raise `BadInputError` if the queue does not exist or still has another reader."""
@@ -186,14 +193,15 @@ class SoleReader(Reader):
         while not self._take_turn():
             if time.monotonic() > deadline:
                 raise BadInputError(
-                    f"queue {self._queue} is in use by another command or by Flower's Failures page",
-                    next_step="wait for that command to finish or the page to load, then try again",
+                    f"queue {self._queue} is in use by another command, or by a retry or delete in Flower",
+                    next_step="wait for that to finish, then try again",
                 )
             time.sleep(random.uniform(0.05, POLL_INTERVAL))  # noqa: S311 - jitter separates two readers
         return self
 
     def _take_turn(self) -> bool:
         """Try to become the queue's only consumer, and return whether that succeeded."""
+        self._announce()
         with _must_exist(self._queue):
             before = self._channel.queue_declare(self._queue, passive=True)
         if before.consumer_count:
@@ -210,8 +218,13 @@ class SoleReader(Reader):
 
 def check_queue(connection: Connection, queue: str) -> int:
     """Return the number of ready messages in ``queue``. Raise `BadInputError` if it does not exist."""
+    return int(declared(connection, queue).message_count)
+
+
+def declared(connection: Connection, queue: str) -> Any:
+    """Return the ``message_count`` and ``consumer_count`` of ``queue``. Raise as `check_queue` does."""
     with _must_exist(queue), connection.channel() as channel:
-        return int(channel.queue_declare(queue, passive=True).message_count)
+        return channel.queue_declare(queue, passive=True)
 
 
 @contextlib.contextmanager

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
+import uuid
+from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Self
@@ -12,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 import redis.exceptions
 
 from clusterkit.runtime._compat.wire import UNREADABLE
-from clusterkit.runtime._config import failure_record, task_keys
+from clusterkit.runtime._config import failure_record, store_keys, task_keys
 from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._config.x_death import DEATHS, identity
 from clusterkit.runtime._queues.dead_message import readable
@@ -33,6 +36,18 @@ _STORE_TIMEOUT: Final = 2.0  # seconds
 _NOT_REPLAYED: Final = frozenset({failure_record.HEADER, task_keys.SINCE, task_keys.DELIVERIES})
 
 Report = Callable[[str], None]
+
+
+def announce(file: ClusterFile, queue: str) -> None:
+    """Make Flower stop reading ``queue``, and treat its list as outdated (docs/decisions/0036).
+
+    If the result store is unreachable, the caller waits for Flower as for any other reader.
+    """
+    with (
+        contextlib.suppress(redis.exceptions.RedisError),
+        store_client(file, retry_for=0, timeout=_STORE_TIMEOUT) as store,
+    ):
+        store.set(store_keys.READERS + queue, uuid.uuid4().hex)
 
 
 def with_reasons(file: ClusterFile, found: Iterator[DeadLetter], warn: Report) -> Iterator[DeadLetter]:
@@ -94,6 +109,21 @@ class Destination:
         return "the task has expired, so a worker would discard it" if dead.has_expired else ""
 
 
+@dataclass
+class Replayed:
+    """The result of a replay: messages replayed per queue, and messages skipped (``left``) per reason."""
+
+    queues: Counter[str] = field(default_factory=Counter)
+    left: Counter[str] = field(default_factory=Counter)
+    succeeded: int = 0
+    """The number of failed tasks that were removed instead of replayed, because they have since succeeded."""
+
+    @property
+    def number(self) -> int:
+        """The total number of replayed messages."""
+        return self.queues.total()
+
+
 class Results:
     """Clears the failure results of replayed tasks, so that callers can wait for the new results.
 
@@ -111,6 +141,18 @@ class Results:
 
     def __exit__(self, *_: object) -> None:
         self._store.close()
+
+    def replay(
+        self, dead: DeadLetter, destination: Destination, publisher: Publisher, reader: Reader, done: Replayed
+    ) -> bool:
+        """`resend` or skip ``dead``, and count the outcome in ``done``. Return whether it left its queue."""
+        if reason := destination.skip_reason(dead):
+            done.left[reason] += 1
+        elif self.resend(dead, destination.queue(dead), publisher, reader):
+            done.queues[destination.queue(dead)] += 1
+        else:
+            done.succeeded += 1
+        return not reason
 
     def resend(self, dead: DeadLetter, queue: str, publisher: Publisher, reader: Reader) -> bool:
         """Republish ``dead`` to ``queue``, acknowledge the original, and delete the task's stored failure.

@@ -19,11 +19,12 @@ from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.health.models import NodeStatus
 from clusterkit.ops.operations import backup as backups
 from clusterkit.ops.operations.rollout import RolloutResult
-from clusterkit.ops.queues.dead_letters import Replayed, Survey
+from clusterkit.ops.queues.dead_letters import Survey
 from clusterkit.ops.queues.transport import Message
 from clusterkit.ops.state import lock, secrets
 from clusterkit.ops.state.vault import VAULT_VARIABLE, Vault
 from clusterkit.runtime._queues.dead_message import DEAD, DeadLetter
+from clusterkit.runtime._queues.replay import Replayed
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, NoClusterError
 from tests.unit.ops.conftest import Inventory
 

@@ -15,16 +15,18 @@ from unittest.mock import Mock
 
 import pytest
 
-from clusterkit.ops.cli import dlq
+from clusterkit.ops.cli import dlq, failed
 from clusterkit.ops.inventory.model import Cluster
 from clusterkit.ops.queues import dead_letters, files
-from clusterkit.ops.queues.dead_letters import Replayed, Survey
+from clusterkit.ops.queues.dead_letters import Survey
 from clusterkit.ops.queues.transport import Message
 from clusterkit.runtime._config import task_keys
 from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._config.counters import SENT
+from clusterkit.runtime._config.failure_record import HEADER, Failure
 from clusterkit.runtime._config.x_death import DEATHS
 from clusterkit.runtime._queues.dead_message import FAILURES, Selection
+from clusterkit.runtime._queues.replay import Replayed
 from clusterkit.runtime.errors import (
     BadInputError,
     ClusterUnreachableError,
@@ -201,6 +203,35 @@ def test_an_interrupted_retry_advises_a_filter_that_excludes_new_failures(
         dead_letters.replay(cluster, Selection(source=FAILURES), report=lambda _: None)
     (until,) = re.findall(r"to resume; add --until (\S+)", error.value.next_step)
     assert start <= datetime.fromisoformat(f"{until}Z") <= datetime.now(UTC)
+
+
+def test_search_and_kind_select_by_what_is_shown(
+    cluster: Cluster, dead: DeadLetters, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def failure(number: int, kind: str, shown: str) -> Message:
+        record = Failure(kind, "no stock", "in reserve_items", "cpu@h1", "cpu", "2026-01-02T03:04:05")
+        headers = {"task": "shop.ping", "id": f"id-{number}", "argsrepr": shown, HEADER: record.to_header()}
+        return Message(json.dumps([[f"tenant-{number}"], {}, {}]).encode(), {}, headers, tag=number)
+
+    def listed(**options: Any) -> list[str]:
+        failed.list_failed(as_json=True, **options)
+        return [one["id"] for one in json.loads(capsys.readouterr().out)["failed"]]
+
+    monkeypatch.setattr(failed, "load_deployed", Mock(return_value=cluster))
+    dead.queued = [failure(1, "KeyError", "('tenant-1',)"), failure(2, "MyKeyError", "(***)")]
+    assert listed(search="STOCK reserve_items") == ["id-2", "id-1"]
+    assert listed(search="stock tenant") == listed(kind="KeyError") == ["id-1"]
+    assert listed(search="tenant-2") == [], "hidden arguments do not match"
+    dead_letters.replay(cluster, Selection(source=FAILURES, search="***"), report=lambda _: None)
+    assert tags(dead.queued) == [1]
+
+
+def test_refuses_to_search_dead_letters_without_the_workers_reasons(
+    cluster: Cluster, dead: DeadLetters
+) -> None:
+    dead.queued = [dead_letter(1)]
+    with pytest.raises(ClusterUnreachableError, match="result store is not responding"):
+        dead_letters.replay(cluster, Selection(search="NotRegistered"), report=lambda _: None)
 
 
 @pytest.mark.parametrize("to", ["celery.dead", "celery.failed", "celery.dead.notices", "celery_delayed_3"])
