@@ -197,16 +197,17 @@ def test_failures_page_shows_an_escaped_traceback_and_retries_the_task(
     assert not page.locator("#injected").count()
     assert page.request.post("/failures", form={"id": result.id}).status == 403, "no XSRF token"
     browser.check_layout(page, "failures")
-    page.get_by_role("button", name="Retry").click()
+    page.get_by_role("button", name="Retry", exact=True).click()
     browser.confirm(page, "Retry")
-    page.get_by_text("The task was sent again.").wait_for()
+    page.get_by_text("Finished. Retried 1 of 1.").wait_for()
     eventually(lambda: app.AsyncResult(result.id).date_done not in {None, first}, what="it has run again")
     search(page, cluster, mark, 1)
-    (entry,) = (
-        one
-        for one in json.loads(cluster.make("cluster-audit", "JSON=1").stdout)
-        if result.id in one["command"]
-    )
+
+    def audited() -> list[dict[str, Any]]:
+        entries = json.loads(cluster.make("cluster-audit", "JSON=1").stdout)
+        return [one for one in entries if result.id in one["command"]]
+
+    (entry,) = eventually(audited, what="the retry is in the audit log")
     assert (entry["who"].split()[:3], entry["outcome"]) == (["admin", "via", "Flower"], "ok")
 
 
@@ -231,10 +232,14 @@ def test_read_only_flower_under_a_prefix_lists_failures_but_refuses_a_retry(
     eventually(lambda: result.id in viewer.get("failures").text, what="the page lists the failure", every=0.5)
     listing = viewer.get("failures").text
     assert 'href="/view/failures?' in listing
-    assert "Retry</button>" not in listing
+    assert 'method="post"' not in listing
     assert 'href="/view/kit/kit.css?' in listing
     assert ".kit-table" in viewer.get("kit/kit.css").text
-    browser.assert_refused(viewer, "failures", id=result.id)
+    for action in ("retry", "drop"):
+        for source in ("failed", "dlq"):
+            browser.assert_refused(
+                viewer, f"failures?source={source}", do=action, all="yes", keys="", token=action
+            )
 
 
 def opens(page: Page, path: str) -> bool:

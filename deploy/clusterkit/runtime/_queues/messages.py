@@ -38,7 +38,7 @@ _DELIVERY_TIMEOUT: Final = 5.0
 #: Seconds to wait for another reader to finish.
 _OTHER_READER_TIMEOUT: Final = 10.0
 #: The longest interval, in seconds, at which a waiting reader checks whether the queue is free.
-POLL_INTERVAL: Final = 0.5
+_POLL_INTERVAL: Final = 0.5
 #: Bytes of a message's properties and headers: RabbitMQ's `frame_max`, less the frame's own fields.
 _LARGEST_PROPERTIES: Final = 131_072 - 22
 #: Prefixes of the headers that RabbitMQ adds on dead-lettering and on delivery.
@@ -196,7 +196,7 @@ class SoleReader(Reader):
                     f"queue {self._queue} is in use by another command, or by a retry or delete in Flower",
                     next_step="wait for that to finish, then try again",
                 )
-            time.sleep(random.uniform(0.05, POLL_INTERVAL))  # noqa: S311 - jitter separates two readers
+            time.sleep(random.uniform(0.05, _POLL_INTERVAL))  # noqa: S311 - separates two readers
         return self
 
     def _take_turn(self) -> bool:

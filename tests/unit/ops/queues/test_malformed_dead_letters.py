@@ -24,7 +24,7 @@ from clusterkit.runtime._config.x_death import DEATHS
 from clusterkit.runtime._queues.dead_message import DeadLetter, Groups, Selection
 from clusterkit.runtime._queues.messages import Message
 from clusterkit.runtime._queues.replay import Destination, Results
-from clusterkit.runtime.services.flower import failures as failure_page
+from clusterkit.runtime.services.flower import failures
 from tests.unit.ops.queues.test_dead_letters import FILE, dead_letter
 
 
@@ -91,7 +91,10 @@ def handle(message: Message) -> bool:
     json.dumps([dead.to_json(redact=False, whole=True), failed._to_json(dead, redact=False)])
     dlq.print_table("abcdefg", [dlq._row(dead, redact=False)])
     dlq._show(dead, redact=False)
-    "".join([*failure_page._row(dead).values(), failure_page._sent(dead)]).encode()
+    summary = dead.summary(str)
+    assert failures._row(summary) == failures._row(dead)
+    assert not Selection(search="no-such-word").matches(summary)
+    "".join(failures._row(summary).values()).encode()
     with tempfile.TemporaryDirectory() as folder, files.Writer(Path(folder, "saved"), "unit", "dead") as file:
         file.add(dead.message)
     if Destination((), (), "cpu", force=True).skip_reason(dead):

@@ -1,212 +1,47 @@
-"""The page that lists failed tasks and dead letters, and lets an administrator retry them."""
+"""The page that lists failed tasks and dead letters, and lets an administrator retry or delete them."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import logging
 import re
+import threading
 import time
-from collections import deque
-from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict, dataclass, field
-from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
+import uuid
+from dataclasses import asdict
+from http import HTTPStatus
+from typing import Any, ClassVar, Final
 from urllib.parse import urlencode
 
-from amqp.exceptions import AccessRefused, AMQPError
-from kombu.exceptions import OperationalError
+from tornado import web
 
-from clusterkit.runtime._config.counters import SENT
-from clusterkit.runtime._publish import connecting
-from clusterkit.runtime._queues.dead_message import DEAD, FAILURES, DeadLetter, Groups, Source, readable
-from clusterkit.runtime._queues.messages import (
-    MAX_PREFETCH,
-    POLL_INTERVAL,
-    Publisher,
-    SoleReader,
-    check_queue,
+from clusterkit.runtime._queues.dead_message import (
+    DEAD,
+    FAILURES,
+    DeadLetter,
+    Groups,
+    Selection,
+    Source,
+    readable,
 )
-from clusterkit.runtime._queues.replay import Destination, Results, with_reasons
-from clusterkit.runtime.errors import BadInputError, ClusterkitError, ClusterUnreachableError
-from clusterkit.runtime.services.flower.page import Action, Page
+from clusterkit.runtime.errors import BadInputError, ClusterkitError
+from clusterkit.runtime.services.flower.failure_index import INDEXES, KEEP, Job
+from clusterkit.runtime.services.flower.page import Action, Page, explained
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from celery import Celery
-    from kombu import Connection
-
-    from clusterkit.runtime._config.cluster_file import ClusterFile
-
-logger = logging.getLogger(__name__)
-
-#: The number of messages, and of groups, on the page.
-_SHOWN, _GROUPS = 100, 20
-_CONNECT_TIMEOUT: Final = 10.0  # seconds
+#: The number of messages on a page, and of groups on a page and in a confirmation.
+_SHOWN, _GROUPS, _CONFIRMED = 50, 20, 5
+#: Seconds that a confirmation waits for a current list. The proxy waits 60 s.
+_WAIT: Final = 40.0
 #: The directory of a release's packages, which would fill most of a traceback's column.
 _ENVIRONMENT: Final = re.compile(r'(?<=File ")/[^"\n]*/site-packages/')
-#: The number of requests that may be reading a queue or waiting to read one.
-_MAX_REQUESTS: Final = 3
-_T = TypeVar("_T")
-
-
-@dataclass
-class Found:
-    """A search result: counts of all matching messages, and table rows for the newest matches."""
-
-    groups: Groups = field(default_factory=Groups)
-    rows: deque[dict[str, str]] = field(default_factory=lambda: deque(maxlen=_SHOWN))
-
-
-def search(app: Celery, file: ClusterFile, source: Source, query: str) -> Found:
-    """Return the failed tasks or dead letters in ``source`` that contain every word of ``query``.
-
-    The search is case-insensitive, and covers the fields that the page displays. ``file`` has the credentials
-    of a user that may read the queue.
-
-    Raises:
-        ClusterkitError: the broker is unreachable or denies access, or the queue is too long or is in use.
-    """
-    found, words = Found(), query.casefold().split()
-    with _connected(app, file.broker_url) as connection, _reader(connection, source) as reader:
-        messages = map(DeadLetter.of, reader.messages(reader.ready))
-        for dead in with_reasons(app.conf.clusterkit_cluster_file, messages, logger.warning):
-            row = _row(dead)
-            text = " ".join([dead.kind, *row.values()]).casefold()
-            if all(word in text for word in words):
-                found.groups.add(dead)
-                found.rows.appendleft(row | {"sent": _sent(dead)})
-    return found
-
-
-def _reader(connection: Connection, source: Source) -> SoleReader:
-    """Return a reader for the queue of ``source``. Raise `BadInputError` if it is too long to read in full.
-
-    A partial read would miss the newest messages and change the order of the queue.
-    """
-    if (count := check_queue(connection, source.queue)) > MAX_PREFETCH:
-        raise BadInputError(
-            f"there are {count:,} {source.noun}s, and this page can read at most {MAX_PREFETCH:,}",
-            next_step=f"use clusterkit {source.command} list,"
-            " and replay or drop messages on the command line",
-        )
-    return SoleReader(connection, source.queue)
-
-
-def _row(dead: DeadLetter) -> dict[str, str]:
-    texts = {"id": dead.name, "task": dead.task, "queue": dead.queue, "node": dead.node, "error": dead.error}
-    return {name: readable(text) for name, text in texts.items()} | {
-        "time": f"{dead.died:%Y-%m-%d %H:%M:%S}" if dead.died else "",
-        "arguments": dead.shown_arguments,
-        "traceback": "\n".join(map(readable, _ENVIRONMENT.sub("", dead.traceback).splitlines())),
-    }
-
-
-def _sent(dead: DeadLetter) -> str:
-    """Return when the message ``dead`` was published or, if that is unknown, when it failed.
-
-    The Retry button uses this timestamp to tell apart messages that have the same task id.
-    """
-    return readable(str(dead.message.headers.get(SENT) or dead.died))
-
-
-def retry(app: Celery, file: ClusterFile, source: Source, name: str, sent: str) -> bool:
-    """Republish one failed task or dead letter from ``source`` to its original queue.
-
-    ``name`` is the message's id, and ``sent`` is its timestamp from `search`. ``file`` has the credentials of
-    a user that may publish.
-
-    Returns:
-        False if nothing was sent, because the task has already succeeded.
-
-    Raises:
-        ClusterkitError: as for `search`; or there is no such message, or it cannot be sent.
-    """
-    with (
-        Results(file, logger.warning) as results,
-        _connected(app, file.broker_url) as connection,
-        _connected(app, file.broker_url) as publishing,
-        _reader(connection, source) as reader,
-    ):
-        messages = map(DeadLetter.of, reader.messages(reader.ready))
-        found = [one for one in messages if (one.name, _sent(one)) == (name, sent)]
-        if not found:
-            raise BadInputError(
-                f"{source.noun} {name!r} was already retried or dropped, or has expired",
-                next_step="open the Failures page again to see the current list",
-            )
-        publisher, is_sent = Publisher(publishing, file), False
-        for dead in found:
-            # Flower does not know the release's tasks. A worker dead-letters an unknown one.
-            if reason := Destination({dead.task}, file.queues).skip_reason(dead):
-                raise BadInputError(
-                    f"this page cannot retry {source.noun} {name!r}: {reason}",
-                    next_step="use the command line, which accepts --to QUEUE and --force:"
-                    " clusterkit failed retry for a failed task, or clusterkit dlq replay for a dead letter",
-                )
-            is_sent |= results.resend(dead, dead.queue, publisher, reader)
-    return is_sent
-
-
-@contextlib.contextmanager
-def _connected(app: Celery, url: str) -> Iterator[Connection]:
-    connection = app.connection_for_write(url, heartbeat=0)
-    try:
-        connecting.connect(connection, _CONNECT_TIMEOUT)
-        yield connection
-    except AccessRefused as error:
-        raise ClusterUnreachableError(
-            f"the broker denied access: {error}",
-            next_step="run clusterkit cluster up to restore Flower's users and permissions on the broker",
-        ) from error
-    except (OSError, AMQPError, OperationalError) as error:
-        raise ClusterUnreachableError(
-            f"the broker is not responding: {error!r}", next_step="check clusterkit cluster status"
-        ) from error
-    finally:
-        connection.collect()  # requeues the messages that were read
-
-
-class Throttle:
-    """Runs the page's queue reads one at a time, with a pause after each.
-
-    Only one reader may use a queue at a time. The pause gives a waiting `clusterkit` command its turn.
-    """
-
-    def __init__(self) -> None:
-        self._thread = ThreadPoolExecutor(1)
-        self._requests = 0
-        self._next_start = 0.0
-
-    async def run(self, read: Callable[..., _T], *args: Any) -> _T:
-        """Call ``read(*args)`` in a background thread after all earlier reads, and return its result.
-
-        Raises:
-            ClusterkitError: too many HTTP requests are already waiting to read a queue.
-        """
-        if self._requests >= _MAX_REQUESTS:
-            raise ClusterkitError("too many requests are waiting for this page", next_step="try again later")
-        self._requests += 1
-        try:
-            return await asyncio.wrap_future(self._thread.submit(self._after_gap, read, *args))
-        finally:
-            self._requests -= 1
-
-    def _after_gap(self, read: Callable[..., _T], *args: Any) -> _T:
-        time.sleep(max(self._next_start - time.monotonic(), 0))
-        try:
-            return read(*args)
-        finally:
-            self._next_start = time.monotonic() + POLL_INTERVAL
-
-
-_throttle: Final = Throttle()
+#: The query's filters, named as the options of `clusterkit failed`.
+_FILTERS: Final = ("id", "search", "kind", "task", "release", "since", "until")
 
 
 class FailuresPage(Page):
-    """Serves the page, and handles its Retry buttons."""
+    """Serves the page. A form names its messages by `key` (any number), or by `all` and the filters."""
 
     name, path, tab = "failures", "/failures", "Failures"
+    patience, late = 1.0, ""  # the page shows a job's progress
     sources: ClassVar = {source.command: source for source in (FAILURES, DEAD)}
 
     @property
@@ -215,28 +50,145 @@ class FailuresPage(Page):
         return self.sources.get(self.get_query_argument("source", ""), FAILURES)
 
     @property
-    def query(self) -> str:
-        """The words to search for."""
-        return str(self.get_query_argument("q", ""))
+    def filters(self) -> dict[str, str]:
+        """The filters that are set, by the query or by the form of an error group."""
+        return {name: value for name in _FILTERS if (value := self.get_argument(name, ""))}
 
-    def link(self, source: Source, query: str = "") -> str:
-        """Return the URL of a search."""
-        return f"{self.reverse_url('failures')}?{urlencode({'source': source.command, 'q': query})}"
+    def link(self, **changes: object) -> str:
+        """Return the URL of the first page of this search, with ``changes`` to its query."""
+        query = {"source": self.source.command, **self.filters, **changes}
+        return f"{self.reverse_url('failures')}?{urlencode({key: one for key, one in query.items() if one})}"
+
+    def _matching(self, messages: list[DeadLetter] | None) -> list[DeadLetter]:
+        wanted: dict[str, Any] = self.filters
+        name, since, until = (wanted.pop(one, "") for one in ("id", "since", "until"))
+        selection = Selection(**wanted).between(since, until)
+        return [one for one in messages or () if name in ("", one.name) and selection.matches(one)]
 
     async def contents(self, *_: str) -> dict[str, Any]:
-        """Return the messages that match the search."""
-        found = await _throttle.run(search, self.capp, self.site.admin_file, self.source, self.query)
-        groups = [asdict(group) for group in found.groups.largest_first()[:_GROUPS]]
-        return {"rows": list(found.rows), "groups": groups, "total": found.groups.total}
+        """Return one page of the matching messages, newest first, with counts and the progress of jobs."""
+        return await asyncio.to_thread(self._contents)
+
+    def _contents(self) -> dict[str, Any]:
+        index, file = INDEXES[self.source], self.site.admin_file
+        jobs = [_progress(one) for one in list(index.jobs.values()) if not 0 < one.ended < time.time() - KEEP]
+        messages, found, note, problem = None, [], "", ""
+        try:
+            INDEXES[DEAD if self.source == FAILURES else FAILURES].count(self.capp, file)
+            messages, note = index.look(self.capp, file)
+            found = self._matching(messages)
+        except ClusterkitError as error:  # still show the tabs, the filters and the jobs
+            problem = explained(error)
+        number = self.get_query_argument("page", "")
+        last = max((len(found) - 1) // _SHOWN + 1, 1)
+        page = min(int(number), last) if re.fullmatch(r"[1-9][0-9]{0,8}", number) else 1
+        groups = Groups(found).largest_first()
+        is_running = any(one["is_running"] for one in jobs)
+        return {
+            "counts": {source.command: one.length for source, one in INDEXES.items()},
+            "jobs": [one for one in jobs if one["is_running"] or not one["is_ok"] or one is jobs[-1]],
+            "is_busy": is_running or (messages is None and not problem),
+            "is_listed": messages is not None and not problem,
+            "note": note,
+            "refusal": problem,
+            "releases": sorted({one.release for one in messages or ()} - {""}),
+            "groups": [asdict(one) for one in groups[:_GROUPS]],
+            "more_groups": len(groups[_GROUPS:]),
+            "rows": [_row(one) for one in found[::-1][(page - 1) * _SHOWN : page * _SHOWN]],
+            "total": len(found),
+            "number": page,
+            "last": last,
+        }
 
     async def action(self, *_: str) -> Action:
-        """Describe the retry of one task."""
-        name, verb = self.get_body_argument("id"), "retry" if self.source == FAILURES else "replay"
-        return Action((self.source.command, verb, "--id", name), f"Retry {self.source.noun} {name}?", "Retry")
+        """Describe the retry or deletion. The confirmation fixes its messages in the field `keys`."""
+        source, index, token = self.source, INDEXES[self.source], self.get_body_argument("token", "")
+        is_retry = self.get_body_argument("do", "") != "drop"
+        verb = "Retry" if is_retry else "Delete"
+        command = [source.command, ("retry" if source == FAILURES else "replay") if is_retry else "drop"]
+        command += [f"--{name}={value}" for name, value in self.filters.items()]
+        if self.get_body_argument("confirmed", ""):
+            if token in index.jobs:  # a double click
+                self.redirect(self.request.uri, status=HTTPStatus.SEE_OTHER)
+                raise web.Finish
+            job = index.jobs[token] = Job(is_retry, frozenset(self.get_body_argument("keys").split()))
+            names = self.get_body_argument("names", "").split()
+            return Action((*command, f"count={len(job.keys)}", *names), "", verb)
+        found, note = await asyncio.to_thread(self._selected)
+        if not found:
+            advice = f"select some that are still listed. {note}"
+            raise BadInputError(f"no {source.noun}s in the queue are selected", next_step=advice)
+        groups = Groups(found.values()).largest_first()
+        counts = [f"{one.count:,} {one.kind} in {one.task or 'none'}" for one in groups[:_CONFIRMED]]
+        counts += [f"{len(groups) - _CONFIRMED} more groups"] if groups[_CONFIRMED:] else []
+        effect = (
+            "Each is sent to its queue once." if is_retry else "This cannot be undone: no backup is saved."
+        )
+        names = [one.name for one in found.values()] if len(found) <= _SHOWN else []
+        return Action(
+            tuple(command),
+            f"{verb} {len(found):,} {source.noun}{'s' * (len(found) > 1)}?",
+            verb,
+            f"{'; '.join(counts)}. {effect} Later failures are not affected. {note}",
+            fields=(("keys", " ".join(found)), ("names", " ".join(names)), ("token", uuid.uuid4().hex)),
+        )
+
+    def _selected(self) -> tuple[dict[str, DeadLetter], str]:
+        index, keys = (
+            INDEXES[self.source],
+            set(self.get_body_arguments("only") or self.get_body_arguments("key")),
+        )
+        is_all = bool(self.get_body_argument("all", ""))
+        wait = _WAIT if is_all or index.messages is None else 0
+        messages, note = index.look(self.capp, self.site.admin_file, wait)
+        if messages is None:
+            raise ClusterkitError(f"queue {self.source.queue} is in use", next_step="try again later")
+        found = {one.key: one for one in (self._matching(messages) if is_all else messages)}
+        return {key: one for key, one in found.items() if is_all or key in keys}, note
 
     async def act(self, *_: str) -> str:
-        """Retry one task."""
-        name, sent = (self.get_body_argument(key, strip=False) for key in ("id", "sent"))
-        if await _throttle.run(retry, self.capp, self.site.admin_file, self.source, name, sent):
-            return "The task was sent again."
-        return "The task has already succeeded after a redelivery. It was removed without a retry."
+        """Run the confirmed job in a thread, which outlives the request."""
+        index = INDEXES[self.source]
+        job = index.jobs[self.get_body_argument("token", "")]
+        threading.Thread(target=index.run, args=(self.capp, self.site.admin_file, job)).start()
+        while not job.ended:  # noqa: ASYNC110 - an executor's thread would not notice that Flower is stopping
+            await asyncio.sleep(0.1)
+        for token in [token for token, one in index.jobs.items() if 0 < one.ended < time.time() - KEEP]:
+            del index.jobs[token]
+        if job.error:
+            raise job.error
+        if job.done.left and not (job.done.number or job.done.succeeded):
+            raise BadInputError(f"every selected {self.source.noun} was skipped")
+        return ""
+
+
+def _progress(job: Job) -> dict[str, Any]:
+    done, seen, total = job.done, len(job.seen), len(job.keys)
+    gone = total - seen if job.ended and not job.error else 0
+    counts = {
+        "removed without a retry: already succeeded after a redelivery.": done.succeeded,
+        "had already left the queue.": gone,
+        **{f"skipped (use the command line): {why}.": number for why, number in dict(done.left).items()},
+    }
+    sent = sum(dict(done.queues).values())  # a copy, because the job's thread adds to it
+    texts = [f"Retried {sent:,} of {total:,}." if job.is_retry else f"Deleted {seen:,} of {total:,}."]
+    texts += [f"{number:,} {what}" for what, number in counts.items() if number] + job.warnings
+    texts += [f"Stopped; the rest are still listed: {explained(job.error)}"] if job.error else []
+    is_ok = not (job.error or done.left or job.warnings)
+    return {
+        "text": " ".join(texts),
+        "share": seen / max(total, 1),
+        "is_running": not job.ended,
+        "is_ok": is_ok,
+        "ended": time.strftime("(%H:%M:%S UTC)", time.gmtime(job.ended)) if job.ended else "",
+    }
+
+
+def _row(dead: DeadLetter) -> dict[str, str]:
+    texts = {"id": dead.name, "task": dead.task, "queue": dead.queue, "node": dead.node, "error": dead.error}
+    return {name: readable(text) for name, text in (texts | {"release": dead.release}).items()} | {
+        "key": dead.key,
+        "time": f"{dead.died:%Y-%m-%d %H:%M:%S}" if dead.died else "",
+        "arguments": dead.shown_arguments,
+        "traceback": "\n".join(map(readable, _ENVIRONMENT.sub("", dead.traceback).splitlines())),
+    }

@@ -54,6 +54,8 @@ class Action:
     detail: str = ""
     needs_reason: bool = False
     """Whether the confirmation has the required field `reason`."""
+    fields: tuple[tuple[str, str], ...] = ()
+    """Hidden fields that the confirmation adds to the form."""
 
 
 class Page(BaseHandler):
@@ -63,7 +65,10 @@ class Page(BaseHandler):
     path: ClassVar[str]
     tab: ClassVar[str] = ""
     is_live: ClassVar[bool] = False
-    """Whether an open page updates itself every 5 s."""
+    """Whether an open page updates itself every 5 s. With `is_busy` in `contents`: every second."""
+    patience: ClassVar[float] = _TIMEOUT
+    late: ClassVar[str] = "This is still running. `clusterkit cluster audit` will show its outcome."
+    """The outcome that is shown if `act` takes more than ``patience`` seconds."""
 
     async def contents(self, *path: str) -> dict[str, Any]:
         """Return the template's variables as JSON values. ``path`` has the groups of the URL's pattern.
@@ -109,6 +114,7 @@ class Page(BaseHandler):
             "task_url": lambda task_id: self.reverse_url("task", readable(task_id)),
             "text": readable,
             "problems": None,
+            "is_busy": False,
             "outcome": "",
             "error": "",
         }
@@ -136,12 +142,11 @@ class Page(BaseHandler):
             if not self.get_body_argument("confirmed", ""):
                 names = (name for name in self.request.body_arguments if name != "_xsrf")
                 fields = [(name, one) for name in names for one in self.get_body_arguments(name, strip=False)]
-                self.render("confirm.html", action=action, fields=fields)
+                self.render("confirm.html", action=action, fields=[*fields, *action.fields])
                 return
             running = asyncio.ensure_future(self._audited(action, *path))
-            await asyncio.wait([running], timeout=_TIMEOUT)
-            late = "This is still running. `clusterkit cluster audit` will show its outcome."
-            outcome = running.result() if running.done() else late
+            await asyncio.wait([running], timeout=self.patience)
+            outcome = running.result() if running.done() else self.late
         except (ClusterkitError, RedisError) as error:
             self.set_status(HTTPStatus.CONFLICT)
             self._show(await self._values(*path), explained(error))

@@ -1,16 +1,21 @@
-// Updates a visible page every 5 s, and keeps the keyboard's focus, open details and selected text.
+// Updates a visible page every `data-live` seconds, and keeps the focus, open details, selections and typed text.
 const contents = document.getElementById("contents");
 const controls = () => [...contents.querySelectorAll("a, button, summary, input")];
+const isInUse = () => !getSelection().isCollapsed || contents.querySelector("details[open], input:focus, select:focus, [form]:checked");
+const schedule = () => contents.dataset.live && setTimeout(update, contents.dataset.live * 1000);
 async function update() {
-  if (!document.hidden && getSelection().isCollapsed && !contents.querySelector("details[open]")) {
+  if (!document.hidden && !isInUse()) {
     const response = fetch(location.origin + location.pathname + location.search, {signal: AbortSignal.timeout(20000)});
     const html = await response.then((one) => one.text()).catch(() => "");
     const fresh = new DOMParser().parseFromString(html, "text/html").getElementById("contents");
     const focused = controls().indexOf(document.activeElement);
     document.getElementById("stale").hidden = Boolean(fresh);
-    if (fresh) contents.replaceChildren(...fresh.childNodes);
+    if (fresh && !isInUse()) {
+      contents.replaceChildren(...fresh.childNodes);
+      contents.dataset.live = fresh.dataset.live ?? "";
+    }
     controls()[focused]?.focus({preventScroll: true});
   }
-  setTimeout(update, 5000);
+  schedule();
 }
-if ("live" in contents.dataset) setTimeout(update, 5000);
+schedule();
