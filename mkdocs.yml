@@ -77,6 +77,7 @@ nav:
           - howto/local-servers.md
           - howto/hosts.md
           - howto/migrate.md
+          - howto/gpus.md
           - howto/compose.md
           - howto/plan.md
           - howto/release.md

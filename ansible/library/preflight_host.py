@@ -31,6 +31,7 @@ import pwd
 import re
 import shutil
 import socket
+import stat
 import subprocess
 import sys
 import tempfile
@@ -378,6 +379,24 @@ def may_write(user: str, path: str) -> bool:
     return run(["runuser", "-u", user, "--", "test", "-w", path, "-a", "-x", path]).returncode == 0
 
 
+def check_devices(host: Host, paths: list[str]) -> Iterator[Problem]:
+    """Yield a problem for each of `paths` that is not a character device that a service could open."""
+    for path in paths:
+        if not Path(path).is_char_device():
+            what = f"worker nodes need the character device {path}, but this host has none"
+            advice = "load its driver at boot (NVIDIA: `nvidia-smi; nvidia-modprobe -u -c 0`, as root), or "
+            yield Problem(what, f"{advice}{host.set_variable('devices')} to this host's devices", "devices")
+            continue
+        found = Path(path).stat()
+        # A service gets the device's group, unless that is root's.
+        modes = (stat.S_IROTH | stat.S_IWOTH, *([stat.S_IRGRP | stat.S_IWGRP] if found.st_gid else []))
+        if not any(found.st_mode & mode == mode for mode in modes):
+            what = (
+                f"worker nodes cannot open {path}: it is {stat.filemode(found.st_mode)}, group {found.st_gid}"
+            )
+            yield Problem(what, "give it the mode 0660 and a group such as video, in a udev rule", "devices")
+
+
 def check_sockets(directory: Path, move: str) -> Iterator[Problem]:
     """Yield a problem if `directory` does not support Unix sockets and hard links to them.
 
@@ -441,6 +460,7 @@ def find_problems(options: Mapping[str, Any], host: Host, missing: list[str]) ->
         *check_packages(missing),
         *check_home(host, options["disk_free_mb"]),
         *check_writable(options["writable"], options["writable_user"]),
+        *check_devices(host, options["devices"]),
         *check_leftovers(host),
         *check_ports(host, options["ports"]),
         *check_limits(host, options["memory_free_mb"], options["processes_free"]),
@@ -478,6 +498,7 @@ def main() -> None:
             "packages": {"type": "list", "elements": "dict", "default": [], "options": PACKAGE},
             "writable": {"type": "list", "elements": "path", "default": []},
             "writable_user": {"type": "str", "default": ""},
+            "devices": {"type": "list", "elements": "path", "default": []},
             "variables_file": {"type": "str", "default": ""},
             "python_version": {"type": "str", "default": "3.11"},
             "disk_free_mb": {"type": "int", "default": 1024},

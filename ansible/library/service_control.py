@@ -168,7 +168,8 @@ class Run:
                 how = self.backend.last_exit(name, self.log_starts[name]) if name in self.exited else ""
                 self.logged.append(with_lines(f"{name}: {how}".strip(), self.installed[name].log, lines))
         if not self.check_mode:
-            discard(self.backend, new)
+            again = discard(self.backend, new, self.timeout)
+            self.logged += [f"{name} had been stopped, and was started again" for name in again]
         return new
 
 

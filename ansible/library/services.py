@@ -6,8 +6,8 @@ and removed services are touched. Fails with a service's log unless it stays up 
 `clusterkit_service_options.SERVICES` describes the options.
 
 With systemd, it creates the users and sandboxes the units: a service can write only its own directories,
-cannot gain privileges, and sees no devices or home directories. With supervisor, it starts supervisord if
-needed, and everything belongs to the user who runs the module.
+cannot gain privileges, and sees no home directories and only its `devices`. With supervisor, it starts
+supervisord if needed, and everything belongs to the user who runs the module.
 
 Returns:
     changed_paths: The directories and files that were changed.

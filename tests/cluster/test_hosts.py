@@ -105,6 +105,16 @@ def test_worker_node_can_write_only_to_its_writable_directories(cluster: LabClus
     cluster.on(WORKERS[0], f"{as_the_node} touch /srv/another", code=1)
 
 
+def test_only_the_node_with_devices_sees_them_and_it_sees_no_others(cluster: LabCluster) -> None:
+    def seen_by(node: str) -> set[str]:
+        find = f"systemctl show --value --property MainPID {cluster.unit('h1', node)}"
+        return set(cluster.on("h1", f"ls /proc/$({find})/root/dev").split())
+
+    assert seen_by("io") - seen_by("cpu") == {"nvidia1", "nvidiactl", "nvidia-uvm", "nvidia-uvm-tools"}
+    assert "nvidia0" in set(cluster.on("h1", "ls /dev").split()) - seen_by("io")
+    cluster.on("h1", f"flock --nonblock --conflict-exit-code 9 {labapp.GPU} true", code=9)  # it is open
+
+
 def test_celery_inspect_ping_reaches_every_node_with_operator_credentials(cluster: LabCluster) -> None:
     def answered() -> set[str]:
         done = subprocess.run(

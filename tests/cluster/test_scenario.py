@@ -124,7 +124,8 @@ def test_rolling_release_leaves_no_gap_in_capacity(cluster: LabCluster) -> None:
     monitoring = cluster.service_pids("flower", "metrics")
     with Load(cluster, queue="cpu", rate=10, long=(LONG,) * (2 * len(workers))) as load:
         eventually(lambda: has_started(load, 50), what="tasks run", cluster=cluster)
-        released = json.loads(cluster.make("cluster-release", "JSON=1").stdout)
+        done = cluster.make("cluster-release", "JSON=1")
+        released = json.loads(done.stdout)
         through = load.sent
         eventually(lambda: has_started(load, through + 50), what="tasks run on", cluster=cluster)
     eventually(load.done, what=f"all end, but {load.lost()}", cluster=cluster)
@@ -138,6 +139,8 @@ def test_rolling_release_leaves_no_gap_in_capacity(cluster: LabCluster) -> None:
     assert (load.lost(), load.twice()) == ([], [])
     assert lowest >= of - 1, MEASUREMENTS[-1]
     assert {one.version for one in executions if one.number > through} == {"two"}
+    # Its new nodes would have exited if the old ones still held the GPU (`labapp`).
+    assert re.search(r"left out io\S*@h1: it has stop_first", done.stderr)
     assert monitoring
     assert cluster.service_pids("flower", "metrics") == monitoring, "only the app's code changed"
     cluster.healthy()
@@ -188,18 +191,27 @@ def test_second_operator_releases_from_a_fresh_clone(cluster: LabCluster, tmp_pa
 
 
 def test_release_that_fails_to_start_stops_at_the_canary(cluster: LabCluster) -> None:
-    before = cluster.service_pids("worker-")
+    def pids() -> dict[tuple[str, str], int]:
+        services = cluster.healthy()["services"]  # any other status may lack a slow host
+        running = (one for one in services if one["name"].startswith("worker-") and one["state"] == "running")
+        return {(one["host"], one["name"]): one["pid"] for one in running}
+
+    before = pids()
     labapp.new_version(
         cluster,
         "broken",
         "from celery.signals import worker_init",
         "worker_init.connect(lambda **_: exit(3), weak=False)",
     )
-    canary = cluster.model.group("workers")[-1]
+    canary = labapp.GPU_HOSTS[-1]
     refused = cluster.make("cluster-release", f"CANARY={canary}", code=8)
     labapp.new_version(cluster, "three")
     assert f"failed on the canary {canary}" in refused.stderr
-    assert cluster.service_pids("worker-") == before
+    after = pids()
+    (stopped_first,) = (key for key in before if key[0] == canary and key[1].startswith("worker-io"))
+    assert f"{stopped_first[1]} had been stopped, and was started again" in refused.stderr
+    assert after.pop(stopped_first) != before.pop(stopped_first)
+    assert after == before
 
 
 def test_draining_a_host_under_load_runs_every_task_exactly_once(cluster: LabCluster, app: Celery) -> None:

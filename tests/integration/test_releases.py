@@ -111,7 +111,7 @@ def test_pending_retry_survives_a_broker_restart(cluster: LocalCluster, source: 
         # Exits late enough that the supervisor already counts the service as started.
         (
             ("import sys", 'if "worker" in sys.argv: time.sleep(6); raise RuntimeError("no licence")'),
-            "exited during start-up; no running node was stopped\nworker-work(.[a-z])?: exit status 2",
+            "exited during start-up\nworker-work(.[a-z])?: exit status 2",
         ),
         pytest.param(
             ("import os, sys", 'if "worker" in sys.argv: os._exit(42)'),

@@ -13,6 +13,9 @@ from harness import ROOT
 if TYPE_CHECKING:
     from labcluster import LabCluster
 
+#: The stand-in GPU of the node `io`, and the hosts that have it.
+GPU: Final = "/dev/nvidia1"
+GPU_HOSTS: Final = ("h1", "h2")
 SETTINGS: Final[dict[str, Any]] = {
     "celery_app": "ledger.app:app",
     "service_backend": "systemd",
@@ -20,7 +23,8 @@ SETTINGS: Final[dict[str, Any]] = {
     "queues": {"default": {}, "cpu": {}, "io": {}},
     "worker_nodes": [
         {"name": "cpu", "pool": "prefork", "queues": ["cpu", "default"], "concurrency": 3},
-        {"name": "io", "pool": "gevent", "queues": ["io"], "concurrency": 20, "hosts": ["h1", "h2"]},
+        {"name": "io", "pool": "gevent", "queues": ["io"], "concurrency": 20, "hosts": [*GPU_HOSTS]}
+        | {"devices": [GPU], "stop_first": True},
     ],
     "producers": [{"name": "web"}],
     # systemd would interpret these characters unless they are escaped.
@@ -33,6 +37,31 @@ SETTINGS: Final[dict[str, Any]] = {
     "canary": {"tasks": 10, "seconds": 10},  # the scenario's load is light, and would be watched for minutes
     "writable": ["/srv/reports"],
 }
+#: Creates aliases of /dev/zero, also after a reboot. Only the group `video` may open the two GPUs.
+_STAND_INS: Final = """\
+[Unit]
+Before=network-online.target
+[Service]
+Type=oneshot
+RemainAfterExit=true
+WorkingDirectory=/dev
+ExecStart=sh -ec 'for one in 0 1 ctl -uvm -uvm-tools; do mknod -m 666 nvidia$$one c 1 5; done'
+ExecStart=sh -ec 'chgrp video nvidia0 nvidia1; chmod 660 nvidia0 nvidia1'
+[Install]
+WantedBy=multi-user.target
+"""
+#: A model that fits on the GPU only once: a node that sees the GPU locks it, and exits if it cannot.
+_MODEL: Final = f"""\
+import fcntl, os, celery.signals
+@celery.signals.worker_init.connect
+def load_model(**_):
+    try:
+        if os.path.exists({GPU!r}):
+            os.close(os.open("/dev/nvidiactl", os.O_RDWR))
+            fcntl.flock(os.open({GPU!r}, os.O_RDWR), fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:
+        raise SystemExit(f"cannot load the model: {{error}}")
+"""
 _PYPROJECT: Final = """\
 [build-system]
 requires = ["setuptools>=80"]
@@ -54,7 +83,10 @@ def source(lab: LabCluster) -> str:
 
 
 def write_settings(lab: LabCluster) -> None:
-    """Replace the lab's settings with `SETTINGS`."""
+    """Replace the lab's settings with `SETTINGS`, and create the devices that they name."""
+    for host in GPU_HOSTS:
+        lab.on(host, f"cat >/etc/systemd/system/stand-in-gpus.service <<'END'\n{_STAND_INS}END")
+        lab.on(host, "systemctl enable --now stand-in-gpus")
     lab.variables.write_text(yaml.safe_dump(SETTINGS | {"app_source": source(lab)}, sort_keys=False))
 
 
@@ -71,6 +103,6 @@ def create(lab: LabCluster) -> None:
 
 def new_version(lab: LabCluster, version: str, *more: str) -> None:
     """Rewrite the app with a new ``version``, and append the lines ``more``."""
-    load.new_version(lab.root / source(lab), version, *more)
+    load.new_version(lab.root / source(lab), version, _MODEL, *more)
     file = lab.root / source(lab) / "ledger" / "app.py"
     file.write_text(file.read_text().replace('app = Celery("ledger")', "from tasks.app import app"))

@@ -60,11 +60,7 @@ class ActionModule(ActionBase):
                     # A service that has exited since the last check must not be reported as slow.
                     if not (exited := self._exited()):
                         return errors.strip() or f"exit status {command.returncode}", output.split(), []
-                return (
-                    f"{', '.join(exited)} exited during start-up; no running node was stopped",
-                    exited,
-                    exited,
-                )
+                return f"{', '.join(exited)} exited during start-up", exited, exited
 
     def _exited(self) -> list[str]:
         """Return the services whose main process has exited. Ignores connection failures."""

@@ -29,6 +29,8 @@ SERVICE: dict[str, dict[str, Any]] = {
     # Instead of a restart, the new version runs next to the old one in another slot, such as worker-cpu.b,
     # until it is promoted or discarded. `{slot}` in the command and the environment becomes the suffix.
     "handover": _default(value=False),
+    # With `handover`: the old slot exits before the new one starts, and restarts if the new one is discarded.
+    "stop_first": _default(value=False),
     # The remaining options apply only with systemd.
     "user": _default(""),  # created if missing; if empty, the set's user
     # The main process is killed after this long without an sd_notify keep-alive; 0 turns that off. With a
@@ -37,6 +39,7 @@ SERVICE: dict[str, dict[str, Any]] = {
     "after": _default([], elements="str"),  # services, from any set, that start first at boot
     "writable": _default([], elements="path"),  # existing paths, besides the `directories` that its user owns
     "capabilities": _default([], elements="str"),
+    "devices": _default([], elements="path"),  # device nodes to add to the service's private /dev
     "groups": _default("", unit_option="SupplementaryGroups"),
     "own_journal": _default(value=False),  # the journal namespace `clusterkit`, for an unbounded log volume
     "cpu_quota": _default("", unit_option="CPUQuota"),
@@ -75,7 +78,7 @@ _STATES = [
     "restarted",  # one at a time, by priority, with their current definitions
     "removed",  # stop the services and remove their definitions
     "promoted",  # make new slots active, and stop the slots they replace without waiting
-    "discarded",  # stop new slots; the slots they would have replaced keep running
+    "discarded",  # stop new slots; the slots they would have replaced keep running, or start again
 ]
 
 # The module `service_control`.

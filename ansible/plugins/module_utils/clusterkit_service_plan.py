@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ansible.module_utils.clusterkit_processes import MARKER
-from ansible.module_utils.clusterkit_services import ServiceFailedError, discard
+from ansible.module_utils.clusterkit_services import ServiceManagerError, discard
 from ansible.module_utils.clusterkit_slots import ACTIVE, NEW, RETIRED, Member, base, decide, in_slot, slot
 
 if TYPE_CHECKING:
@@ -225,12 +225,14 @@ class Run:
         self.changes.log_starts = {name: self._backend.log_end(name) for name in self.changes.joining}
         # The caller's readiness check is faster and more thorough than waiting for `start_seconds`.
         handing_over = self._options["keep_serving"] and any(self.changes.joining.values())
+        alone = {base(one["name"]) for one in self.services if one["stop_first"] and one["name"] in restart}
         try:
+            if old := [n for n in self._own.keys() - names if base(n) in alone and self._states[n].alive]:
+                self._backend.stop(old)
             wait = self._options["wait"] and not handing_over
             self._backend.start(names, restart, self._options["timeout"], wait=wait)
-        except ServiceFailedError:
-            # The old slots keep running.
-            discard(self._backend, self.changes.joining)
+        except ServiceManagerError:
+            discard(self._backend, self.changes.joining, self._options["timeout"])
             raise
         found = self._backend.states(self.changes.joining)
         self.changes.pids = {name: state.pid for name, state in found.items()}

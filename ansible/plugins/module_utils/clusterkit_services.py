@@ -6,7 +6,7 @@ import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
-from ansible.module_utils.clusterkit_slots import NEW
+from ansible.module_utils.clusterkit_slots import ACTIVE, NEW, base
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -170,18 +170,29 @@ def wait_until(condition: Callable[[], bool], timeout: float, pause: float = 0.0
     return True
 
 
-def discard(backend: Backend, names: Iterable[str]) -> None:
-    """Stop the new service instances `names`. Uninstall each instance that exits within 5 seconds."""
+def discard(backend: Backend, names: Iterable[str], timeout: float) -> list[str]:
+    """Stop the new service instances `names`. Uninstall each instance that exits within 5 seconds.
+
+    Then start the instances that were stopped for them (`stop_first`), and return their names. Raise
+    ServiceFailedError if one of those does not run within `timeout` seconds.
+    """
     names = set(names)
     if not names:
-        return
+        return []
     backend.retire(names)
+    services = set(map(base, names))
+    active = [n for n, one in backend.installed().items() if one.mark == ACTIVE and base(n) in services]
+    stopped = sorted(name for name, state in backend.states(active).items() if not state.alive)
 
     def left() -> set[str]:
         return {name for name, state in backend.states(names).items() if state.alive}
 
+    if stopped:
+        backend.stop(name for name in left() if base(name) in map(base, stopped))
+        backend.start(stopped, set(stopped), timeout)
     wait_until(lambda: not left(), _DISCARD_GRACE)
     backend.forget(names - left())
+    return stopped
 
 
 def backend_of(module: AnsibleModule) -> Backend:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import re
 from pathlib import Path
@@ -32,6 +33,8 @@ MARK = "X-ClusterkitSlot="
 
 # What ProtectHome hides.
 _HOMES = (Path("/home"), Path("/root"), Path("/run/user"))
+
+_OTHERS_RW = 0o006
 
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
@@ -167,7 +170,7 @@ def text(service: Mapping[str, Any]) -> str:
             watchdog=_WATCHED.format(last_words=_ABORT_TIMEOUT) if watchdog else "",
             start_timeout=service["start_timeout"],
             journal=_OWN_JOURNAL if service["own_journal"] else "",
-            limits=_limits(service),
+            limits=_limits(service) + "".join(map(_device, service["devices"])),
             capabilities=" ".join(map(_literal, service["capabilities"])),
             writable=" ".join(map(_quoted, service["writable"])),
             protect_home=_protect_home([service["working_directory"], *service["writable"]]),
@@ -209,6 +212,16 @@ def _limits(service: Mapping[str, Any]) -> str:
         if "unit_option" in option and service[name]
     ]
     return "".join(f"{name}={_line(value)}\n" for name, value in given)
+
+
+def _device(path: str) -> str:
+    """Return the options that add one device to the private /dev. Other devices stay hidden and denied."""
+    lines = f"BindPaths={_literal(path)}\nDeviceAllow={_literal(path)} rw\n"
+    with contextlib.suppress(OSError):  # the preflight check reports it
+        found = Path(path).stat()
+        if found.st_gid and found.st_mode & _OTHERS_RW != _OTHERS_RW:
+            lines += f"SupplementaryGroups={found.st_gid}\n"
+    return lines
 
 
 def _stop_timeout(wanted: int, watchdog: int) -> int:

@@ -5,10 +5,12 @@ from __future__ import annotations
 import ast
 import importlib
 import os
+import stat
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -321,6 +323,29 @@ def test_systemd_backend_requires_supported_release(
         problem.what for problem in preflight_host.check_systemd() if "the kit supports" in problem.what
     ]
     assert [what.rpartition("this host is ")[2] for what in problems] == ([named] if named else [])
+
+
+def test_reports_a_device_that_is_missing_or_no_character_device(preflight: Preflight) -> None:
+    problems = preflight(devices=["/dev/zero", "/dev/nvidia99", "/dev/pts"])["problems"]
+    assert [problem["what"] for problem in problems] == [
+        f"worker nodes need the character device {path}, but this host has none"
+        for path in ("/dev/nvidia99", "/dev/pts")
+    ]
+    assert "set `devices`" in problems[0]["next"]
+
+
+@pytest.mark.parametrize(
+    ("mode", "gid", "usable"), [(0o660, 44, True), (0o660, 0, False), (0o644, 44, False)]
+)
+def test_reports_a_device_that_only_root_can_open(
+    monkeypatch: pytest.MonkeyPatch, mode: int, gid: int, usable: bool
+) -> None:
+    found = SimpleNamespace(st_mode=stat.S_IFCHR | mode, st_gid=gid)  # only root could create it
+    monkeypatch.setattr(
+        preflight_host, "Path", lambda _: SimpleNamespace(is_char_device=lambda: True, stat=lambda: found)
+    )
+    problems = list(preflight_host.check_devices(None, ["/dev/nvidia0"]))
+    assert ["cannot open /dev/nvidia0" in problem.what for problem in problems] == ([] if usable else [True])
 
 
 def test_accepts_missing_writable_directory_without_creating_it(preflight: Preflight, tmp_path: Path) -> None:

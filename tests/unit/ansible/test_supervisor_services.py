@@ -384,6 +384,52 @@ def test_failed_new_slot_is_removed_and_old_keeps_running(supervised: Call, call
     assert supervised([handed_over("a"), handed_over("b")])["joining"] == []
 
 
+def holding(lock: Path, version: str, then: str = "exec sleep 1000") -> dict[str, Any]:
+    """Return a `stop_first` service that logs whether it gets ``lock``, which it holds until it is killed."""
+    take = f"trap '' TERM; exec 9>{lock}; flock -n 9 && echo {version} >>{lock}.log || echo busy >>{lock}.log"
+    return handed_over("a", f'/bin/sh -c "{take}; {then}"', stop_first=True, stop_timeout=1)
+
+
+def holders(lock: Path, count: int) -> list[str]:
+    log = Path(f"{lock}.log")
+    wait_for(lambda: log.exists() and len(log.read_text().split()) >= count, "it has tried the lock")
+    return log.read_text().split()
+
+
+@pytest.mark.parametrize(("then", "last"), [("promoted", []), ("discarded", ["one"]), ("", ["three"])])
+def test_stop_first_never_runs_two_slots(
+    supervised: Call, call: Call, home: Path, then: str, last: list[str]
+) -> None:
+    lock = home.with_name("model")
+    supervised([holding(lock, "one")])
+    holders(lock, 1)
+    assert supervised([holding(lock, "two")], keep_serving=True)["joining"] == [
+        {"name": "a.b", "replaces": "a"}
+    ]
+    holders(lock, 2)
+    if then:
+        logged = control(call, home, then, services=["a.b"])["logged"]
+        assert logged == ["a had been stopped, and was started again"] * len(last)
+    else:  # the run was interrupted
+        supervised([holding(lock, "three")], keep_serving=True)
+    assert holders(lock, 2 + len(last)) == ["one", "two", *last]
+    assert {name: one["state"] for name, one in states(call, home).items()} == {
+        "a" if last else "a.b": "RUNNING"
+    }
+
+
+def test_stop_first_restarts_the_old_slot_if_the_new_one_cannot_start(
+    supervised: Call, call: Call, home: Path
+) -> None:
+    lock = home.with_name("model")
+    supervised([holding(lock, "one")])
+    holders(lock, 1)
+    failed = supervised([holding(lock, "two", then="exit 3") | {"start_seconds": 20}])
+    assert "a.b does not stay up" in failed["msg"]
+    assert holders(lock, 3)[-1] == "one"
+    assert {name: one["state"] for name, one in states(call, home).items()} == {"a": "RUNNING"}
+
+
 def test_service_that_is_stopped_before_its_command_runs_gets_the_signal(
     supervised: Call, call: Call, home: Path
 ) -> None:

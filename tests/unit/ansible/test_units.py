@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -45,6 +46,21 @@ def test_unit_signals_only_main_process_and_always_restarts() -> None:
     assert unit["KillMode"] == "mixed"
     assert (unit["KillSignal"], unit["TimeoutStopSec"]) == ("SIGQUIT", "90")
     assert (unit["Restart"], unit["RestartSec"], unit["StartLimitIntervalSec"]) == ("always", "5", "0")
+
+
+def test_device_is_added_to_the_private_devices() -> None:
+    added = set(text(devices=["/dev/zero"]).splitlines()) ^ set(text().splitlines())
+    assert added == {"BindPaths=/dev/zero", "DeviceAllow=/dev/zero rw"}
+
+
+@pytest.mark.parametrize(("mode", "gid", "groups"), [(0o660, 44, "44"), (0o666, 44, None), (0o660, 0, None)])
+def test_device_brings_its_group_only_if_needed_and_never_root(
+    monkeypatch: pytest.MonkeyPatch, mode: int, gid: int, groups: str | None
+) -> None:
+    with monkeypatch.context() as patch:  # only root could create such a device
+        patch.setattr(Path, "stat", lambda _: SimpleNamespace(st_mode=mode, st_gid=gid))
+        unit = options(devices=["/dev/nvidia0"])
+    assert unit.get("SupplementaryGroups") == groups
 
 
 def test_watchdog_service_can_extend_stop_timeout() -> None:
@@ -158,6 +174,7 @@ def test_systemd_analyze_accepts_the_unit() -> None:
         capabilities=("CAP_NET_BIND_SERVICE",),
         own_journal=True,
         groups="systemd-journal",
+        devices=["/dev/zero"],
         cpu_quota="150%",
         cpu_affinity="0-1",
         memory_high="1G",

@@ -191,7 +191,7 @@ def _default_queue_is_known(written: RawSettings) -> Iterator[Finding]:
 
 def _no_duplicates(written: RawSettings) -> Iterator[Finding]:
     for path, entry in (*written.nodes(), *written.producers()):
-        for key in ("queues", "hosts", "writable"):
+        for key in ("queues", "hosts", "writable", "devices"):
             for index, value in _strings(entry, key):
                 if value in entry[key][:index]:
                     yield (*path, key, index), f"{value!r} is listed twice"
@@ -288,7 +288,7 @@ _ONLY_WITH: Final[dict[str, dict[str, str]]] = {
         "alerts": "`clusterkit cluster metrics --out DIR` writes alert rules for your own Prometheus",
     },
 }
-_NODE_ONLY_WITH_SYSTEMD: Final = ("cpu_affinity", "cpu_quota", "memory_max")
+_NODE_ONLY_WITH_SYSTEMD: Final = ("cpu_affinity", "cpu_quota", "memory_max", "devices")
 
 
 def _settings_suit_the_backend(written: RawSettings) -> Iterator[Finding]:

@@ -17,7 +17,7 @@ from clusterkit.runtime._config.counters import BAD_OUTCOMES, OUTCOMES_COMMAND
 from clusterkit.runtime._config.node_name import logical
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Collection, Sequence
 
     from celery import Celery
     from kombu import Connection
@@ -47,10 +47,15 @@ Replies = dict[str, dict[str, Any]]
 
 
 class Watch:
-    """Judges one release, which has ``names`` task names, on all hosts. ``report`` shows the progress."""
+    """Judges one release, which has ``names`` task names, on all hosts. ``report`` shows the progress.
 
-    def __init__(self, settings: Canary, names: int, report: Callable[[str], None]) -> None:
-        self._settings, self._report = settings, report
+    ``stop_first`` names the inventory's worker nodes whose old node has stopped before the new one starts.
+    """
+
+    def __init__(
+        self, settings: Canary, names: int, report: Callable[[str], None], stop_first: Collection[str] = ()
+    ) -> None:
+        self._settings, self._report, self._stop_first = settings, report, stop_first
         self._trial = Trial(names)
         #: Held during a look. The hosts of a batch wait in one thread each, and share the looks.
         self._lock = threading.Lock()
@@ -100,6 +105,9 @@ class Watch:
         watched, start = [pair for pair in pairs if pair.has_old], time.monotonic()
         with self._lock:
             self._unjudged |= {one.new: "it replaces no running node" for one in pairs if not one.has_old}
+            self._unjudged |= {
+                one.new: "it has stop_first" for one in watched if _name(one) in self._stop_first
+            }
             self.unpaired += [one.new for one in pairs if not one.has_old]
             self._beside += watched
             for pair in watched:

@@ -1,9 +1,9 @@
 """Roll a release out without downtime: a canary first, then in batches. Used by up, release and rollback.
 
 Every host installs and imports the release before any host switches to it. New worker nodes start next to the
-old nodes, so capacity never drops, and `canary` compares the two before the old nodes stop. Clients may
-send a newly added task only after all workers have that task. Clients stop sending a removed task before any
-worker loses that task.
+old nodes (unless they have `stop_first`), so capacity never drops, and `canary` compares the two before the
+old nodes stop. Clients may send a newly added task only after all workers have that task. Clients stop
+sending a removed task before any worker loses that task.
 """
 
 from __future__ import annotations
@@ -392,7 +392,8 @@ class Rollout:
         is_forward = entry and current and entry.id != current.id and self.how != "rollback"
         if not (is_forward and cluster.canary.compare) or cluster.stock or self._cold:
             return None
-        return Watch(cluster.canary, len(self.tasks), self.progress.doing)
+        stop_first = [node.name for node in cluster.worker_nodes if node.stop_first]
+        return Watch(cluster.canary, len(self.tasks), self.progress.doing, stop_first)
 
     def _stop(
         self, watch: Watch, done: Sequence[Sequence[str]], hosts: Sequence[str], known: Tasks

@@ -238,6 +238,8 @@ def propose(node: WorkerNode, measured: Measured, profile: Profile, batch: int =
     slots = min(use.slots for _, use, _ in measured)
     if isinstance(node.concurrency, Sizes):
         better, why = slots, "it sets its own concurrency"
+    elif node.gpus:
+        better, why = slots, "the load and memory of its GPUs are not measured"
     elif node.pool == "prefork":
         better, why = _processes(node, share, measured)
     elif node.pool == "solo":

@@ -158,5 +158,5 @@ def describe(failed: dict[str, str], deadline: float) -> tuple[str, str]:
     for name, reason in failed.items():
         after = "" if reason == _IGNORES_PAUSE else f" after {deadline:.0f} s"
         services += f"worker-{name.partition('@')[0]}\n"
-        reasons += f"{name} {reason}{after}; no running node was stopped\n"
+        reasons += f"{name} {reason}{after}\n"
     return services, reasons

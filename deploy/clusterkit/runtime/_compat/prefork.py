@@ -59,6 +59,9 @@ def _counted(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
 class Pool(_Pool):
     """Celery's process pool, changed so that the main process replaces children at a task or memory limit."""
 
+    #: A process with this index or a higher one is stopped when it is idle. See `resize`.
+    index_limit: float = math.inf
+
     def __init__(
         self,
         *args: Any,
@@ -98,7 +101,9 @@ class Pool(_Pool):
             return
         done = self._done[process] = self._done.get(process, 0) + tasks
         memory = resident(process.pid) if self._max_kib else 0
-        if self._max_kib and memory > self._max_kib:
+        if process.index >= self.index_limit:
+            _remove(self, process)
+        elif self._max_kib and memory > self._max_kib:
             logger.warning(
                 "pool process %d is replaced after %d tasks: it has %d MiB of memory, more than the %d MiB of"
                 " max_memory_per_child",
@@ -213,9 +218,17 @@ def process_ids(pool: BasePool) -> list[int]:
     return [process.pid for process in pool._pool._pool]
 
 
-def resize(pool: BasePool, wanted: int, max_starts: int) -> None:
-    """Move ``pool`` towards ``wanted`` processes: start up to ``max_starts``, or stop idle processes."""
+def resize(pool: BasePool, wanted: int, max_starts: int, *, by_index: bool = False) -> None:
+    """Move ``pool`` towards ``wanted`` processes: start up to ``max_starts``, or stop idle processes.
+
+    With ``by_index``, the processes that stay are those with the indexes below ``wanted``.
+    """
     processes = pool._pool
+    if by_index:
+        processes.index_limit = wanted
+        for process in _idle(processes):
+            if process.index >= wanted:
+                _remove(processes, process)
     change = wanted - processes._processes
     if change > 0:
         count = min(change, max_starts)
@@ -223,10 +236,9 @@ def resize(pool: BasePool, wanted: int, max_starts: int) -> None:
         processes.on_grow(count)
         processes.maintain_pool()
         logger.info("pool: %d processes", processes._processes)
-    elif change < 0:
+    elif change < 0 and not by_index:
         for process in _idle(processes)[:-change]:
-            processes._processes -= 1  # so that it is not replaced
-            _retire(processes, process)
+            _remove(processes, process)
         if processes._processes == wanted:
             logger.info("pool: %d of its processes left", wanted)
 
@@ -244,6 +256,11 @@ def _idle(pool: AsynPool) -> list[Any]:
         and id(process) not in assigned
         and process.pid not in working
     ]
+
+
+def _remove(pool: AsynPool, process: Any) -> None:
+    pool._processes -= 1  # so that it is not replaced
+    _retire(pool, process)
 
 
 def _retire(pool: AsynPool, process: Any) -> None:

@@ -17,6 +17,8 @@ PROFILE_VARIABLE: Final = "CLUSTERKIT_PROFILE"
 FIXED_VARIABLE: Final = "CLUSTERKIT_PREFETCH_FIXED"
 #: Set for a worker node with `task_events: false`.
 NO_EVENTS_VARIABLE: Final = "CLUSTERKIT_NO_TASK_EVENTS"
+#: The number of GPUs that the processes of a prefork node share.
+GPUS_VARIABLE: Final = "CLUSTERKIT_GPUS"
 #: The node's `max_wait`, if the inventory sets it.
 WAIT_VARIABLE: Final = "CLUSTERKIT_MAX_WAIT"
 #: Seconds for which the node can hold a message without exceeding RabbitMQ's consumer timeout.

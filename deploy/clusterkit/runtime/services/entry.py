@@ -7,8 +7,13 @@ The `celery` command applies gevent's or eventlet's monkey patches before it imp
 
 import os
 
+from clusterkit.runtime._config.profiles import GPUS_VARIABLE
 from clusterkit.runtime._deploy.user_app import check_cluster_version, connect_other_apps, load
 
+if os.environ.get(GPUS_VARIABLE):
+    from clusterkit.runtime._worker.node import gpus
+
+    gpus.attach()
 app = load(os.environ["CLUSTERKIT_APP"])
 connect_other_apps(app)
 if os.environ.get("CLUSTERKIT_EXTERNAL"):

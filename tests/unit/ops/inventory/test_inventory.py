@@ -77,6 +77,16 @@ def test_private_cluster_is_one_host_without_tls(inventory: Inventory) -> None:
     )
 
 
+def test_devices_require_systemd(inventory: Inventory) -> None:
+    inventory.hosts(ONE_HOST)
+    inventory.nodes("name: n, queues: [cpu, io, default], devices: [/dev/nvidia0], stop_first: true")
+    assert inventory.load().worker_nodes[0].gpus == 1
+    file = inventory.directory / "group_vars" / "all.yml"
+    file.write_text(file.read_text().replace("systemd", "supervisor"))
+    (problem,) = inventory.problems
+    assert problem.endswith("worker_nodes[0].devices: only works with service_backend: systemd")
+
+
 def test_rejects_private_cluster_with_two_hosts(inventory: Inventory) -> None:
     inventory.settings(**PRIVATE)
     assert inventory.problems == [
@@ -808,6 +818,18 @@ NODE_MISTAKES = {
         "hosts[0]: unknown host 'h3'. Hosts in workers: h1, h2",
     ),
     "a host twice": (f"name: n, {NODE}, hosts: [h1, h1]", "hosts[1]: 'h1' is listed twice"),
+    "a GPU's index": (
+        f"name: n, {NODE}, devices: ['0']",
+        "devices[0]: invalid device '0': use a path such as /dev/nvidia0",
+    ),
+    "a device outside /dev": (
+        f"name: n, {NODE}, devices: [/dev/../etc]",
+        "devices[0]: invalid device '/dev/../etc': use a path such as /dev/nvidia0",
+    ),
+    "a GPU twice": (
+        f"name: n, {NODE}, devices: [/dev/nvidia0, /dev/nvidia0]",
+        "devices[1]: '/dev/nvidia0' is listed twice",
+    ),
     "no hosts": (f"name: n, {NODE}, hosts: []", "hosts: is empty; add at least one entry"),
     "a soft limit above the hard one": (
         f"name: n, {NODE}, time_limit: 60, soft_time_limit: 60",

@@ -77,6 +77,13 @@ def test_stops_at_a_later_batch_if_any_new_node_begins_to_fail(nodes: Nodes, fai
     assert nodes.watch.example == "Traceback"
 
 
+def test_does_not_wait_for_an_old_node_that_was_stopped_first(nodes: Nodes) -> None:
+    nodes.watch, nodes.replies["cpu@h1"] = Watch(Canary(), 20, lambda _: None, ["cpu"]), None
+    assert nodes.switch("h1") == ("", 0)
+    assert nodes.watch.remarks()[1] == "the canary check left out cpu.b@h1: it has stop_first"
+    assert not nodes.watch.unpaired, "a failed handover removes it"
+
+
 def test_task_that_fails_on_one_host_with_both_releases_stops_nothing(nodes: Nodes) -> None:
     nodes.failing = {"cpu@h1", "cpu.b@h1"}
     assert [nodes.switch(host)[0] for host in ("h1", "h2", "h3")] == ["", "", ""]

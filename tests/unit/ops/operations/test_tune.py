@@ -40,10 +40,14 @@ def ran(count: int, seconds: float) -> list[float]:
 
 
 def proposed(
-    durations: list[float], of: HostResources, pool: str = "prefork", max_cores: int | None = None
+    durations: list[float],
+    of: HostResources,
+    pool: str = "prefork",
+    max_cores: int | None = None,
+    gpus: int = 0,
 ) -> tune.Proposal:
     node: Any = SimpleNamespace(
-        name="cpu", pool=pool, concurrency="auto", prefetch_multiplier=1, max_cores=max_cores
+        name="cpu", pool=pool, concurrency="auto", prefetch_multiplier=1, max_cores=max_cores, gpus=gpus
     )
     return tune.propose(node, [(durations, of.nodes[0], of)], PROFILES["default"])
 
@@ -61,6 +65,10 @@ def test_io_bound_tasks_get_the_maximum_per_core_and_a_pool_hint() -> None:
     found = proposed(ran(20, 1.0), host(use(cores=0.02)))
     assert found.better_concurrency == 4 * tune.MAX_PER_CORE
     assert "gevent or threads" in found.why
+
+
+def test_tasks_that_wait_for_a_gpu_get_no_more_processes() -> None:
+    assert proposed(ran(20, 1.0), host(use(cores=0.02)), gpus=2).better_concurrency == 2
 
 
 def test_subtracts_the_cores_that_other_nodes_use() -> None:

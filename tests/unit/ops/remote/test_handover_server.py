@@ -46,7 +46,7 @@ def test_checks_hosts_concurrently_and_reports_each_result(monkeypatch: pytest.M
     with handover_server.serving(connect, checks) as command:
         ready, failed = start(command, "h1"), start(command, "h2")
         assert finish(ready) == ("", "", 0)
-        reason = "cpu.b@h2 does not answer after 120 s; no running node was stopped\n"
+        reason = "cpu.b@h2 does not answer after 120 s\n"
         assert finish(failed) == ("worker-cpu.b\n", reason, 1)
     assert checks.timed_out
 

@@ -27,6 +27,7 @@ def entries(cluster: Cluster) -> dict[str, dict[str, Any]]:
             "packages": packages[host],
             "writable": writable[host],
             "writable_user": worker.owner_of(cluster),
+            "devices": sorted({path for node in cluster.nodes_on(host) for path in node.needed_devices}),
             "clock_tolerance": _CLOCK_TOLERANCE if cluster.tls else 0,
             "firewall": cluster.tls and cluster.firewall,
             # For the messages.

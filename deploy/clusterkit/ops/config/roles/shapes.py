@@ -64,12 +64,14 @@ class Service(TypedDict, total=False):
     writable: list[str]
     capabilities: list[str]
     groups: str
+    devices: list[str]
     own_journal: bool
     cpu_quota: str
     cpu_affinity: str
     memory_high: str
     memory_max: str
     handover: bool
+    stop_first: bool
 
 
 class ServiceSet(TypedDict):

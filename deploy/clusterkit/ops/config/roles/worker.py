@@ -122,6 +122,8 @@ def service(app: App, node: WorkerNode, host: str, pool_options: str, slot: str 
         "start_seconds": 3,
         "priority": 300,
         "handover": True,
+        "stop_first": node.stop_first,
+        "devices": node.needed_devices,
         "writable": cluster.writable_by(node),
         "cpu_affinity": node.cpu_affinity or "",
         "cpu_quota": node.cpu_quota or "",
@@ -134,6 +136,8 @@ def _variables(cluster: Cluster, node: WorkerNode) -> dict[str, str]:
     found[profiles.HOLD_VARIABLE] = str(max(node.longest_hold, profiles.MIN_HOLD))
     if node.pool == "asyncio":
         found["CELERY_CUSTOM_WORKER_POOL"] = _ASYNCIO_POOL
+    if node.gpus and node.pool == "prefork":
+        found[profiles.GPUS_VARIABLE] = str(node.gpus)
     if node.max_wait:
         found[profiles.WAIT_VARIABLE] = str(node.max_wait)
     if not node.task_events:

@@ -172,6 +172,9 @@ CpuQuota = Annotated[
 CpuList = Annotated[
     str, _matching(r"\d+(-\d+)?(,\d+(-\d+)?)*", "list of CPU cores", "use the form 0-3 or 0,2")
 ]
+#: No segment may be `..`, and systemd's BindPaths gives a colon a meaning.
+_Device = Annotated[str, _matching(r"/dev(/\w[\w.+-]*)+", "device", "use a path such as /dev/nvidia0")]
+Devices = Annotated[tuple[_Device, ...], Field(strict=False)]
 MailServer = Annotated[
     str, _matching(r"([\w.-]+:\d{1,5})?", "mail server", "use host:port, such as smtp.example.org:587")
 ]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Annotated, Any, Final, Literal, Self, get_args
 
 from pydantic import BeforeValidator, Discriminator, Field, Tag, model_validator
@@ -10,7 +11,7 @@ from clusterkit.ops.inventory.app_variables import (
     Environment,
     SecretSources,
 )
-from clusterkit.ops.inventory.model.fields import CpuList, CpuQuota, Directories, Name, Names, Size
+from clusterkit.ops.inventory.model.fields import CpuList, CpuQuota, Devices, Directories, Name, Names, Size
 from clusterkit.ops.inventory.strict import Model
 from clusterkit.ops.inventory.yaml_source import describe_value
 from clusterkit.runtime._config.profiles import PROFILES
@@ -112,6 +113,9 @@ AUTO_CONCURRENCY: Final[dict[Pool, AutoConcurrency]] = {
 #: `make bench BENCH=drain` loses 10 to 30 %.
 DEFAULT_TASKS_PER_CHILD: Final = 10_000
 
+#: The device nodes that CUDA opens besides the GPU's own. NVIDIA's container runtime passes the same three.
+_NVIDIA_CONTROL: Final = ("/dev/nvidiactl", "/dev/nvidia-uvm", "/dev/nvidia-uvm-tools")
+
 
 class WorkerNode(Model):
     """An entry of `worker_nodes`: a Celery worker that runs on one or more hosts."""
@@ -177,6 +181,15 @@ class WorkerNode(Model):
     """Memory limit of the whole node, such as `2G`. If the node exceeds the limit, the kernel kills one of
     its processes, and that process's task is redelivered. Requires systemd."""
 
+    devices: Devices = ()
+    """Character devices that the node may open, such as `[/dev/nvidia0, /dev/nvidia1]`. An NVIDIA GPU brings
+    its control devices. With prefork, each process gets one GPU in `CUDA_VISIBLE_DEVICES`, and `concurrency:
+    auto` means one process per GPU. Requires systemd."""
+
+    stop_first: bool = False
+    """Stop the old node before its replacement starts, for a model that fits in memory only once. The node
+    consumes nothing on that host meanwhile, and the canary check cannot compare it with the old release."""
+
     environment: Environment = Field(default={})
     """Environment variables for this node only. They override the top-level `environment`."""
 
@@ -195,8 +208,20 @@ class WorkerNode(Model):
 
     @property
     def auto_concurrency(self) -> AutoConcurrency:
-        """The formula for `concurrency: auto` with this node's pool."""
+        """The formula for `concurrency: auto` with this node's pool and GPUs."""
+        if self.gpus and self.pool == "prefork":
+            return AutoConcurrency(per_core=0, plus=self.gpus)
         return AUTO_CONCURRENCY[self.pool]
+
+    @property
+    def gpus(self) -> int:
+        """The number of NVIDIA GPUs among `devices`."""
+        return sum(bool(re.fullmatch(r"/dev/nvidia\d+", path)) for path in self.devices)
+
+    @property
+    def needed_devices(self) -> list[str]:
+        """The paths in `devices`, and the control devices of its GPUs."""
+        return sorted({*self.devices, *(_NVIDIA_CONTROL if self.gpus else ())})
 
     @property
     def longest_hold(self) -> int:

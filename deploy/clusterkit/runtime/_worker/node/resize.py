@@ -21,6 +21,7 @@ from celery.utils.log import get_logger
 from clusterkit.runtime._compat import apps, green_pools, prefork, wire
 from clusterkit.runtime._compat.consumer import slot_waiters
 from clusterkit.runtime._compat.prefetch import TaskConsumer
+from clusterkit.runtime._config.profiles import GPUS_VARIABLE
 from clusterkit.runtime._worker.node.autosize import Bounds, Sizer
 from clusterkit.runtime._worker.node.workload import Host, Observed, Process, measure
 from clusterkit.runtime._worker.protocols import Prefetching, is_consuming
@@ -229,7 +230,8 @@ class _Prefork:
             else:  # remove a busy slot when its task finishes, before another task gets it
                 waiters.appendleft((self._remove_slot, (), {}))
                 leaving += 1
-        prefork.resize(self._pool, wanted, _MAX_STARTS)
+        # A process's index selects its GPU, so stopping any idle process could leave a GPU unused.
+        prefork.resize(self._pool, wanted, _MAX_STARTS, by_index=GPUS_VARIABLE in os.environ)
 
     def _remove_slot(self) -> None:
         self._slots.initial_value -= 1

@@ -37,6 +37,21 @@ def test_node_resource_limits_apply_to_its_service(option: str, value: Any) -> N
     assert service_of(**{option: value})[option] == value
 
 
+@pytest.mark.parametrize(("pool", "gpus", "slots"), [("prefork", "2", 2), ("threads", None, 20)])
+def test_gpus_bring_their_control_devices_and_size_a_prefork_pool(pool: str, gpus: str, slots: int) -> None:
+    changes = {"devices": ("/dev/nvidia3", "/dev/nvidia1"), "pool": pool, "concurrency": "auto"}
+    service = service_of(None, CLUSTER, **changes)
+    assert service["devices"] == [f"/dev/nvidia{one}" for one in ("-uvm", "-uvm-tools", "1", "3", "ctl")]
+    assert service["environment"].get(profiles.GPUS_VARIABLE) == gpus
+    assert CLUSTER.worker_nodes[0].model_copy(update=changes).concurrency_on(4) == slots
+
+
+def test_another_device_brings_nothing() -> None:
+    service = service_of(devices=("/dev/dri/renderD128",))
+    assert service["devices"] == ["/dev/dri/renderD128"]
+    assert service["environment"] == service_of()["environment"]
+
+
 def test_node_writable_directories_apply_to_its_service() -> None:
     assert service_of()["writable"] == []
     found = set_of(writable=("/srv/reports",))
