@@ -63,7 +63,7 @@ _PLAIN_PATH = re.compile(r"[\w./+@,=~-]+")
 
 _DISTRIBUTIONS = {"debian", "ubuntu"}
 # The accepted releases for systemd hosts. Codenames, because an unreleased Debian has no version number.
-_SUPPORTED_RELEASES = {"debian": ("bookworm", "trixie", "forky"), "ubuntu": ("noble",)}
+_SUPPORTED_RELEASES = {"debian": ("bookworm", "trixie", "forky"), "ubuntu": ("noble", "resolute")}
 # File in the cluster's home that names the cluster that owns the host.
 CLUSTER_FILE = "cluster"
 _SERVERS = ("rabbitmq-server", "valkey-server")
@@ -274,7 +274,7 @@ def check_systemd() -> Iterator[Problem]:
     release = os_release()
     known = _SUPPORTED_RELEASES.get(release.get("ID", ""), ())
     if release.get("VERSION_CODENAME") not in known:
-        what = f"the kit supports Debian 12, 13 and 14 and Ubuntu 24.04, but this host is {distribution()}"
+        what = f"the kit supports Debian 12 to 14, Ubuntu 24.04 and 26.04, but this host is {distribution()}"
         yield Problem(what, "use a supported release")
 
 
@@ -376,7 +376,8 @@ def may_write(user: str, path: str) -> bool:
         pwd.getpwnam(user)
     except KeyError:
         user = "nobody"
-    return run(["runuser", "-u", user, "--", "test", "-w", path, "-a", "-x", path]).returncode == 0
+    # The shell's `test`: Ubuntu 26.04's program ignores ACLs and supplementary groups (uutils #13197).
+    return run(["runuser", "-u", user, "--", "sh", "-c", 'test -w "$0" -a -x "$0"', path]).returncode == 0
 
 
 def check_devices(host: Host, paths: list[str]) -> Iterator[Problem]:

@@ -8,6 +8,7 @@ import os
 import stat
 import subprocess
 import sys
+import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -309,6 +310,7 @@ def test_reports_unsupported_distribution_when_packages_are_missing(
         # Debian 14 has no version number until it is released.
         ({"ID": "debian", "NAME": "Debian GNU/Linux", "VERSION_CODENAME": "forky"}, ""),
         ({"ID": "debian", "NAME": "Debian GNU/Linux", "VERSION_CODENAME": "duke"}, "Debian GNU/Linux duke"),
+        ({"ID": "ubuntu", "NAME": "Ubuntu", "VERSION_ID": "26.04", "VERSION_CODENAME": "resolute"}, ""),
         (
             {"ID": "ubuntu", "NAME": "Ubuntu", "VERSION_ID": "22.04", "VERSION_CODENAME": "jammy"},
             "Ubuntu 22.04",
@@ -371,6 +373,16 @@ def test_reports_unwritable_directory_with_a_command_to_fix_it(
 def test_checks_write_access_before_service_user_exists(preflight: Preflight, tmp_path: Path) -> None:
     (problem,) = preflight(writable=[str(tmp_path)], writable_user="no-such-user")["problems"]
     assert problem["what"] == f"worker nodes run as no-such-user, who may not write to {tmp_path}"
+
+
+@pytest.mark.integration
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can switch to another user")
+def test_write_access_does_not_depend_on_the_program_test(monkeypatch: pytest.MonkeyPatch) -> None:
+    with tempfile.TemporaryDirectory(dir="/tmp") as folder:  # other users cannot enter `tmp_path`
+        Path(folder).chmod(0o777)
+        Path(folder, "test").symlink_to("/bin/false")
+        monkeypatch.setenv("PATH", f"{folder}:{os.environ['PATH']}")
+        assert preflight_host.may_write("nobody", folder)
 
 
 def test_module_syntax_is_valid_in_python_3_9() -> None:
