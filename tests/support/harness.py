@@ -383,6 +383,15 @@ def suspended(processes: Iterable[psutil.Process]) -> Iterator[None]:
                 process.resume()
 
 
+def printed_lines(command: list[str], variables: dict[str, str], folder: Path | None = None) -> list[str]:
+    """Run ``command`` in ``folder`` with only these ``variables``, and return its lines. It must succeed."""
+    done = subprocess.run(
+        command, cwd=folder, env=variables, capture_output=True, text=True, timeout=WAIT_TIMEOUT, check=False
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout.splitlines()
+
+
 def eventually(
     condition: Callable[[], Any],
     *,

@@ -9,7 +9,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from harness import ROOT, WAIT_TIMEOUT
+from harness import ROOT, WAIT_TIMEOUT, printed_lines
 
 _FOLDER = ROOT / ".cluster" / ".node"
 _IMPORTS = """
@@ -31,17 +31,8 @@ def _installed() -> Path:
 
 def node(cluster_file: Path, *arguments: str) -> list[str]:
     """Run `node ARGUMENTS` in a copy of the example, and return the lines that it prints."""
-    done = subprocess.run(
-        ["node", *arguments],
-        cwd=_installed(),
-        env={**os.environ, "CLUSTERKIT_CONFIG": str(cluster_file)},
-        capture_output=True,
-        text=True,
-        timeout=WAIT_TIMEOUT,
-        check=False,
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout.splitlines()
+    variables = {**os.environ, "CLUSTERKIT_CONFIG": str(cluster_file)}
+    return printed_lines(["node", *arguments], variables, _installed())
 
 
 def run(program: str, cluster_file: Path) -> list[str]:
