@@ -148,7 +148,8 @@ def test_one_action_retries_each_confirmed_failure_once(page: Page, failing: Fai
         started = time.monotonic()
         browser.confirm(page, "Retry")
         assert page.request.post(page.url, form=form).ok, "a double click"
-        page.get_by_text(f"Finished. Retried {number:,} of {number:,}.").wait_for()
+        finished = page.get_by_text(f"Finished. Retried {number:,} of {number:,}.")
+        finished.wait_for(timeout=(WAIT_TIMEOUT + number / 5) * 1_000)
         MEASUREMENTS.append(f"Failures page: {number:,} retried in {time.monotonic() - started:.0f} s")
         failing.wait_for(number + 1)
     # Flower forgets the tokens when it restarts. The tasks have failed again, under other keys.

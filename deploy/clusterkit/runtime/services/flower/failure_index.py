@@ -88,6 +88,7 @@ class Index:
         """Update `length`. Return False if that is impossible, because the queue has a reader."""
         with _connected(app, file) as connection:
             found = declared(connection, self.source.queue)
+            connection.close()  # or the broker logs a warning for each view
         if not found.consumer_count:
             self.length = found.message_count
         return not found.consumer_count
