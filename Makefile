@@ -21,7 +21,7 @@ COMMANDS := \
   failed-list failed-show failed-retry failed-drop \
   dlq-list dlq-show dlq-replay dlq-drop queue-dump queue-load queue-remove secrets-list \
   queue-pause queue-resume \
-  producer-list producer-export producer-rotate \
+  producer-list producer-export producer-rotate worker-export worker-rotate \
   lab-up lab-status lab-ssh lab-down compose-up compose-status compose-down \
   init schema drill dev submit flower compare bundle
 .PHONY: targets help $(COMMANDS) test test-integration test-hosts test-long newest bench bench-deploy lint format docs reference requirements

@@ -158,7 +158,7 @@ class LocalCluster:
         return (
             len(brokers) == len(model.group("brokers"))
             and all(healthy)
-            and consumed.issuperset(model.queues)
+            and consumed.issuperset(model.served_queues)
             and not missing
         )
 

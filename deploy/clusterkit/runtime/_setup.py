@@ -7,11 +7,12 @@ import random
 import socket
 import ssl
 from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import urlsplit
 
 from celery import bootsteps
 
 from clusterkit.runtime._builtin import calls, drill, errbacks, probe, stock
-from clusterkit.runtime._compat import apps, async_tasks, registry, versions
+from clusterkit.runtime._compat import apps, async_tasks, dead_peers, registry, versions
 from clusterkit.runtime._compat.registry import Role
 from clusterkit.runtime._config import app_choices, json_log
 from clusterkit.runtime._config.celery_settings import NO_LOSS, OPERATION, OVERRIDES
@@ -160,14 +161,11 @@ def _is_tool(app: Celery, cluster: ClusterFile) -> bool:
 def _connect(app: Celery, cluster: ClusterFile) -> None:
     declare = cluster.role == "worker"
     service = os.environ.get("CLUSTERKIT_SERVICE", cluster.role)
-    brokers = cluster.broker_url.split(";")
     apps.ignore_environment(app)
     apps.forget_connections(app)
     apps.hold(
         app,
-        # Shuffled once, to spread processes over the brokers. Celery's "shuffle" strategy picks again at each
-        # attempt, and may pick the same dead broker every time.
-        broker_url=";".join(random.sample(brokers, len(brokers))),
+        broker_url=_broker_url(cluster),
         task_always_eager=False,
         broker_read_url=None,
         broker_write_url=None,
@@ -191,6 +189,18 @@ def _connect(app: Celery, cluster: ClusterFile) -> None:
         apps.hold(app, task_publish_retry_policy={"max_retries": None, "interval_max": 1})
     if cluster.log_format == "json":
         json_log.attach(app)
+
+
+def _broker_url(cluster: ClusterFile) -> str:
+    # Shuffled once, to spread processes over the brokers. Celery's "shuffle" strategy picks again at each
+    # attempt, and may pick the same dead broker every time.
+    urls = cluster.broker_url.split(";")
+    random.shuffle(urls)
+    if not (cluster.node and cluster.broker_name) or versions.DEGRADED:
+        return ";".join(urls)
+    # One name for all brokers, as on hosts: with a list, each new connection would try a dead broker first.
+    dead_peers.known_hosts[cluster.broker_name] = [str(urlsplit(url).hostname) for url in urls]
+    return f"{urls[0].rpartition('@')[0]}@{cluster.broker_name}:{urlsplit(urls[0]).port}//"
 
 
 def _broker_tls(cluster: ClusterFile) -> dict[str, Any] | bool:

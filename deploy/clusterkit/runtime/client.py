@@ -121,7 +121,7 @@ def connect(
 def _check_tasks(app: Celery, file: ClusterFile) -> None:
     app.loader.import_default_modules()
     own = {name for name in app.tasks if not name.startswith(("celery.", "clusterkit."))}
-    if own and not own & file.tasks.keys():
+    if own and file.tasks and not own & file.tasks.keys():
         raise UnknownTaskError(
             f"cluster {file.cluster!r} runs the app {file.celery_app}, which has none of the tasks"
             f" of this script ({', '.join(sorted(own)[:3])}, ...)",
@@ -248,12 +248,14 @@ def known_tasks(app: Celery) -> dict[str, str]:
 def queue_of(app: Celery, task: str) -> str:
     """Return the queue to which the deployed release routes the task named `task`.
 
+    If only external nodes have the app, its routes are unknown, and this is the default queue.
+
     Raises:
         UnknownTaskError: The release has no such task. The error suggests similar names.
     """
     known = known_tasks(app)
-    if task in known:
-        return known[task]
+    if task in known or not known:
+        return known.get(task) or str(app.conf.task_default_queue)
     near = " or ".join(difflib.get_close_matches(task, known, cutoff=0.5))
     hint = f"did you mean {near}? " if near else ""
     raise UnknownTaskError(

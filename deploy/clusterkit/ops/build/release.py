@@ -142,7 +142,7 @@ def _pools(cluster: Cluster) -> frozenset[str]:
     # A Compose variant changes a node's pool without a new image.
     if cluster.service_backend == "compose":
         return _GREEN_POOLS
-    return _GREEN_POOLS.intersection(node.pool for node in cluster.worker_nodes)
+    return _GREEN_POOLS.intersection(node.pool for node in cluster.worker_nodes if not node.external)
 
 
 def _additions(cluster: Cluster) -> Additions:
@@ -154,7 +154,7 @@ def _additions(cluster: Cluster) -> Additions:
 def _settings(cluster: Cluster) -> dict[str, object]:
     """Return the inventory keys that a release records. They belong to its code, so they roll back too."""
     found = {
-        "app_setup": cluster.app_setup,
+        "app_setup": "" if cluster.servers_only else cluster.app_setup,
         "dependency_groups": sorted(cluster.dependency_groups),
         "exclude_packages": sorted(cluster.exclude_packages),
     }

@@ -42,6 +42,7 @@ from clusterkit.ops.cli import (
     status,
     takeover,
     upgrade,
+    worker,
 )
 from clusterkit.ops.cli.console import confirm, print_json, print_line, single_phase, stderr, stdout
 from clusterkit.ops.cli.options import (
@@ -127,6 +128,7 @@ app.add_typer(dlq.commands, name="dlq")
 app.add_typer(queue.commands, name="queue")
 app.add_typer(secrets.commands, name="secrets")
 app.add_typer(producer.commands, name="producer")
+app.add_typer(worker.commands, name="worker")
 app.add_typer(lab.commands, name="lab")
 app.add_typer(compose.commands, name="compose")
 app.command()(init.init)
@@ -528,6 +530,8 @@ def submit(
 
     def send() -> None:
         celery = client.connect(cluster=cluster)
+        if not client.known_tasks(celery) and (listed or not queue):
+            typer.echo("only external nodes know the tasks and their queues; choose with --queue", err=True)
         if listed:
             typer.echo("\n".join(f"{name:40} {where}" for name, where in client.known_tasks(celery).items()))
             return

@@ -88,6 +88,7 @@ _TITLES = {
     "queue": "Queues",
     "secrets": "Secrets",
     "producer": "Producers",
+    "worker": "External nodes",
     "lab": "Lab",
     "compose": "Compose",
     "": "Tasks and tools",
@@ -188,6 +189,9 @@ That user has the permissions of the user `producer`, limited to its own queues.
 those of the user `revoker` instead. With `inspect: true`, it may also use the routing key
 `clusterkit:inspect`, and bind queues that RabbitMQ names (`amq.gen-...`) to the exchange
 `clusterkit.replies`.
+
+Each [external node](../howto/external-workers.md) gets the user `node-<name>`, with the permissions of
+`worker` or `scheduler`, and the RabbitMQ user `scaler-<name>`, which can only read the HTTP API.
 """
 
 

@@ -311,7 +311,9 @@ def show_deployed(cluster: Cluster, deployed: Deployed, console: Console) -> Non
         f"Cluster {cluster.name}", "node", "pool", "slots", "queues", "probes answered in", right=("slots",)
     )
     for node in (node for node in deployed.nodes if not node.retiring):
-        answers = (_answer(deployed.probes, queue, node.name) for queue in node.queues)
+        answers = [_answer(deployed.probes, queue, node.name) for queue in node.queues]
+        if node.name.partition("@")[0] in cluster.external:
+            answers = [node.problem or "external"]
         table.add_row(node.name, node.pool, str(node.concurrency), ", ".join(node.queues), ", ".join(answers))
     console.print(table)
     changes = f"{deployed.changes} changes" if deployed.changes else "no change"
@@ -320,7 +322,7 @@ def show_deployed(cluster: Cluster, deployed: Deployed, console: Console) -> Non
 
 
 def _answer(probes: Probes, queue: str, node: str) -> str:
-    if (milliseconds := probes.answers[queue].get(node)) is not None:
+    if (milliseconds := probes.answers.get(queue, {}).get(node)) is not None:
         return f"{milliseconds:.0f} ms"
     return "paused" if queue in probes.paused else "busy with tasks"
 
@@ -342,6 +344,9 @@ def show_next(cluster: Cluster, status: str, console: Console) -> None:
         f"next      {cluster.command('submit', *sample)}", markup=False, highlight=False, soft_wrap=True
     )
     line = f"          {cluster.command('flower')}; {cluster.command(status)}"
+    for name in cluster.exported:  # a deployment cannot update them
+        export = cluster.command("worker export", name, "--out", "DIR")
+        line += f"\n          if {name} is new or has changed: {export}"
     if cluster.root == resources.KIT and not shutil.which("clusterkit"):
         line += "\n          in this clone, type ./clusterkit"
     console.print(line, markup=False, highlight=False, soft_wrap=True)

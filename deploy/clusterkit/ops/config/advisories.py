@@ -74,7 +74,9 @@ def exposure(cluster: Cluster) -> str:
     """Return who can reach the servers besides the cluster's hosts and operators, or "" if nobody can."""
     if not cluster.tls:
         return "" if ipaddress.ip_address(cluster.bind_address).is_loopback else "other machines"
-    return ", ".join(cluster.client_networks) if cluster.firewall else "every network"
+    return (
+        ", ".join(cluster.client_networks + cluster.worker_networks) if cluster.firewall else "every network"
+    )
 
 
 def of_installed(cluster: Cluster, hosts: Mapping[str, HostFacts]) -> Iterator[Affected]:

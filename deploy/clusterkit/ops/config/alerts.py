@@ -97,21 +97,24 @@ def rules(cluster: Cluster, job: str) -> dict[str, Any]:
 
 def _queue_alerts(cluster: Cluster) -> Iterator[Alert]:
     status = cluster.command("cluster status")
-    yield Alert(
-        "ClusterkitQueueWithoutConsumer",
-        "page",
-        " or ".join(
-            _unconsumed(f'{{queue=~"{queues}"}}', f'{{node=~"({nodes})@.+"}}')
-            for nodes, queues in _group_by_value(
-                ("|".join(node.name for node in cluster.worker_nodes if queue in node.queues), queue)
-                for queue in cluster.queues
-            )
-        ),
-        "5m",
-        "queue {{ $labels.queue }} has no consumers",
-        "{{ $value | humanize }} tasks are waiting and no worker node is consuming them.",
-        status,
-    )
+    # Nodes that scale to zero need time to start, but their scaler can fail too.
+    scaled = [queue for queue in cluster.queues if queue not in cluster.served_queues]
+    for names in filter(None, (cluster.served_queues, scaled)):
+        yield Alert(
+            "ClusterkitQueueWithoutConsumer",
+            "ticket" if names is scaled else "page",
+            " or ".join(
+                _unconsumed(f'{{queue=~"{queues}"}}', f'{{node=~"({nodes})@.+"}}')
+                for nodes, queues in _group_by_value(
+                    ("|".join(node.name for node in cluster.worker_nodes if queue in node.queues), queue)
+                    for queue in names
+                )
+            ),
+            "1h" if names is scaled else "5m",
+            "queue {{ $labels.queue }} has no consumers",
+            "{{ $value | humanize }} tasks are waiting and no worker node is consuming them.",
+            status,
+        )
     yield Alert(
         "ClusterkitQueueNearlyFull",
         "page",

@@ -6,7 +6,7 @@ import json
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
-from clusterkit.runtime._config.cluster_file import OWN_PRODUCERS, ClusterFile
+from clusterkit.runtime._config.cluster_file import NODE, OWN_PRODUCERS, ClusterFile
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -29,11 +29,12 @@ def cluster_file(
 ) -> ClusterFile:
     """Return the broker and result store connection settings of the account ``role``.
 
-    ``role`` names a service, such as `worker`, or a producer. ``tasks`` maps task names to their queues.
+    ``role`` names a service, such as `worker`, a producer or an external node. ``tasks`` maps task names to
+    their queues.
     """
     return ClusterFile(
         cluster=cluster.name,
-        role=role,
+        role=cluster.external_users.get(role, role),
         broker_url=_broker_url(cluster, secrets, role),
         result_url=_result_url(cluster, secrets, role),
         queues=tuple(cluster.queues),
@@ -52,6 +53,7 @@ def cluster_file(
         app_backend=cluster.result_backend == "app",
         app_scheduler=cluster.app_scheduler,
         tasks=tasks or {},
+        node=role.removeprefix(NODE) if role in cluster.external_users else "",
     )
 
 
@@ -67,8 +69,8 @@ def _broker_addresses(cluster: Cluster, role: str) -> list[str]:
     """Return the broker addresses that the user ``role`` connects to.
 
     Services on hosts get one DNS name that resolves to all brokers: py-amqp tries each address within
-    milliseconds, whereas a Celery worker given a list of URLs stalls on a dead broker. The control machine
-    cannot resolve that name and runs no workers, so clients on that machine get a list of addresses.
+    milliseconds, whereas a Celery worker given a list of URLs stalls on a dead broker. Other machines
+    cannot resolve that name, so they get a list, which an external node resolves the name from (`join`).
     """
     if cluster.tls and role in ROLES_ON_HOSTS:
         return [cluster.internal_name("brokers")]
@@ -113,9 +115,15 @@ def path_of(cluster: Cluster, producer: str) -> Path:
     return folder / f"{producer}.json"
 
 
+def path_of_node(cluster: Cluster, node: str) -> Path:
+    """Return the path of the file with an external node's connection settings, on the control machine."""
+    return path_of(cluster, f"{node}.node")
+
+
 def write_here(cluster: Cluster, secrets: Secrets, tasks: dict[str, str | None]) -> None:
-    """Write a connection file for each producer and for the `operator` user. Delete obsolete files."""
+    """Write a connection file for each producer, external node and for `operator`. Delete obsolete files."""
     files = {path_of(cluster, one.name): one.user for one in cluster.all_producers}
+    files |= {path_of_node(cluster, name): NODE + name for name in cluster.exported}
     (cluster.state_dir / _PRODUCERS).mkdir(mode=0o700, exist_ok=True)
     for old in (cluster.state_dir / _PRODUCERS).iterdir():
         if old not in files:

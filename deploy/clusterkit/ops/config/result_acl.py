@@ -6,7 +6,7 @@ Parentheses enclose a selector, whose commands are allowed only on the selector'
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.runtime._config import counters, pauses, schedule_keys, store_keys
@@ -124,7 +124,9 @@ _ROLES: Final = (
 
 def matrix(cluster: Cluster) -> tuple[ResultAcl, ...]:
     """Return the least-privilege ACL of every result store user."""
-    return (*_ROLES, *(_producer(one) for one in cluster.all_producers))
+    like = {one.role: one for one in _ROLES}
+    external = (replace(like[one], role=user) for user, one in cluster.external_users.items() if one in like)
+    return (*_ROLES, *(_producer(one) for one in cluster.all_producers), *external)
 
 
 def _producer(producer: Producer) -> ResultAcl:

@@ -101,7 +101,7 @@ def matrix(cluster: Cluster) -> tuple[Permissions, ...]:
 
     tests/integration/test_permissions.py tests allowed and denied operations against a real broker.
     """
-    return (
+    built_in = (
         Permissions(
             "operator",
             "Used by the `clusterkit` command. This user is an administrator with full access",
@@ -126,12 +126,15 @@ def matrix(cluster: Cluster) -> tuple[Permissions, ...]:
         # On 3.10 the HTTP API lists queues only for users with vhost permissions, even empty ones.
         Permissions("monitor", "Used for metrics and health checks; cannot read messages", ("monitoring",)),
     )
+    scaler = Permissions("scaler", "Used by an autoscaler to read the lengths of queues", ("management",))
+    like = {one.role: one for one in (*built_in, scaler)}
+    return (*built_in, *(replace(like[role], role=user) for user, role in cluster.external_users.items()))
 
 
 def _worker(cluster: Cluster) -> Permissions:
     queues = _either(cluster.queues)
     # Any node name, not only the inventory's: a removed node runs until its replacement serves, and
-    # `cluster release` starts nodes without changing permissions. All nodes share this user anyway.
+    # `cluster release` starts nodes without changing permissions. Nodes on hosts share this user anyway.
     control = rf"{_NODE}{SLOT_PATTERN}@{_HOST}\.{_PIDBOX}"
     return Permissions(
         "worker",

@@ -20,7 +20,7 @@ from clusterkit.ops.dev.deployed import Supervisor
 from clusterkit.ops.dev.processes import Process, Tail
 from clusterkit.ops.dev.source import Source
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.operations import up
+from clusterkit.ops.operations import rollout, up
 from clusterkit.ops.operations.credentials import Credentials
 from clusterkit.ops.remote.logs import Printer
 from clusterkit.ops.state import dev_session, releases
@@ -67,6 +67,7 @@ def run(cluster: Cluster, folder: str, console: Console, progress: Console, *, a
             f" service_backend: {cluster.service_backend}",
             next_step="clusterkit dev --cluster local",
         )
+    rollout.require_app(cluster)
     source = Source.of(cluster, folder)
     with cluster_lock(cluster):
         keep = not (allow_missing or needs_release(cluster, source))

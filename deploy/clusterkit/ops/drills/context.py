@@ -127,9 +127,14 @@ def prefork_nodes(cluster: Cluster) -> list[tuple[str, WorkerNode]]:
     return [(host, node) for node in cluster.worker_nodes if node.pool == "prefork" for host in node.hosts]
 
 
+def loaded_queues(cluster: Cluster) -> tuple[str, ...]:
+    """Return the queues that get a drill's tasks. Nodes that may scale to zero get none if others exist."""
+    return cluster.served_queues or tuple(cluster.queues)
+
+
 def prefork_queue(cluster: Cluster) -> str | None:
     """Return a queue that only prefork nodes consume, or None."""
-    for queue in cluster.queues:
+    for queue in loaded_queues(cluster):
         pools = {node.pool for node in cluster.worker_nodes if queue in node.queues}
         if pools == {"prefork"}:
             return queue
@@ -145,7 +150,7 @@ def pool_queues(cluster: Cluster) -> dict[str, str]:
     """
     found: dict[str, str] = {}
     for node in cluster.worker_nodes:
-        for queue in node.queues:
+        for queue in filter(loaded_queues(cluster).__contains__, node.queues):
             pool = f"{node.pool}, {cluster.profile_of(node)}" if node.pool == "prefork" else node.pool
             found.setdefault(pool, queue)
     return found

@@ -15,7 +15,7 @@ from kombu.exceptions import OperationalError
 
 from clusterkit.ops.common.errors import ClusterUnhealthyError, DeployError
 from clusterkit.ops.drills import accounting, dead_letters, disks, outcome, publish_log, scheduler_checks
-from clusterkit.ops.drills.context import FaultContext
+from clusterkit.ops.drills.context import FaultContext, loaded_queues
 from clusterkit.ops.drills.host_actions import Hosts
 from clusterkit.ops.drills.load import Options, Sender, seconds
 from clusterkit.ops.drills.producer import Producer
@@ -95,7 +95,7 @@ def _under_load(cluster: Cluster, fault: Fault, plan: Plan, directory: Path, pro
         drill,
         str(cluster.state_dir / "client.json"),
         str(path),
-        queues=tuple(cluster.queues),
+        queues=loaded_queues(cluster),
         tasks=plan.tasks,
         rate=plan.rate,
         bulk=plan.bulk,
@@ -212,7 +212,7 @@ def _left(drill: str, confirmed: set[int], executions: list[Execution], dead: se
 def _waiting(cluster: Cluster) -> int:
     with session.monitor(cluster) as broker:
         queues = broker.queues()
-    names = {*cluster.queues, NOTIFICATIONS} & queues.keys()
+    names = {*loaded_queues(cluster), NOTIFICATIONS} & queues.keys()
     return sum(queues[name].ready + queues[name].unacknowledged for name in names)
 
 

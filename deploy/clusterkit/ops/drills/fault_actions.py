@@ -51,7 +51,7 @@ def worker_node(context: FaultContext) -> AbstractContextManager[None]:
 
 def asyncio_node(context: FaultContext) -> AbstractContextManager[None]:
     """Inject a fault: kill a random worker node that has the asyncio pool with SIGKILL."""
-    nodes = [node for node in context.cluster.worker_nodes if node.pool == "asyncio"]
+    nodes = [node for node in context.cluster.worker_nodes if node.pool == "asyncio" and node.hosts]
     node = context.chance.choice(nodes)
     return _node_killed(context, context.chance.choice(node.hosts), node)
 

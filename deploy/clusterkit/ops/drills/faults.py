@@ -75,11 +75,18 @@ def _hosts_with_nftables(cluster: Cluster) -> str:
 
 
 def _prefork(cluster: Cluster) -> str:
+    if not context.prefork_nodes(cluster):
+        return "needs a prefork node on a host"
     return "" if context.prefork_queue(cluster) else "needs a queue that only prefork nodes consume"
 
 
 def _asyncio(cluster: Cluster) -> str:
-    return "" if any(node.pool == "asyncio" for node in cluster.worker_nodes) else "needs an asyncio node"
+    pools = {node.pool for _, node in cluster.expected_nodes()}
+    return "" if "asyncio" in pools else "needs an asyncio node"
+
+
+def _worker_hosts(cluster: Cluster) -> str:
+    return "" if cluster.expected_nodes() else "needs a worker node on a host"
 
 
 def _no_loss(cluster: Cluster) -> str:
@@ -131,7 +138,7 @@ class Fault(Enum):
         "its nodes finish their running tasks; no task starts twice",
         fault_actions.worker_host_stopped,
         lasts=10,
-        obstacle=_on_lab,
+        obstacle=lambda cluster: _on_lab(cluster) or _worker_hosts(cluster),
     )
     WORKER_HOST_OFF = Spec(
         "worker-host-off",
@@ -139,7 +146,7 @@ class Fault(Enum):
         "its messages are redelivered after two missed heartbeats (60 s), or when the host is back",
         fault_actions.worker_host_off,
         lasts=20,
-        obstacle=_on_lab,
+        obstacle=lambda cluster: _on_lab(cluster) or _worker_hosts(cluster),
     )
     BROKER_NODE = Spec(
         "broker-killed",
@@ -234,6 +241,7 @@ class Fault(Enum):
         "the release is rolled out over all worker hosts under another name, and back",
         "new worker nodes take over beside the old ones; no task starts twice",
         fault_actions.rolling_release,
+        obstacle=_worker_hosts,
     )
     SCALE_DOWN = Spec(
         "scale-down",
@@ -299,7 +307,7 @@ class Fault(Enum):
         "kill -9 of the dead-letter notifier, repeatedly, while dead letters arrive",
         "a new notifier starts; every dead-lettered task gets a result and its error callback runs",
         message_faults.notifier,
-        obstacle=_no_loss,
+        obstacle=lambda cluster: _no_loss(cluster) or _worker_hosts(cluster),
     )
     REVOKES = Spec(
         "many-revokes",

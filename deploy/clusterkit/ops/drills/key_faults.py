@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.build.images import until
 from clusterkit.ops.common.errors import DeployError
+from clusterkit.ops.drills.context import loaded_queues
 from clusterkit.ops.drills.fault_actions import pool_child
 from clusterkit.ops.drills.publish_log import SPECIAL, task_id
 from clusterkit.runtime._builtin import drill
@@ -47,7 +48,7 @@ def limit(context: FaultContext) -> Iterator[None]:
     numbers = range(SPECIAL, SPECIAL + _LIMITED_TASKS)
     context.log(f"{_LIMITED_TASKS} tasks with one key and clusterkit_concurrency_limit={drill.LIMIT}")
     context.mark_start()
-    for number, queue in zip(numbers, itertools.cycle(context.cluster.queues)):
+    for number, queue in zip(numbers, itertools.cycle(loaded_queues(context.cluster))):
         context.sender.send(number, queue, name=drill.LIMITED)
     _kill_and_wait(context, [task_id(context.drill, number) for number in numbers])
     runs = context.open_store().executions()
@@ -76,7 +77,7 @@ def unique(context: FaultContext) -> Iterator[None]:
     context.log(f"{_UNIQUE_CALLS} calls of a unique task with {_UNIQUE_KEYS} keys")
     context.mark_start()
     expected: dict[str, int] = {}
-    for number, queue in zip(range(_UNIQUE_CALLS), itertools.cycle(context.cluster.queues)):
+    for number, queue in zip(range(_UNIQUE_CALLS), itertools.cycle(loaded_queues(context.cluster))):
         name = f"{context.drill}:{number % _UNIQUE_KEYS}"
         context.app.backend.client.set(drill.key(name), number, ex=round(2 * _TIMEOUT))
         expected[context.app.send_task(drill.UNIQUE, [name], queue=queue).id] = number

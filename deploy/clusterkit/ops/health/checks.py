@@ -16,7 +16,7 @@ from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.config import routes
 from clusterkit.ops.health import problems
 from clusterkit.ops.health.services import TIMEOUT, of_supervisor, of_systemd, timed_out
-from clusterkit.ops.remote import session
+from clusterkit.ops.remote import replies, session
 from clusterkit.runtime._deploy import review
 from clusterkit.runtime.errors import ClusterUnreachableError
 
@@ -109,7 +109,9 @@ def check(cluster: Cluster, deadline: float) -> probes.Probes:
     """Send test tasks through every queue to every worker node, and wait up to ``deadline`` seconds."""
     from clusterkit.ops.health import probes
 
-    return probes.probe(session.operator_app(cluster), cluster, deadline=deadline)
+    nodes = replies.expected(cluster)
+    nodes += cluster.absent(dict(nodes))
+    return probes.probe(session.operator_app(cluster), cluster, deadline=deadline, nodes=nodes)
 
 
 def verify(

@@ -18,6 +18,7 @@ from clusterkit.ops.health import certificates, schedule_problems
 from clusterkit.ops.health.models import RETIRING
 from clusterkit.ops.remote import session
 from clusterkit.ops.remote.management import STATS_DELAY
+from clusterkit.ops.remote.replies import listening
 from clusterkit.runtime import client
 from clusterkit.runtime._compat import apps
 from clusterkit.runtime._config import pauses
@@ -59,7 +60,6 @@ STORE_TIMEOUT: Final = 1.3
 #: Seconds to wait for each request if there is no deadline.
 _TIMEOUT: Final = 5.0
 _WRITE_TEST_KEY: Final = "clusterkit:trial"
-_CONTROL_QUEUE: Final = ".celery.pidbox"
 
 
 @dataclass(frozen=True)
@@ -132,7 +132,7 @@ class Facts:
     @cached_property
     def nodes(self) -> tuple[Worker, ...]:
         """The worker nodes that consume tasks, excluding old nodes that only finish their running tasks."""
-        wanted = dict(self.cluster.expected_nodes())
+        wanted = dict(self.cluster.expected_nodes(self.workers.get("stats", ())))
         return tuple(
             Worker(
                 logical(name),
@@ -247,7 +247,8 @@ def collect(  # noqa: PLR0913 - one client for each component
         if doctor:
             workers, served = submit(_query_all_workers, app, brokers, queues), None
         else:
-            workers = submit(query_workers, app, expected, seconds)
+            # Without a limit, the query would wait out its timeout.
+            workers = submit(query_workers, app, max(expected, 1), seconds)
             served = submit(certificates.check, cluster)
         hosts = query_hosts()  # not in the pool: only the main thread receives Ctrl-C
         retiring = sum(service.state == RETIRING for service in hosts.services)
@@ -284,21 +285,12 @@ def collect(  # noqa: PLR0913 - one client for each component
 
 
 def _unexpected(cluster: Cluster, workers: Future[Replies], queues: Future[Response]) -> int:
-    """Return the number of workers that are not in the inventory, but listen or have replied."""
+    """Return the number of workers that are not on the inventory's hosts, but listen or have replied."""
     # Either may be incomplete: the replies have a limit, and the broker's statistics may be 5 s old.
     names = set() if workers.exception() else set(workers.result()["stats"])
-    names.update(() if queues.exception() else _listening(queues.result()["queues"]))
+    names.update(() if queues.exception() else listening(queues.result()["queues"]))
     expected = dict(cluster.expected_nodes())
     return sum(logical(name) not in expected for name in names)
-
-
-def _listening(queues: dict[str, Queue]) -> list[str]:
-    """Return the Celery names of the workers that consume their control queue."""
-    return [
-        name.removesuffix(_CONTROL_QUEUE)
-        for name, queue in queues.items()
-        if "@" in name and name.endswith(_CONTROL_QUEUE) and queue.consumers > 0
-    ]
 
 
 def _alarmed(brokers: tuple[Node, ...]) -> bool:
@@ -380,8 +372,8 @@ def _query_store(cluster: Cluster, store: Any, *, doctor: bool) -> Response:
 
 def _query_all_workers(app: Celery, brokers: Future[Any], queues: Future[Any]) -> Replies:
     """Query every worker node that has a control queue, including nodes that are not in the inventory."""
-    listening = len(_listening(queues.result()["queues"]))
-    return query_workers(app, listening, doctor=True) if listening and not _alarmed(brokers.result()) else {}
+    count = len(listening(queues.result()["queues"]))
+    return query_workers(app, count, doctor=True) if count and not _alarmed(brokers.result()) else {}
 
 
 def query_workers(app: Celery, count: int, seconds: float | None = None, *, doctor: bool = False) -> Replies:

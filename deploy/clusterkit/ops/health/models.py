@@ -18,6 +18,8 @@ NO_ANSWER: Final = (UNREACHABLE, TIMED_OUT)
 UNRESPONSIVE: Final = "does not answer"
 #: ``NodeStatus.problem`` of a worker that consumes tasks, although the inventory does not list it.
 STRAY: Final = "is not in the inventory"
+#: ``NodeStatus.problem`` of an external node that has no consuming replica, and may not scale to zero.
+NO_REPLICA: Final = "has no replica"
 _METRICS: Final = ("concurrency", "processes", "running", "done", "uptime")
 
 
@@ -54,7 +56,7 @@ class NodeStatus:
     @property
     def answers(self) -> bool:
         """Whether the worker replied to Celery control commands. Without a reply, its metrics are unknown."""
-        return self.problem != UNRESPONSIVE
+        return self.problem not in {UNRESPONSIVE, NO_REPLICA}
 
     def to_json(self) -> dict[str, Any]:
         """Return the fields as a JSON-serialisable dict; an unresponsive node's metrics are null."""

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from celery import Celery
     from celery.result import AsyncResult
 
-    from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.ops.inventory.model import Cluster, WorkerNode
 
 _RESEND_INTERVAL = 1.0
 _POLL_INTERVAL = 0.05
@@ -68,14 +68,16 @@ def probe(  # noqa: PLR0913 - options by name
     report: Report = lambda _: None,
     but: Collection[str] = (),
     accept_busy: bool = False,
+    nodes: list[tuple[str, WorkerNode]] | None = None,
 ) -> Probes:
     """Send test tasks to every queue until all its workers have answered, or ``deadline`` seconds pass.
 
     The broker delivers round-robin, so a few tasks are enough to reach every worker. While a worker has not
     answered, its queue gets more test tasks each second. Queues in ``but`` are skipped. If ``accept_busy``
-    is true, the function does not wait for workers that are busy with other tasks.
+    is true, the function does not wait for workers that are busy with other tasks. ``nodes`` are the workers
+    to wait for; by default, those on the hosts.
     """
-    run = _Run(app, cluster, but)
+    run = _Run(app, cluster.expected_nodes() if nodes is None else nodes, but)
     expires = time.monotonic() + deadline
     next_round = next_check = 0.0
     total = run.remaining()
@@ -93,10 +95,10 @@ def probe(  # noqa: PLR0913 - options by name
 
 
 class _Run:
-    def __init__(self, app: Celery, cluster: Cluster, but: Collection[str]) -> None:
-        self._app, self._nodes = app, len(cluster.expected_nodes())
+    def __init__(self, app: Celery, nodes: list[tuple[str, WorkerNode]], but: Collection[str]) -> None:
+        self._app, self._nodes = app, len(nodes)
         self._missing: dict[str, set[str]] = defaultdict(set)
-        for name, node in cluster.expected_nodes():
+        for name, node in nodes:
             for queue in node.queues:
                 if queue not in but:
                     self._missing[queue].add(name)
@@ -124,6 +126,7 @@ class _Run:
 
     def _confirm(self, paused: list[str]) -> None:
         replies = sync_pauses(self._app, self._nodes) if paused else {}
+        self._nodes += len(replies) == self._nodes  # an external node's reply may have taken a place
         for queue in paused:
             confirmed = self._found.paused.setdefault(queue, [])
             for name, reply in replies.items():

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from clusterkit.ops.common.errors import DeployError
 from clusterkit.ops.config import topology
 from clusterkit.ops.health.findings import Finding, Severity
-from clusterkit.ops.health.models import NO_ANSWER, RETIRING, STRAY, TIMED_OUT, UNREACHABLE, UNRESPONSIVE
+from clusterkit.ops.health.models import NO_ANSWER, RETIRING, STRAY, TIMED_OUT, UNREACHABLE
 from clusterkit.ops.remote.management import ALARM_ADVICE
 from clusterkit.ops.remote.pauses import UNSUPPORTED
 from clusterkit.ops.remote.playbook import FREE_SPACE
@@ -58,6 +58,11 @@ def _restart_cluster(cluster: Cluster) -> str:
 
 def restart(cluster: Cluster, *services: str) -> str:
     """Return advice for ``services`` that are running but not working: read the log, then restart them."""
+    names = ["scheduler" if one == "outbox" else one.removeprefix("worker-") for one in services]
+    if set(names) <= set(cluster.exported):
+        export = cluster.command("worker export", names[0], "--out", "DIR")
+        return f"check the log of {' and '.join(names)} where it runs; start it from `{export}`"
+    services = tuple(one for one in services if one.removeprefix("worker-") not in cluster.external)
     containers = " ".join("scheduler" if name == "outbox" else name for name in services)
     logs, command = (
         cluster.log_command(services[0], containers),
@@ -135,9 +140,9 @@ def of_node(cluster: Cluster, node: NodeStatus) -> Finding:
     advice = restart(cluster, f"worker-{node.name.partition('@')[0]}")
     if node.problem == STRAY:
         advice = stop_stray(cluster, node.name)
-    elif node.problem == UNRESPONSIVE:
+    elif not node.answers:
         advice = f"{_IF_PERSISTENT}, {advice}"
-    else:
+    elif node.name.partition("@")[0] not in cluster.external:
         advice = f"if the inventory changed, run `{up(cluster)}`; otherwise {advice}"
     return Finding(f"worker node {node.name}: {node.problem}", advice, in_app=True)
 

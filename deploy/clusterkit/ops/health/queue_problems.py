@@ -103,21 +103,28 @@ def _task_queues(cluster: Cluster, queues: dict[str, Queue], consumed: Collectio
         # The broker's consumer count is up to 5 s old, and 0 just after a restart, so trust the workers.
         elif queue.counted and not queue.consumers and queue.name not in consumed:
             advice = _consumer_advice(cluster, queue.name)
-            problems.append(Finding(f"queue {queue.name} has no consumer", advice, in_app=True))
+            if queue.name in cluster.served_queues:
+                problems.append(Finding(f"queue {queue.name} has no consumer", advice, in_app=True))
+            elif queue.ready:
+                what = f"{queue.ready} tasks wait in queue {queue.name}, whose nodes are scaled to zero"
+                problems.append(Finding(what, advice, Severity.REMARK))
     return problems
 
 
 def _consumer_advice(cluster: Cluster, queue: str) -> str:
     nodes = [f"worker-{node.name}" for node in cluster.worker_nodes if queue in node.queues and node.hosts]
     if not nodes:
-        return _undrain_command(cluster, queue)
+        return _without_hosts(cluster, queue)
     return f"run `{up(cluster)}`; if the worker node is already running, {restart(cluster, *nodes)}"
 
 
-def _undrain_command(cluster: Cluster, queue: str) -> str:
+def _without_hosts(cluster: Cluster, queue: str) -> str:
+    """Return advice for a queue whose nodes are all drained or external."""
     undrained = loader.load(str(cluster.directory), cluster.root)
     nodes = [node for node in undrained.worker_nodes if queue in node.queues]
-    return cluster.command("cluster undrain", nodes[0].hosts[0])
+    if hosts := [host for node in nodes for host in node.hosts]:
+        return cluster.command("cluster undrain", hosts[0])
+    return restart(cluster, f"worker-{nodes[0].name}")
 
 
 def _notifier(cluster: Cluster, queues: dict[str, Queue]) -> list[Finding]:
@@ -130,7 +137,8 @@ def _notifier(cluster: Cluster, queues: dict[str, Queue]) -> list[Finding]:
         Finding(
             f"the callers of {notifications.ready} dead-lettered tasks are still waiting: no worker node is"
             " running the dead-letter notifier",
-            restart(cluster, *nodes) if nodes else _undrain_command(cluster, cluster.default_queue),
+            restart(cluster, *nodes) if nodes else _without_hosts(cluster, cluster.default_queue),
+            Severity.PROBLEM if cluster.served_queues else Severity.REMARK,
             in_app=True,
         )
     ]

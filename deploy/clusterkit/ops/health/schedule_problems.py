@@ -29,8 +29,6 @@ def check(cluster: Cluster, store: Any) -> list[Finding]:
     Raises:
         redis.exceptions.RedisError: ``store`` does not answer.
     """
-    if not cluster.group("schedulers"):
-        return []
     now, found = datetime.now(UTC), []
     # Entries with a custom schedule class always have the due time EPOCH.
     late = store.zrangebyscore(DUE, f"({EPOCH.timestamp()}", (now - _OVERDUE).timestamp(), withscores=True)
@@ -39,6 +37,9 @@ def check(cluster: Cluster, store: Any) -> list[Finding]:
         minutes = (now.timestamp() - late[0][1]) / 60
         what = f"the schedule is overdue by {minutes:.0f} min ({names}), and no scheduler is active"
         found.append(Finding(what, restart(cluster, "scheduler"), in_app=True))
+    elif not (cluster.group("schedulers") or store.exists(LOCK)):  # no host reports an external scheduler
+        advice = f"if this lasts more than a minute, {restart(cluster, 'scheduler')}"
+        found.append(Finding("no scheduler is active", advice, in_app=True))
     if future := last_run_in_future(store, now):
         what = (
             f"the schedule has last runs in the future ({list_names(future)}), so these entries are not sent"

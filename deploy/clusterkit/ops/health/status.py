@@ -11,7 +11,7 @@ from clusterkit.ops.config import urls
 from clusterkit.ops.health import problems, queue_problems
 from clusterkit.ops.health.facts import query_workers
 from clusterkit.ops.health.findings import Finding, Severity
-from clusterkit.ops.health.models import STRAY, UNRESPONSIVE, NodeStatus
+from clusterkit.ops.health.models import NO_REPLICA, STRAY, UNRESPONSIVE, NodeStatus
 from clusterkit.ops.remote.replies import from_all
 from clusterkit.ops.state import audit, drain_marks
 from clusterkit.runtime._config import pauses
@@ -164,8 +164,9 @@ def nodes(cluster: Cluster, app: Celery) -> tuple[NodeStatus, ...]:
 
 def _nodes(cluster: Cluster, workers: Replies) -> tuple[NodeStatus, ...]:
     """Return the status of every worker node in the inventory, and of all other workers that replied."""
-    expected = cluster.expected_nodes()
     stats, queues, active = workers["stats"], workers["active_queues"], workers["active"]
+    # A replica without queues is stopping, like an old node.
+    expected = cluster.expected_nodes(name for name in stats if queues.get(name) and name in active)
     names = {name for name, _ in expected}
     replies = [
         _node_status(name, stats[name], queues[name], len(active[name]))
@@ -173,6 +174,10 @@ def _nodes(cluster: Cluster, workers: Replies) -> tuple[NodeStatus, ...]:
         if name in queues and name in active
     ]
     serving = [_serving(name, node, replies) for name, node in expected]
+    serving += [
+        NodeStatus(name, node.pool, 0, node.queues, 0, 0, 0, 0, NO_REPLICA)
+        for name, node in cluster.absent(names)
+    ]
     chosen = {node.celery_name for node in serving}
     others = (
         replace(node, problem=STRAY)

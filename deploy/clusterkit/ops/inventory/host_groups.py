@@ -7,11 +7,12 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.inventory.model import GROUPS, Group, Host
+from clusterkit.ops.inventory.model.cluster import OPTIONAL_GROUPS
 from clusterkit.ops.inventory.yaml_source import Position, Problem
 from clusterkit.runtime._util.suggest import did_you_mean
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Collection, Iterator
 
     from clusterkit.ops.inventory.yaml_source import Document, KeyPath
 
@@ -63,13 +64,13 @@ class HostGroups:
         self.members["workers"] = (*self.members.get("workers", ()), *self.scaled)
 
 
-def parse(document: Document) -> HostGroups:
-    """Return the hosts and group memberships defined in hosts.yml."""
+def parse(document: Document, optional: Collection[str] = OPTIONAL_GROUPS) -> HostGroups:
+    """Return the hosts and group memberships defined in hosts.yml. The ``optional`` groups may be empty."""
     if document.problems:
         return HostGroups(problems=list(document.problems))
     reader = _Reader(document)
     reader.read()
-    return reader.resolve()
+    return reader.resolve(optional)
 
 
 def only_ansible_variables(
@@ -193,11 +194,12 @@ class _Reader:
             if isinstance(address, str) and "{{" not in address:
                 self.addresses[name] = address
 
-    def resolve(self) -> HostGroups:
+    def resolve(self, optional: Collection[str]) -> HostGroups:
         members: dict[str, tuple[str, ...]] = {group: self._members(group, ()) for group in GROUPS}
         if isinstance(self.document.data, dict):
             for group in GROUPS:
-                self._check_size(group, members[group])
+                if group not in optional:
+                    self._check_size(group, members[group])
         hosts = {}
         for name, path in self.host_places.items():
             groups: tuple[Group, ...] = tuple(group for group in GROUPS if name in members[group])

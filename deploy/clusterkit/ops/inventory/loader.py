@@ -130,9 +130,9 @@ class _Loader:
 
     def load(self) -> Cluster:
         self._check_directory()
-        groups = self._read_hosts()
         self._read_other_variables()
         readable = self._read_all_variables() and self._read_shared()
+        groups = self._read_hosts()
         self._check_version()
         settings = self._read_settings(groups) if readable else None
         if self.problems or settings is None:
@@ -160,7 +160,7 @@ class _Loader:
                 )
 
     def _read_hosts(self) -> host_groups.HostGroups:
-        groups = host_groups.parse(read(self.directory / HOSTS_FILE))
+        groups = host_groups.parse(read(self.directory / HOSTS_FILE), rules.unneeded_groups(self.raw))
         if not groups.problems and (self.directory / SCALED_FILE).exists():
             groups.add_scaled(read(self.directory / SCALED_FILE))
         self.problems += groups.problems
@@ -293,6 +293,8 @@ class _Loader:
         self._add(_templates(self.raw, ()))
         self.explicit = copy.deepcopy(self.raw)
         self.derivation = omitted.fill(written, self.state_dir)
+        if self.derivation and "workers" in rules.unneeded_groups(self.raw):
+            self._add([(("queues",), "is required if all worker nodes are external: list the app's queues")])
         self._keep_scaled(written)
         try:
             settings = Settings.model_validate(self._with_home(self.raw))
@@ -329,8 +331,9 @@ class _Loader:
         return {**raw, "home": (self.root / Path(home).expanduser()).resolve()}
 
     def _cluster(self, settings: Settings, groups: host_groups.HostGroups) -> Cluster:
+        everywhere = tuple(node.name for node in settings.worker_nodes if not (node.hosts or node.external))
         nodes = tuple(
-            node.model_copy(update={"hosts": node.hosts or groups.members["workers"]})
+            node.model_copy(update={"hosts": groups.members["workers"]}) if node.name in everywhere else node
             for node in settings.worker_nodes
         )
         return Cluster.model_validate(
@@ -343,7 +346,7 @@ class _Loader:
                 "members": groups.members,
                 "hosts": groups.hosts,
                 "scaled_hosts": groups.scaled,
-                "nodes_everywhere": tuple(node.name for node in settings.worker_nodes if not node.hosts),
+                "nodes_everywhere": everywhere,
                 "derivation": self.derivation,
                 "ports_place": self._ports_place(),
                 "secret_places": {

@@ -278,6 +278,7 @@ _ONLY_WITH: Final[dict[str, dict[str, str]]] = {
     },
     "systemd": {
         "client_networks": "other backends have no firewall",
+        "worker_networks": "other backends have no firewall",
         "client_certificates": "other backends do not use TLS",
         "operator_networks": "other backends have no firewall",
         "rabbitmq_packages": "other backends do not install RabbitMQ with apt on hosts",
@@ -309,6 +310,55 @@ def _settings_suit_the_backend(written: RawSettings) -> Iterator[Finding]:
             yield (*path, "concurrency"), "nodes cannot be resized with celery_settings: stock; use a number"
 
 
+#: Keys that cannot apply to an external node -> what to do instead.
+_NOT_EXTERNAL: Final = {
+    "hosts": "it runs on no host of the inventory",
+    "secrets": "an export has no secrets of the app, so set them where the node is started",
+    **dict.fromkeys(("writable", "stop_first", "devices"), "set this where the node is started"),
+    **dict.fromkeys(("cpu_affinity", "cpu_quota", "memory_max"), "limit the node's container instead"),
+}
+#: Keys that need a host that runs the app.
+_OF_RELEASES: Final = (
+    *("app_source", "dependency_groups", "exclude_packages", "dependency_overrides", "python"),
+    *("system_packages", "writable", "canary", "stop_timeout"),
+)
+
+
+def unneeded_groups(raw: dict[str, Any]) -> list[str]:
+    """Return the groups that need no hosts, because the settings ``raw`` make their services external."""
+    nodes = raw.get("worker_nodes")
+    external = [isinstance(one, dict) and one.get("external") for one in nodes] if type(nodes) is list else []
+    unneeded = {"workers": external and all(external), "schedulers": raw.get("external_scheduler")}
+    return [group for group, so in unneeded.items() if so]
+
+
+def _external_nodes_are_valid(written: RawSettings) -> Iterator[Finding]:
+    is_compose = written.raw.get("service_backend") == "compose"
+    if is_compose and written.raw.get("external_scheduler"):
+        yield ("external_scheduler",), "does not work with service_backend: compose"
+    for path, node in written.nodes():
+        if not node.get("external"):
+            for key in node.keys() & {"scale_to_zero", "grace_period"}:
+                yield (*path, key), "requires `external: true`"
+            continue
+        for key in node.keys() & _NOT_EXTERNAL:
+            yield (*path, key), f"does not apply to an external node: {_NOT_EXTERNAL[key]}"
+        if node.get("name") == "scheduler":
+            yield (*path, "name"), "'scheduler' is reserved for the external scheduler: choose another name"
+        if is_compose:
+            yield (*path, "external"), "does not work with service_backend: compose"
+
+
+def _app_settings_have_a_host(written: RawSettings) -> Iterator[Finding]:
+    raw = written.raw
+    absent = {group for group in unneeded_groups(raw) if not written.members.get(group)}
+    if "workers" in absent and raw.get("hooks"):
+        yield ("hooks",), "need a worker host: run these commands in the job that deploys the external nodes"
+    if absent == {"workers", "schedulers"}:
+        for key in raw.keys() & _OF_RELEASES:
+            yield (key,), "has no effect, because no host runs the app: remove it"
+
+
 def _one_host_without_systemd(written: RawSettings) -> Iterator[Finding]:
     if written.get("service_backend", str) == "supervisor" and len(written.hosts) > 1:
         yield (
@@ -324,7 +374,11 @@ def _alerts_have_a_prometheus(written: RawSettings) -> Iterator[Finding]:
 
 def _added_hosts_have_work(written: RawSettings) -> Iterator[Finding]:
     nodes = [node for _, node in written.nodes()]
-    if written.raw.get("autoscale") and nodes and all("hosts" in node for node in nodes):
+    if (
+        written.raw.get("autoscale")
+        and nodes
+        and all("hosts" in node or node.get("external") for node in nodes)
+    ):
         yield ("autoscale",), "an added host would run nothing: remove `hosts` from at least one worker node"
 
 
@@ -373,6 +427,8 @@ _RULES: Final[tuple[Callable[[RawSettings], Iterator[Finding]], ...]] = (
     _variables_are_either_secret_or_not,
     _ports_differ,
     _settings_suit_the_backend,
+    _external_nodes_are_valid,
+    _app_settings_have_a_host,
     _one_host_without_systemd,
     _alerts_have_a_prometheus,
     _added_hosts_have_work,

@@ -42,6 +42,7 @@ class Credentials:
 
         ``tasks`` maps each task's name to its queue.
         """
+        tasks = {} if cluster.servers_only else tasks
         self.write_ca(cluster)
         with keystore.publishing(cluster):
             cluster_files.write_here(cluster, self.secrets, tasks)

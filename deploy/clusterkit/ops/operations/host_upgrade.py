@@ -170,7 +170,8 @@ def skipped_hosts(cluster: Cluster, release: str) -> list[str]:
 
 def orphaned_queues(cluster: Cluster, host: str) -> list[str]:
     """Return the queues that would have no consumer if ``host`` were stopped."""
-    others = {queue for node in cluster.worker_nodes if {*node.hosts} - {host} for queue in node.queues}
+    elsewhere = [node for node in cluster.worker_nodes if node.external or {*node.hosts} - {host}]
+    others = {queue for node in elsewhere for queue in node.queues}
     return sorted({queue for node in cluster.nodes_on(host) for queue in node.queues} - others)
 
 

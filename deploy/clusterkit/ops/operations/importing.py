@@ -304,7 +304,12 @@ class Import:
         if self._request.queues.get(queue, queue) not in self._cluster.queues:
             report.missing_queues.add(queue)
         task = message.headers.get("task")  # protocol 1 has the name in the body
-        if isinstance(task, str) and task not in self._tasks and not task.startswith("celery."):
+        if (
+            isinstance(task, str)
+            and self._tasks
+            and task not in self._tasks
+            and not task.startswith("celery.")
+        ):
             report.missing_tasks.add(task)
         return message
 

@@ -57,7 +57,7 @@ def skip(cluster: Cluster, progress: Progress, *, unreachable: bool = False, ser
     silent = {one.host for one in checks.services(cluster) if one.state in NO_ANSWER}
     rest = cluster.model_copy(update={"skipped": tuple(sorted(silent & allowed))})
     names = ", ".join(rest.skipped)
-    if names and not rest.expected_nodes():
+    if names and cluster.expected_nodes() and not rest.expected_nodes():
         raise PreflightError(
             f"nothing was changed: no host with worker nodes is reachable ({names})",
             next_step=f"run {cluster.command('cluster preflight')} to find the cause",
@@ -232,4 +232,5 @@ def _server_hosts(cluster: Cluster) -> set[str]:
 
 
 def _consumed(cluster: Cluster) -> set[str]:
-    return {queue for _, node in cluster.expected_nodes() for queue in node.queues}
+    nodes = [*dict(cluster.expected_nodes()).values(), *cluster.external.values()]
+    return {queue for node in nodes for queue in node.queues}

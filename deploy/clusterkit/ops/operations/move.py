@@ -24,7 +24,7 @@ from clusterkit.ops.remote.replies import from_all
 from clusterkit.ops.state import releases
 from clusterkit.ops.state.lock import audited, cluster_lock
 from clusterkit.runtime._config import pauses
-from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.runtime._config.cluster_file import NODE, ClusterFile
 from clusterkit.runtime._config.failure_record import FAILED
 from clusterkit.runtime._config.node_name import logical
 from clusterkit.runtime._config.schedule_keys import LOCK
@@ -123,6 +123,7 @@ def unresponsive_nodes(cluster: Cluster) -> list[str]:
     nodes = cluster.expected_nodes()
     ping = partial(session.operator_app(cluster).control.ping, timeout=_PING_TIMEOUT)
     replied = set(map(logical, from_all(cluster, lambda limit: [*chain(*ping(limit=limit))], list)))
+    nodes += cluster.absent(replied)
     return [name for name, node in nodes if name not in replied and node.pool != "solo"]
 
 
@@ -154,18 +155,19 @@ def _no_room_for_failed_tasks(old: Cluster, new: Cluster, broker: Broker) -> Ite
 def _missing_tasks(old: Cluster, new: Cluster) -> Iterator[str]:
     offered = releases.tasks_of_clients(new)
     required = review.required_tasks(releases.tasks_of_clients(old))
-    if missing := [name for name in required if name not in offered]:
+    if missing := [name for name in required if offered and name not in offered]:
         yield f"its app lacks tasks: {', '.join(missing)}; with --force, their messages are dead-lettered"
 
 
 def _connected_producers(old: Cluster, new: Cluster, broker: Broker) -> Iterator[str]:
-    names = {producer.user: producer.name for producer in old.all_producers}
+    names = {producer.user: f"producer {producer.name}" for producer in old.all_producers}
+    names |= {NODE + name: f"external node {name}" for name in old.exported}
     connections = broker.items("connections", "user", "peer_host")
     for user, host in sorted(
         {(one["user"], one["peer_host"]) for one in connections if one.get("user") in names}
     ):
         yield (
-            f"producer {names[user]} on {host} is still connected to {old.name}: restart it with the cluster"
+            f"{names[user]} on {host} is still connected to {old.name}: restart it with the cluster"
             f" file of {new.name}, or pass --force to disconnect it"
         )
 
@@ -244,10 +246,14 @@ def move(old: Cluster, new: Cluster, console: Console, *, schedule_only: bool = 
         _resumable(old, new),
     ):
         playbook.run(old, "stop_schedulers", variables, progress)
+        if old.external_scheduler:
+            _disconnect(old, {f"{NODE}scheduler": "the external scheduler"}, progress)
         entries = _move_schedule(old, new, progress)
         if schedule_only:
             return Moved(entries)
-        _disconnect_producers(old, progress)
+        progress.start(_PRODUCERS)
+        producers = {one.user: one.name for one in old.all_producers}
+        _disconnect(old, producers | {NODE + name: name for name in old.external}, progress)
         playbook.run(old, "stop_workers", variables, progress)
         stored = _move_results(old, new, progress)
         progress.start(_MESSAGES)
@@ -312,15 +318,13 @@ def _move_schedule(old: Cluster, new: Cluster, progress: Progress) -> tuple[str,
     return tuple(entries)
 
 
-def _disconnect_producers(cluster: Cluster, progress: Progress) -> None:
-    """Delete the producers' RabbitMQ users, so that they cannot publish until the next deployment."""
-    progress.start(_PRODUCERS)
+def _disconnect(cluster: Cluster, names: dict[str, str], progress: Progress) -> None:
+    """Delete RabbitMQ users until the next deployment. ``names`` maps each user to its owner's name."""
     with session.administrator(cluster) as broker:
         users = {user["name"] for user in broker.items("users", "name")}
-        for producer in cluster.all_producers:
-            if producer.user in users:
-                broker.remove_user(producer.user)
-                progress.done(f"disconnected {producer.name}", changed=True)
+        for user in filter(users.__contains__, names):
+            broker.remove_user(user)
+            progress.done(f"disconnected {names[user]}", changed=True)
 
 
 def _move_results(old: Cluster, new: Cluster, progress: Progress) -> int:

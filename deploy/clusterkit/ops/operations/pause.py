@@ -16,6 +16,7 @@ from clusterkit.ops.common.errors import ClusterUnhealthyError, PreflightError
 from clusterkit.ops.operations.store_migration import wait_for_replica
 from clusterkit.ops.remote import session
 from clusterkit.ops.remote.pauses import obstacle, sync_pauses
+from clusterkit.ops.remote.replies import listeners
 from clusterkit.ops.state import audit
 from clusterkit.runtime._config import pauses
 from clusterkit.runtime._config.node_name import logical
@@ -33,7 +34,6 @@ if TYPE_CHECKING:
 #: Seconds that the worker nodes have to confirm, unless the caller sets another limit.
 TIMEOUT: Final = 60.0
 _POLL_INTERVAL: Final = 0.3
-_CONTROL_QUEUE: Final = ".celery.pidbox"
 
 
 @dataclass(frozen=True)
@@ -154,22 +154,22 @@ def _store(cluster: Cluster, app: Celery) -> Iterator[Any]:
 def _wait(  # noqa: PLR0913 - the arguments of both commands
     cluster: Cluster, app: Celery, queue: str, report: Callable[[str], None], timeout: float, *, paused: bool
 ) -> tuple[NodeState, ...]:
-    expected = {name for name, node in cluster.expected_nodes() if queue in node.queues}
     start = time.monotonic()
     #: Celery node name -> its latest reply. A node that has confirmed may be too busy to reply again.
     replies: dict[str, dict[str, Any]] = {}
     while True:
         try:
-            listening = _listening(cluster)
+            listening = listeners(cluster)
             # A solo node replies only between tasks, so wait longer each time.
             waited, count = time.monotonic() - start, max(len(listening), len(cluster.expected_nodes()))
-            replies |= sync_pauses(app, count, min(waited, timeout - waited))
+            replies |= sync_pauses(app, count or 1, min(waited, timeout - waited))
         except (OperationalError, OSError, ClusterUnreachableError) as error:
             raise ClusterUnreachableError(
                 f"cannot ask the worker nodes whether they have {'paused' if paused else 'resumed'} queue"
                 f" {queue} (the request is saved, and nodes normally apply it within 10 s): {error}",
                 next_step=f"check {cluster.command('cluster status')}, then run this command again",
             ) from error
+        expected = {name for name, node in cluster.expected_nodes(listening) if queue in node.queues}
         # Both workers of a node listen during a release. Any other node may have added the queue.
         names = {name for name in (*listening, *replies) if logical(name) in expected}
         names |= expected - set(map(logical, names))
@@ -182,17 +182,6 @@ def _wait(  # noqa: PLR0913 - the arguments of both commands
         time.sleep(_POLL_INTERVAL)
         # Discard the replies of pending nodes: such a node may have exited since it replied.
         replies = {name: reply for name, reply in replies.items() if all(name != one.node for one in pending)}
-
-
-def _listening(cluster: Cluster) -> list[str]:
-    """Return the worker nodes whose control (pidbox) queue has a consumer. The data may be 5 s old."""
-    with session.monitor(cluster) as broker:
-        queues = broker.items("queues/%2F", "name", "consumers")
-    return [
-        queue["name"].removesuffix(_CONTROL_QUEUE)
-        for queue in queues
-        if "@" in queue["name"] and queue["name"].endswith(_CONTROL_QUEUE) and queue.get("consumers")
-    ]
 
 
 def _state(node: str, reply: dict[str, Any] | None, queue: str, *, paused: bool) -> NodeState:

@@ -171,10 +171,10 @@ def hooks(cluster: Cluster, ready: Prepared, record: Record, how: How, progress:
     The commands run on the first host that has workers. ``ready`` holds the release being deployed,
     ``record`` is the release history, and ``how`` names the operation, such as "up".
     """
-    workers = cluster.group("workers")
-    host = next((host for host in workers if cluster.nodes_on(host)), workers[0])
 
     def run(request: str) -> str:
+        workers = cluster.group("workers")
+        host = next((host for host in workers if cluster.nodes_on(host)), workers[0])
         hook = worker.hook(cluster, ready.built.id, request)
         variables = {**ready.variables, "cluster_hook": hook, "cluster_hook_host": host}
         output: str = playbook.run(cluster, "hook", variables).of(playbook.Task.RUN_HOOK)[host]["stdout"]
@@ -297,6 +297,6 @@ def show_remarks(cluster: Cluster, manifest: dict[str, Any], progress: Progress,
     have no effect.
     """
     progress.notify(*choices.warnings(cluster))
-    if new:
+    if new and not cluster.servers_only:
         progress.notify(*checks.remarks(cluster, manifest))
     progress.notify(*checks.degraded(manifest))

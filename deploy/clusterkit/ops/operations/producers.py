@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -42,42 +43,60 @@ def export(cluster: Cluster, name: str, folder: Path) -> list[Path]:
         ReleaseError: the wheel could not be built.
     """
     producer = find(cluster, name)
+    file, wheel = start_export(cluster, f"producer {name!r}", cluster_files.path_of(cluster, name), folder)
+    # Only programs on this machine can reach a cluster without TLS.
+    installed = f"/etc/clusterkit/{name}" if cluster.tls else str(folder.resolve())
+    texts = connection_texts(file) | plain_celery.texts(producer, file, installed)
+    for filename, text in producer_guide.texts(producer, file, wheel.name).items():
+        texts[filename] = texts.get(filename, "") + text  # a producer named `celery` has one .env file
+    return [wheel, *write_texts(folder, texts)]
+
+
+def start_export(cluster: Cluster, who: str, path: Path, folder: Path) -> tuple[ClusterFile, Path]:
+    """Log in with the cluster file of ``who`` at ``path``, then copy the runtime's wheel to ``folder``.
+
+    Return the file's content and the wheel's path. For the errors, see `export`.
+    """
     if folder.exists() and any(folder.iterdir()) and not (folder / producer_guide.CLUSTER_FILE).exists():
         raise BadInputError(
             f"{folder} contains other files that the export could overwrite",
             next_step="choose a new folder, such as /tmp/web",
         )
-    path = cluster_files.path_of(cluster, name)
     try:
         client.connect(path=path)
     except ClusterkitError as error:
         next_step = error.next_step
         # These errors advise a producer's program: to check a path, or to run this very export.
         if isinstance(error, NoClusterError) or isinstance(error.__cause__, AccessRefused):
-            next_step = f"deploy the producer's credentials with {cluster.command('cluster up')}"
+            next_step = (
+                f"deploy the {who.partition(' ')[0]}'s credentials with {cluster.command('cluster up')}"
+            )
         raise ClusterUnreachableError(
-            f"nothing was exported: producer {name!r} cannot connect to cluster {cluster.name!r}: {error}",
+            f"nothing was exported: {who} cannot connect to cluster {cluster.name!r}: {error}",
             next_step=next_step,
         ) from error
-    file = ClusterFile.load(path)
+    built = release.runtime_wheel(cluster.root)
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     for old in folder.glob("*clusterkit_runtime-*.whl"):  # up to 0.3, the name lacked "celery_"
         old.unlink()
-    wheel = Path(shutil.copy(release.runtime_wheel(cluster.root), folder))
-    written = [folder / producer_guide.CLUSTER_FILE, wheel]
-    cluster_files.write(replace(file, ca_file=cluster_files.CA_FILE if file.ca_file else ""), written[0])
-    if file.ca_file:
-        written.append(Path(shutil.copy(file.ca_file, folder / cluster_files.CA_FILE)))
-    # Only programs on this machine can reach a cluster without TLS.
-    installed = f"/etc/clusterkit/{name}" if cluster.tls else str(folder.resolve())
-    texts = plain_celery.texts(producer, file, installed)
-    for filename, text in producer_guide.texts(producer, file, wheel.name).items():
-        texts[filename] = texts.get(filename, "") + text  # a producer named `celery` has one .env file
+    return ClusterFile.load(path), Path(shutil.copy(built, folder))
+
+
+def connection_texts(file: ClusterFile) -> dict[str, str]:
+    """Return the exported cluster file and, with TLS, the CA certificate, by file name."""
+    ca = {cluster_files.CA_FILE: Path(file.ca_file).read_text(encoding="utf-8")} if file.ca_file else {}
+    content = replace(file, ca_file=next(iter(ca), "")).to_json()
+    return {producer_guide.CLUSTER_FILE: json.dumps(content, indent=1) + "\n", **ca}
+
+
+def write_texts(folder: Path, texts: dict[str, str]) -> list[Path]:
+    """Write ``texts`` to their relative paths, and return the paths. Only the CA certificate is public."""
     for filename, text in texts.items():
-        (folder / filename).parent.mkdir(exist_ok=True)
+        (folder / filename).parent.mkdir(parents=True, exist_ok=True)
         write_private(folder / filename, text.encode())
-        written.append(folder / filename)
-    return written
+        if filename == cluster_files.CA_FILE:
+            (folder / filename).chmod(0o644)
+    return [folder / filename for filename in texts]
 
 
 def rotate(cluster: Cluster, name: str, console: Console) -> None:
@@ -87,16 +106,27 @@ def rotate(cluster: Cluster, name: str, console: Console) -> None:
         BadInputError: the producer does not exist.
         PreflightError, DeployError: a check or a step failed; the next `cluster up` completes the rotation.
     """
-    producer = find(cluster, name)
+    replace_passwords(cluster, name, [find(cluster, name).user], console)
+
+
+def replace_passwords(
+    cluster: Cluster, name: str, users: list[str], console: Console, without: Cluster | None = None
+) -> None:
+    """Replace the passwords of ``users``, which belong to ``name``. For the errors, see `rotate`.
+
+    ``without`` is the cluster without these users. It is deployed first, because the broker and the result
+    store close the connections of a user that is deleted.
+    """
     cluster = addresses.resolved(cluster)
     phases = [PREFLIGHT, *playbook.phases(cluster, "rotate")]
     with locked_progress(cluster, f"rotate {name}", phases, console) as progress:
         tasks = ClusterFile.load(cluster_files.path_of(cluster, "client")).tasks
         Clone(cluster).check_inventory()  # the playbook also applies the firewall, queues and users
         hosts = prepare.check_hosts(cluster, progress)
-        secrets.forget(cluster, producer.user)
+        secrets.forget(cluster, *users)
         keys = Credentials.load(cluster)
-        playbook.run(cluster, "rotate", extra_vars.for_servers(cluster, keys, hosts), progress)
+        for step in (addresses.resolved(without), cluster) if without else (cluster,):
+            playbook.run(cluster, "rotate", extra_vars.for_servers(step, keys, hosts), progress)
         keys.write_cluster_files(cluster, tasks)
 
 

@@ -111,6 +111,7 @@ def release(
         ClusterUnhealthyError: all hosts switched, but a worker node failed the health check.
         PreflightError, DeployError, BadInputError: see `up.up`.
     """
+    require_app(cluster)
     try:
         built_from = cluster.model_copy(update={"app_source": checked_source(source)}) if source else cluster
     except ValueError as error:
@@ -131,6 +132,7 @@ def rollback(
         ReleaseError, ClusterUnhealthyError: as for `release`, except that the older release may lack tasks
             as long as no messages are waiting for those tasks.
     """
+    require_app(cluster)
     record = releases.Record.load(cluster)
     entry = record.find(release_id) if release_id else record.previous()
     if entry is None:
@@ -142,6 +144,15 @@ def rollback(
         )
     built_from = cluster.model_copy(update={"app_source": entry.source})
     return _roll(built_from, console, options, "rollback", entry.id, pinned=True)
+
+
+def require_app(cluster: Cluster) -> None:
+    """Raise `BadInputError` if no host of ``cluster`` runs the app."""
+    if cluster.servers_only:
+        raise BadInputError(
+            f"cluster {cluster.name!r} has no releases of the app, because all of its nodes are external",
+            next_step="deploy the app's image with the tool that runs it: docs/howto/external-workers.md",
+        )
 
 
 def roll(cluster: Cluster, console: Console, release_id: str) -> RolloutResult:
@@ -230,6 +241,8 @@ def _roll(  # noqa: PLR0913 - options by name
             clone.record()
             add_to_audit(host for batch in order for host in batch)
             _health_check(cluster, progress)
+        if cluster.external:
+            progress.notify(f"external nodes keep their version of the app: {', '.join(cluster.external)}")
         nodes = node_status(cluster)  # only for the report, so it must not fail the hooks
         return RolloutResult(ready.built.id, before.id if before else "", order, progress.seconds, nodes)
 
@@ -320,7 +333,7 @@ class Rollout:
             check_app(self.cluster, self.outcome)
             if found := app_settings.differences(self.cluster, _manifests(self.outcome)):
                 self.progress.notify(*found)
-        if not allow_missing:
+        if not (allow_missing or self.cluster.servers_only):
             check_tasks(self.cluster, self.old_tasks, self.tasks, strict=self.how != "rollback")
 
     def new_entry(self, *, pinned: bool = False) -> ReleaseEntry:
@@ -439,7 +452,7 @@ class Rollout:
             return
         new = {node.name: node.concurrency for node in self.cluster.worker_nodes}
         for node in self._before.worker_nodes:
-            if node.pool in RESIZED_POOLS and new.get(node.name) != node.concurrency:
+            if node.hosts and node.pool in RESIZED_POOLS and new.get(node.name) != node.concurrency:
                 try:
                     scale.write_sizes(self._before, node.name)
                 except DeployError as error:

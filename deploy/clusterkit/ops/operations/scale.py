@@ -121,6 +121,12 @@ def _check_resizable(cluster: Cluster, name: str) -> None:
     if name not in nodes:
         hint = did_you_mean(name, nodes, otherwise="Worker nodes")
         raise BadInputError(f"cluster {cluster.name!r} has no worker node {name!r}. {hint}")
+    if nodes[name].external:
+        export = cluster.command("worker export", name, "--out", "DIR")
+        raise BadInputError(
+            f"worker node {name!r} is external, so this command cannot resize it",
+            next_step=f"change its number of replicas, or change its `concurrency` and deploy {export}",
+        )
     pool, size = nodes[name].pool, nodes[name].concurrency
     if isinstance(size, Sizes):
         raise BadInputError(

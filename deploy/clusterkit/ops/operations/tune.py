@@ -20,6 +20,7 @@ from clusterkit.ops.config import topology
 from clusterkit.ops.health import discover
 from clusterkit.ops.inventory.model import Sizes
 from clusterkit.ops.inventory.model.workers import RESIZED_POOLS
+from clusterkit.ops.remote.replies import expected
 from clusterkit.ops.state import inventory_edit, scale_marks
 from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.runtime import client, script
@@ -178,7 +179,7 @@ def tune(cluster: Cluster, app: Celery, *, seconds: float, sample: Sample | None
                 propose(node, measured, PROFILES[cluster.profile_of(node)], cluster.batch_of(node))
             )
     elapsed = max((host.seconds for host in found.hosts), default=0.0)
-    nodes = app.control.inspect(limit=len(cluster.expected_nodes()), timeout=_INSPECT_TIMEOUT)
+    nodes = app.control.inspect(limit=len(expected(cluster)), timeout=_INSPECT_TIMEOUT)
     slow = _slow_path(nodes.stats() or {})
     return Tuning(tuple(proposals), unknown, round(elapsed, 1), tuple(effects(cluster, proposals)), slow)
 
@@ -376,6 +377,8 @@ def show(cluster: Cluster, tuning: Tuning, console: Console) -> None:
 
 
 def _why_unmeasured(node: WorkerNode, tuning: Tuning) -> str:
+    if node.external:
+        return "cannot be measured because it is external: the command reads CPU time on the hosts"
     if not node.task_events:
         return "cannot be measured because it has `task_events: false`"
     return (

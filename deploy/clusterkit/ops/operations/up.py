@@ -201,7 +201,7 @@ def _activate(step: Rollout, *, is_new: bool) -> None:
     step.ready.variables["cluster_cold_start"] = cold
     step.plays["footprint"] = sorted({host for hosts in step.plays.values() for host in hosts})
     if cold or not step.record.current:
-        order: tuple[tuple[str, ...], ...] = (tuple(hosts),)
+        order: tuple[tuple[str, ...], ...] = (tuple(hosts),) if hosts else ()
     else:
         if is_new:  # a new host has no old nodes to compare the release with, or to go back to
             hosts = sorted(hosts, key=lambda host: not step.ready.hosts[host].running)

@@ -6,21 +6,38 @@ take the place of one that is, which would then seem silent.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
+from clusterkit.ops.remote import session
 from clusterkit.runtime._config.node_name import logical
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
-    from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.ops.inventory.model import Cluster, WorkerNode
+    from clusterkit.ops.remote.management import Queue
 
 T = TypeVar("T")
+_CONTROL_QUEUE: Final = ".celery.pidbox"
 
 
-def limit(cluster: Cluster, known: Collection[str]) -> int:
-    """Return the number of replies from the ``known`` Celery nodes and from the inventory's other nodes."""
-    return len(known) + len({name for name, _ in cluster.expected_nodes()} - set(map(logical, known)))
+def listening(queues: dict[str, Queue]) -> list[str]:
+    """Return the Celery names of the workers that consume their control queue."""
+    return [
+        name.removesuffix(_CONTROL_QUEUE)
+        for name, queue in queues.items()
+        if "@" in name and name.endswith(_CONTROL_QUEUE) and queue.consumers
+    ]
+
+
+def listeners(cluster: Cluster) -> list[str]:
+    """Query the broker for the workers that are `listening`. The data may be 5 s old."""
+    return listening(session.monitor(cluster).queues())
+
+
+def expected(cluster: Cluster) -> list[tuple[str, WorkerNode]]:
+    """Return `Cluster.expected_nodes` with the current replicas of the external nodes."""
+    return cluster.expected_nodes(listeners(cluster) if cluster.external else ())
 
 
 def from_all(cluster: Cluster, ask: Callable[[int], T], senders: Callable[[T], Collection[str]]) -> T:
@@ -28,10 +45,12 @@ def from_all(cluster: Cluster, ask: Callable[[int], T], senders: Callable[[T], C
 
     ``senders`` returns the Celery node names in a result of ``ask``.
     """
-    count = limit(cluster, ())
+    wanted = dict(expected(cluster)).keys()
+    count = len(wanted) or 1
     while True:
         found = ask(count)
         names = senders(found)
-        if len(names) < count or limit(cluster, names) == len(names):  # it timed out, or all have replied
+        missing = wanted - set(map(logical, names))
+        if len(names) < count or not missing:  # it timed out, or all have replied
             return found
-        count = limit(cluster, names)
+        count = len(names) + len(missing)

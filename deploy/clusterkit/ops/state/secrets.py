@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Literal, get_args
 
 from clusterkit.ops.state import keystore
-from clusterkit.runtime._config.cluster_file import PRODUCER
+from clusterkit.runtime._config.cluster_file import NODE, PRODUCER, SCALER
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
@@ -56,7 +56,7 @@ def of(cluster: Cluster) -> Secrets:
     Raises:
         PreflightError: the vault file is damaged, outdated or lost, or its password is missing or wrong.
     """
-    users = _users([one.user for one in cluster.producers])
+    users = _users(cluster.own_users)
     with keystore.Section(cluster, "passwords").opened() as file:
         complete = _filled_in(dict(file.content), users, file.section)
         file.save(complete)
@@ -75,15 +75,15 @@ def generate(producers: Collection[str] = ()) -> Secrets:
 def forget(cluster: Cluster, *users: str) -> None:
     """Delete the stored broker and result store passwords of ``users``, so that new ones are generated.
 
-    Every call also deletes the passwords of producers that were removed from the inventory. If such a
-    producer is added again, its old password therefore does not work.
+    Every call also deletes the passwords of producers and external nodes that were removed from the
+    inventory. If one of them is added again, its old password therefore does not work.
     """
     if users:  # a rotation must fail before it deletes the old password
         keystore.refuse_new_password_in_ci(cluster)
-    current = {one.user for one in cluster.producers}
+    current = cluster.own_users
 
     def is_kept(user: str) -> bool:
-        return user not in users and (user in current or not user.startswith(PRODUCER))
+        return user not in users and (user in current or not user.startswith((PRODUCER, NODE, SCALER)))
 
     with keystore.Section(cluster, "passwords").opened() as file:
         kept = {

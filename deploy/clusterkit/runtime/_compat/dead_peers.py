@@ -28,6 +28,8 @@ _MARK = "clusterkit_patched"
 _AVOID_FOR: Final = 60.0
 #: Address -> when a connection to it failed or was lost.
 _failed_at: dict[str, float] = {}
+#: Host name -> its addresses, for a machine whose resolver does not know the brokers' name.
+known_hosts: dict[str, list[str]] = {}
 
 
 def patch_dead_connections() -> None:
@@ -51,7 +53,11 @@ def _avoid_failed(connect: Callable[..., None]) -> Callable[..., None]:
 
     @functools.wraps(connect)
     def call(transport: Any, host: str, port: int, timeout: float | None) -> None:
-        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, proto=socket.SOL_TCP)
+        found = [
+            entry
+            for name in known_hosts.get(host, [host])
+            for entry in socket.getaddrinfo(name, port, type=socket.SOCK_STREAM, proto=socket.SOL_TCP)
+        ]
         addresses = sorted({str(entry[4][0]): None for entry in found}, key=_recent_failure_time)
         for address in addresses:
             transport.clusterkit_address = address

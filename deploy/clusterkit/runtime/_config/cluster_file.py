@@ -25,6 +25,9 @@ STATE_DIRECTORY = ".cluster"
 OWN_PRODUCERS: Final = {"client": "producer", "revoker": "revoker"}
 #: The prefix of the user names of all other producers.
 PRODUCER: Final = "producer-"
+#: The prefixes of the user names of an external node, and of its autoscaler.
+NODE: Final = "node-"
+SCALER: Final = "scaler-"
 #: The version of the file's format. clusterkit 0.4 and earlier wrote none.
 FORMAT: Final = 1
 
@@ -54,7 +57,9 @@ class ClusterFile:
         app_backend: Whether the app keeps its own result backend.
         app_scheduler: The app's own beat scheduler: ``module:Class``, ``app`` for the class in its settings,
             or "" for none.
-        tasks: The queue of each task, by task name. None means the default queue.
+        tasks: The queue of each task, by task name. None means the default queue. Empty if the tasks are
+            unknown, because only external nodes have the app.
+        node: The name of the external node that this file was exported for, or "".
         format: The version of the file's format.
     """
 
@@ -78,6 +83,7 @@ class ClusterFile:
     app_backend: bool = False
     app_scheduler: str = ""
     tasks: dict[str, str | None] = field(default_factory=dict)
+    node: str = ""
     format: int = FORMAT
 
     @classmethod
@@ -132,6 +138,8 @@ class ClusterFile:
     @property
     def renewal(self) -> str:
         """Instructions for getting new credentials, shown if the cluster rejects this file's passwords."""
+        if self.node:
+            return f"run clusterkit worker export {self.node} --out DIR, and deploy the exported files"
         if self.producer in {"", *OWN_PRODUCERS}:
             return "run clusterkit cluster up to rewrite the cluster file; if this is a copy, copy it again"
         return f"run clusterkit producer export {self.producer}, and copy the exported files to this machine"

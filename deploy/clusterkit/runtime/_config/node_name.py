@@ -7,6 +7,9 @@ from typing import Final
 #: Matches the optional slot suffix of a node name, such as `.b`.
 SLOT_PATTERN: Final = r"(\.[b-z])?"
 
+#: Stands for the host in the name of an external node as a whole, as in `web@*`.
+ANY_REPLICA: Final = "*"
+
 
 def logical(name: str) -> str:
     """Return a worker's name as the inventory knows it: `cpu.b@h4` becomes `cpu@h4`.

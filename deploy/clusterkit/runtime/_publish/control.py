@@ -36,6 +36,8 @@ if TYPE_CHECKING:
 #: broker node's outage. The returning node brings back the old queue, which wins the election and replaces
 #: the new one. The worker is not notified and stops replying to commands (RabbitMQ 4.0.5).
 _EXPIRES = 86_400
+#: For a replica of an external node, whose name is never used again. It reconnects within a minute.
+_REPLICA_EXPIRES = 120
 #: Roles that may send any control command. Other roles revoke through the task exchange.
 _ADMIN_ROLES = {"operator", "flower"}
 #: Delay queues below this level hold a task for at most 6 days, and a revoke is stored for longer than that.
@@ -46,6 +48,8 @@ _REVOKE_BATCH = 5_000
 
 class Mailbox(kombu.pidbox.Mailbox):
     """Celery's mailbox for control commands, changed to give each worker a quorum queue."""
+
+    app: Any = None
 
     def __init__(self, *args: Any, **options: Any) -> None:
         # Celery would use `task_serializer`, but Flower and the `clusterkit` command accept only JSON.
@@ -60,7 +64,8 @@ class Mailbox(kombu.pidbox.Mailbox):
         """Return the control queue of the worker node ``hostname``."""
         queue = durable(super().get_queue(hostname))
         queue.queue_arguments = {**(queue.queue_arguments or {}), "x-queue-type": "quorum"}
-        queue.expires = _EXPIRES
+        cluster = self.app and self.app.conf.get("clusterkit_cluster_file")
+        queue.expires = _REPLICA_EXPIRES if cluster and cluster.node else _EXPIRES
         of_producers = (
             binding(Exchange(EXCHANGE, "topic"), key) for key in (REVOKES, inspection.ROUTING_KEY)
         )
@@ -83,6 +88,10 @@ class Control(celery.app.control.Control):
     """``app.control`` on a cluster: stores revokes in the result store, and replaces dead connections."""
 
     Mailbox = Mailbox
+
+    def __init__(self, app: Any = None) -> None:
+        super().__init__(app)
+        self.mailbox.app = app
 
     def broadcast(
         self,

@@ -77,7 +77,7 @@ class Destination:
     """
 
     tasks: Collection[str]
-    """The task names in the deployed release."""
+    """The task names in the deployed release; empty if they are unknown."""
     queues: Collection[str]
     """The queues in the inventory."""
     to: str = ""
@@ -104,7 +104,7 @@ class Destination:
     def _unrunnable(self, dead: DeadLetter) -> str:
         if not dead.task:
             return "the message has no task name, so a worker would reject it again"
-        if dead.task not in self.tasks and not dead.task.startswith("celery."):
+        if self.tasks and dead.task not in self.tasks and not dead.task.startswith("celery."):
             return f"the deployed release has no task {dead.task!r}"
         return "the task has expired, so a worker would discard it" if dead.has_expired else ""
 

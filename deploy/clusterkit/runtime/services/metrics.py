@@ -17,7 +17,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 
 from clusterkit.runtime._config import counters, pauses, schedule_keys
 from clusterkit.runtime._config.failure_record import FAILED, capacity
-from clusterkit.runtime._config.node_name import logical
+from clusterkit.runtime._config.node_name import ANY_REPLICA, logical
 from clusterkit.runtime._config.x_death import DEAD_LETTERS, REASONS
 from clusterkit.runtime._util import quorum_members
 
@@ -64,7 +64,8 @@ METRICS: Final[dict[str, Metric]] = {
     "clusterkit_node_up": Metric(
         "gauge",
         ("node",),
-        "1 if a worker node is running; 0 if it has stopped or has not reported for a minute.",
+        "1 if a worker node is running; 0 if it has stopped or has not reported for a minute. An external"
+        " node has a series for each replica and, unless it may scale to zero, `NAME@*` for any replica.",
     ),
     "clusterkit_node_consuming": Metric(
         "gauge", ("node",), "1 if a worker node consumes from all of its queues."
@@ -260,7 +261,7 @@ class Metrics:
         yield from self._of_dead_letters()
         yield from self._of_pauses()
         yield from self._of_store_health(expected.get("servers", []))
-        yield from _of_nodes(expected.get("nodes", {}), reports)
+        yield from _of_nodes(expected.get("nodes", {}), expected.get("external", {}), reports)
         yield from _of_hosts(reports)
         for worker, report in reports.items():
             yield from _of_worker((logical(worker), worker), report)
@@ -318,13 +319,22 @@ class Metrics:
                 yield "clusterkit_queue_consumers", labels, (queue.get("consumers", 0),)
 
 
-def _of_nodes(expected: dict[str, list[str]], reports: dict[str, Report]) -> Iterator[Value]:
+def _of_nodes(
+    expected: dict[str, Any], external: dict[str, Any], reports: dict[str, Report]
+) -> Iterator[Value]:
     queues: dict[str, set[str]] = defaultdict(set)
     running = set()
     for worker, report in reports.items():
         if not report.final:
-            running.add(logical(worker))
-            queues[logical(worker)].update(report.queues)
+            name = worker.partition("@")[0]
+            for node in (logical(worker), f"{name}@{ANY_REPLICA}"):
+                running.add(node)
+                queues[node].update(report.queues)
+            if name in external and report.queues:  # a replica has series only while it consumes
+                expected[worker] = external[name][0]
+    expected |= {
+        f"{name}@{ANY_REPLICA}": wanted for name, (wanted, optional) in external.items() if not optional
+    }
     for node, wanted in expected.items():
         yield "clusterkit_node_up", (node,), (int(node in running),)
         yield "clusterkit_node_consuming", (node,), (int(queues[node].issuperset(wanted)),)

@@ -368,10 +368,11 @@ MISTAKES = {
             " exclude_packages, dependency_overrides, python, environment,"
             " secrets, system_packages,"
             " writable, hooks, canary, autoscale, service_backend, home, bind_address, port_base, ports,"
-            " default_queue, queues, worker_nodes, producers, stop_timeout, serializers, result_backend,"
+            " default_queue, queues, worker_nodes, external_scheduler, producers, stop_timeout,"
+            " serializers, result_backend,"
             " beat_scheduler, result_expires, failed_max_days, failed_max_length, failed_max_mib,"
             " outbox, log_level, log_format,"
-            " traces, logs, client_networks, client_certificates, operator_networks,"
+            " traces, logs, client_networks, worker_networks, client_certificates, operator_networks,"
             " firewall, prometheus, alerts, rabbitmq_packages, ignored_advisories, allow_untested,"
             " drills, celery_settings, extends, min_clusterkit_version"
         ),

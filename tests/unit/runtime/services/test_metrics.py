@@ -37,13 +37,14 @@ def samples(
     monkeypatch: pytest.MonkeyPatch,
     reports: dict[str, Report],
     queues: Any = list,
+    external: Any = None,
     **expected: list[str],
 ) -> Samples:
     """Return the scraped samples, by metric name and label values."""
     monkeypatch.setattr(counts, "read", lambda _: reports)
     nodes = {f"{name}@h1": queues for name, queues in expected.items()}
     store: Any = SimpleNamespace(
-        get=lambda _: json.dumps({"nodes": nodes, "servers": STORES}),
+        get=lambda _: json.dumps({"nodes": nodes, "external": external or {}, "servers": STORES}),
         exists=lambda _: 1,
         mget=lambda keys: [b"2" if key.endswith("expired") else None for key in keys],
     )
@@ -90,6 +91,17 @@ def test_reports_a_node_that_is_down_or_misses_a_queue(monkeypatch: pytest.Monke
     assert found["clusterkit_node_up", ("cpu@h1",)] == 0
     assert found["clusterkit_node_up", ("io@h1",)] == 1
     assert found["clusterkit_node_consuming", ("io@h1",)] == 0
+
+
+def test_external_node_is_down_without_a_replica_unless_it_may_scale_to_zero(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    external = {"web": [["io"], False], "absent": [["io"], False], "scaled": [["io"], True]}
+    reports = {"web@a": report(0, "io"), "web@stopping": report(0), "web@gone": report(0, final=True)}
+    found = samples(monkeypatch, reports, external=external)
+    for metric in ("clusterkit_node_up", "clusterkit_node_consuming"):
+        values = {labels[0]: value for (name, labels), value in found.items() if name == metric}
+        assert values == {"web@a": 1, "web@*": 1, "absent@*": 0}
 
 
 def test_reports_the_blocked_time_only_of_a_node_with_an_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:

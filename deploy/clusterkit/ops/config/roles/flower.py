@@ -112,6 +112,7 @@ def services_in(
         "admin_page": f"http://{address}:{admin.port}{admin.path}",
         "admin_login": f"admin:{secrets.flower['admin']}",
         "directory": directory,
+        "external": bool(cluster.external),
     }
     for one in instances(cluster):
         # The read-only instance accepts the admin too, because a browser sends the same credentials to both.

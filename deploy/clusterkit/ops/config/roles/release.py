@@ -33,12 +33,14 @@ def entries(app: App, archives: Mapping[str, Path], helpers: Mapping[str, str]) 
         "queues": [*cluster_file["queues"], _DEFAULT_QUEUE],
         "default_queue": _DEFAULT_QUEUE,
     }
+    if cluster.servers_only:  # the check imports Flower's app, which has none of the user's choices
+        public |= {"serializers": [], "app_backend": False, "app_scheduler": ""}
     return {
         host: {
             "directory": f"{cluster.home}/releases",
             "id": app.release,
             "archive": str(archive),
-            "app": cluster.celery_app,
+            "app": "clusterkit.runtime.app:app" if cluster.servers_only else cluster.celery_app,
             "cluster_file": json.dumps(public, sort_keys=True),
             "app_environment": packed(app.environment.of("scheduler")),
             "outbox": cluster.outbox,

@@ -60,7 +60,7 @@ def schedule_target_missing(facts: Facts) -> Iterator[Finding]:
         task, queue = definition["task"], (definition.get("options") or {}).get("queue")
         if not definition.get("enabled", True):
             continue
-        if task not in facts.tasks and not task.startswith(_BUILTIN_PREFIX):
+        if facts.tasks and task not in facts.tasks and not task.startswith(_BUILTIN_PREFIX):
             what, seen = "a task that is not in the release, so each run is dead-lettered", f"task {task}"
         elif queue and queue not in facts.cluster.queues:
             what, seen = "a queue that is not in the inventory, so each run is rejected", f"queue {queue}"

@@ -76,12 +76,23 @@ def stop_timeout_too_short(facts: Facts) -> Iterator[Finding]:
         timeout = facts.cluster.stop_timeout_of(worker.wanted)
         task, seconds = _longest(facts, worker)
         if timeout < seconds <= worker.wanted.time_limit:
+            key = "grace_period" if worker.wanted.external else "stop_timeout"
             yield Finding(
                 f"{worker.name} is running a task for longer than its stop timeout",
-                seen=f"{task} for {seconds:.0f} s; stop_timeout {timeout} s",
-                fix=f"set `stop_timeout: {worker.wanted.time_limit + STOP_MARGIN}`, then run"
-                f" {facts.cluster.command('cluster up')}",
+                seen=f"{task} for {seconds:.0f} s; {key} {timeout} s",
+                fix=f"set `{key}: {worker.wanted.time_limit + STOP_MARGIN}`, then run"
+                f" {_apply(facts, worker)}",
             )
+
+
+def _apply(facts: Facts, worker: Worker) -> str:
+    """Return the command that gives ``worker`` the inventory's settings."""
+    up = facts.cluster.command("cluster up")
+    if worker.wanted and worker.wanted.external:
+        return (
+            f"{up}, and deploy {facts.cluster.command('worker export', worker.wanted.name, '--out', 'DIR')}"
+        )
+    return up
 
 
 def _longest(facts: Facts, worker: Worker) -> tuple[str, float]:
@@ -141,7 +152,7 @@ def waits_behind_long_tasks(facts: Facts) -> Iterator[Finding]:
                 seen=f"{len(worker.waiting)} waiting; all {worker.slots} slots busy for at least"
                 f" {min(ages):.0f} s; prefetch_count {worker.stats['prefetch_count']}",
                 fix=f"set `prefetch_multiplier: 1` on worker node {worker.name.partition('@')[0]}, then run"
-                f" {facts.cluster.command('cluster up')}",
+                f" {_apply(facts, worker)}",
             )
 
 
@@ -171,7 +182,7 @@ def settings_not_applied(facts: Facts) -> Iterator[Finding]:
             yield Finding(
                 f"the settings of {worker.name} differ from the inventory",
                 seen="; ".join(differ),
-                fix=facts.cluster.command("cluster up"),
+                fix=_apply(facts, worker),
             )
 
 
@@ -202,7 +213,7 @@ def child_memory_too_low(facts: Facts) -> Iterator[Finding]:
             yield Finding(
                 f"{worker.name} replaces its pool processes after only a few tasks",
                 seen=f"{replaced} processes replaced for exceeding max_memory_per_child in {done} tasks",
-                fix=f"raise `max_memory_per_child`, then run {facts.cluster.command('cluster up')};"
+                fix=f"raise `max_memory_per_child`, then run {_apply(facts, worker)};"
                 f" {facts.cluster.command('cluster logs', '--service', worker.service)} shows their memory"
                 " use",
             )

@@ -67,6 +67,11 @@ def _requirement(value: str) -> str:
 def _location(value: str) -> str:
     if not value:
         raise ValueError("is empty: specify a path, a wheel file, a git URL or a requirement")
+    if value.startswith(("docker:", "oci:", "docker-daemon:")):
+        raise ValueError(
+            f"{value!r} is a container image, which cannot be installed on hosts. To run the app in its"
+            " image, set `external: true` on the worker nodes: docs/howto/external-workers.md"
+        )
     if value.startswith("git+") or "://" in value:
         _check_git_url(value)
     elif match := _SSH_ADDRESS.fullmatch(value):

@@ -14,14 +14,19 @@ from clusterkit.ops.inventory.model.app_settings import AppSettings
 from clusterkit.ops.inventory.model.producers import BUILTIN_PRODUCERS, Producer
 from clusterkit.ops.inventory.model.settings import Settings
 from clusterkit.ops.inventory.strict import Model
-from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
+from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER, NODE, SCALER
+from clusterkit.runtime._config.node_name import ANY_REPLICA, logical
 from clusterkit.runtime._deploy.review import batch
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from clusterkit.ops.inventory.model.workers import WorkerNode
 
 Group = Literal["brokers", "results", "workers", "schedulers", "monitors"]
 GROUPS: Final[tuple[Group, ...]] = get_args(Group)
+#: The groups that run the app. They may be empty if the app runs on external nodes.
+OPTIONAL_GROUPS: Final[tuple[Group, ...]] = ("workers", "schedulers")
 
 #: Default `stop_timeout` without systemd, in seconds. Short, because a user waits at the terminal.
 LOCAL_STOP_TIMEOUT: Final = 60
@@ -104,6 +109,40 @@ class Cluster(Settings):
         )
 
     @property
+    def external(self) -> dict[str, WorkerNode]:
+        """The external worker nodes by name."""
+        return {node.name: node for node in self.worker_nodes if node.external}
+
+    @property
+    def exported(self) -> list[str]:
+        """The names that `worker export` takes: the external nodes, and `scheduler` if that is external."""
+        return [*self.external, *(["scheduler"] if self.external_scheduler else [])]
+
+    @property
+    def external_users(self) -> dict[str, str]:
+        """User name -> the built-in user whose permissions it has, for the external nodes and scheduler."""
+        users = {f"{NODE}scheduler": "scheduler"} if self.external_scheduler else {}
+        for name in self.external:
+            users |= {NODE + name: "worker", SCALER + name: "scaler"}
+        return users
+
+    @property
+    def own_users(self) -> list[str]:
+        """The names of the users that the inventory adds to the built-in ones."""
+        return [*(one.user for one in self.producers), *self.external_users]
+
+    @property
+    def servers_only(self) -> bool:
+        """Whether no host runs the app, so that the cluster knows neither its code nor its tasks."""
+        return not any(map(self.group, OPTIONAL_GROUPS))
+
+    @property
+    def served_queues(self) -> tuple[str, ...]:
+        """The queues that must have a consumer: all but those whose nodes may all scale to zero."""
+        served = {queue for node in self.worker_nodes if not node.scale_to_zero for queue in node.queues}
+        return tuple(queue for queue in self.queues if queue in served)
+
+    @property
     def state_dir(self) -> Path:
         """Directory on the control machine with the cluster's secrets and connection files."""
         return self.root / ".cluster" / self.name
@@ -141,7 +180,9 @@ class Cluster(Settings):
 
     @property
     def app(self) -> AppSource:
-        """The parsed `app_source`."""
+        """The parsed `app_source`. For servers alone it is empty, so that a release has only clusterkit."""
+        if self.servers_only:
+            return AppSource(kind="index", location="")
         return app_source(self.app_source, self.root)
 
     @property
@@ -209,6 +250,8 @@ class Cluster(Settings):
 
     def stop_timeout_of(self, node: WorkerNode) -> int:
         """Return the graceful shutdown timeout of ``node``, in seconds."""
+        if node.external:
+            return node.grace_period
         default = self.longest_task_of(node) + STOP_MARGIN if self.tls else LOCAL_STOP_TIMEOUT
         return self.stop_timeout or default
 
@@ -220,14 +263,26 @@ class Cluster(Settings):
         """Return the worker nodes that run on ``host``."""
         return tuple(node for node in self.worker_nodes if host in node.hosts and host not in self.skipped)
 
-    def expected_nodes(self) -> list[tuple[str, WorkerNode]]:
-        """Return (`node@host`, node) for every Celery worker that should be running."""
-        return [
+    def expected_nodes(self, seen: Iterable[str] = ()) -> list[tuple[str, WorkerNode]]:
+        """Return (`node@host`, node) for every Celery worker that should be running.
+
+        Only the workers know the names of an external node's replicas, so these are taken from the Celery
+        names ``seen``.
+        """
+        hosted = [
             (f"{node.name}@{host}", node)
             for node in self.worker_nodes
             for host in node.hosts
             if host not in self.skipped
         ]
+        external, names = self.external, sorted(set(map(logical, seen)))
+        return hosted + [(name, node) for name in names if (node := external.get(name.partition("@")[0]))]
+
+    def absent(self, seen: Iterable[str]) -> list[tuple[str, WorkerNode]]:
+        """Return (`node@*`, node) for each external node that needs a replica and has none in ``seen``."""
+        running = {name.partition("@")[0] for name in seen}
+        needed = (one for one in self.external.values() if not (one.scale_to_zero or one.name in running))
+        return [(f"{node.name}@{ANY_REPLICA}", node) for node in needed]
 
     def to_ansible(self) -> dict[str, Any]:
         """Return the few values that playbooks read directly. Roles get their data from `config.roles`."""

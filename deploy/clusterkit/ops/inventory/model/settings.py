@@ -143,6 +143,10 @@ class Settings(Model):
     is named after the profile, and consumes the queues that have it. If the app sets the
     [Celery setting that matches a node's key](celery-settings.md#mapped), that value is the default."""
 
+    external_scheduler: bool = False
+    """Run the scheduler like an external node, from the files that `clusterkit worker export scheduler`
+    writes. The group `schedulers` is then optional."""
+
     producers: tuple[Producer, ...] = Field(default=(), strict=False)
     """Applications on other machines that submit tasks, such as web applications."""
 
@@ -198,6 +202,10 @@ class Settings(Model):
     client_networks: Networks = ()
     """Networks that the firewall allows to reach the broker, the result store and Flower, such as
     `10.0.0.0/24`. Operators are always allowed. Requires systemd."""
+
+    worker_networks: Networks = ()
+    """Networks of the external nodes. The firewall allows them to reach the broker, the result store and,
+    for an autoscaler such as KEDA, RabbitMQ's HTTP API. Requires systemd."""
 
     client_certificates: Literal["none", "issued", "required"] = "none"
     """With `required`, the brokers accept AMQP connections only from producers and services that have a

@@ -118,7 +118,7 @@ _NVIDIA_CONTROL: Final = ("/dev/nvidiactl", "/dev/nvidia-uvm", "/dev/nvidia-uvm-
 
 
 class WorkerNode(Model):
-    """An entry of `worker_nodes`: a Celery worker that runs on one or more hosts."""
+    """An entry of `worker_nodes`: a Celery worker that runs on one or more hosts, or outside them."""
 
     name: Name
     """Node name. The Celery node name is `name@host`."""
@@ -138,6 +138,17 @@ class WorkerNode(Model):
 
     hosts: Names = Field(default=(), min_length=1)
     """Hosts to run the node on, from the `workers` group. Default: all of them."""
+
+    external: bool = False
+    """The node runs on no host of the inventory: Docker, Kubernetes or systemd starts any number of replicas
+    from the files that `clusterkit worker export NAME` writes."""
+
+    scale_to_zero: bool = False
+    """Allow an external node to have no replica. Its tasks then wait, and the cluster counts as healthy."""
+
+    grace_period: int = Field(default=30, ge=5)
+    """Seconds between the SIGTERM and the SIGKILL that stop a replica of an external node. Tasks that do not
+    finish in time are requeued."""
 
     prefetch_multiplier: int = Field(default=1, ge=1)
     """Number of messages to prefetch per slot, including that of the running task. Default: 1, or 60 if the

@@ -1,0 +1,68 @@
+"""The ``clusterkit worker`` commands, for nodes that run outside the inventory's hosts."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from clusterkit.ops.cli.console import print_json, print_line, stderr
+from clusterkit.ops.cli.options import ClusterName, Json, command_group, load_deployed
+from clusterkit.ops.cli.waiting import locking
+from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
+
+commands = command_group("Manage nodes that Docker or Kubernetes starts.")
+
+Name = Annotated[str, typer.Argument(metavar="NODE", help="Name of an external node, or `scheduler`.")]
+
+
+@commands.command()
+def export(
+    node: Name,
+    out: Annotated[Path, typer.Option("--out", file_okay=False, help="Folder to write to.")],
+    cluster: ClusterName = DEFAULT_CLUSTER,
+    as_json: Json = False,
+) -> None:
+    """Export the files from which an external node starts.
+
+    Writes the runtime's wheel, the node's own passwords and settings, the CA certificate and examples.
+
+    \b
+    Examples:
+      clusterkit worker export web --out /tmp/web --cluster lab
+    """
+    from clusterkit.ops.operations import external
+
+    loaded = load_deployed(cluster)
+    written = external.export(loaded, node, out)
+    if as_json:
+        print_json([str(path) for path in written])
+        return
+    for path in written:
+        print_line(path)
+    if not loaded.tls:
+        print_line(f"note      cluster {loaded.name} is private to this machine: no other can connect")
+    elif loaded.firewall and not loaded.worker_networks:
+        up = loaded.command("cluster up")
+        print_line(f"note      add the node's network to `worker_networks` for the firewall, then run {up}")
+    print_line("next      install the wheel beside the app, and start it: docs/howto/external-workers.md")
+
+
+@commands.command()
+@locking
+def rotate(node: Name, cluster: ClusterName = DEFAULT_CLUSTER) -> None:
+    """Revoke an external node's passwords, and close its connections.
+
+    The node's unfinished tasks are requeued. Its replicas run no task until they get a new export.
+
+    \b
+    Examples:
+      clusterkit worker rotate web --cluster lab
+    """
+    from clusterkit.ops.operations import external
+
+    loaded = load_deployed(cluster)
+    external.rotate(loaded, node, stderr)
+    print_line(f"{node} has new passwords, and its connections are closed")
+    print_line(f"next      {loaded.command('worker export', node, '--out', 'DIR')}, then deploy it")

@@ -1,0 +1,73 @@
+"""Export the files from which an external node starts, and revoke its credentials."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from clusterkit.ops.config import cluster_files, worker_examples
+from clusterkit.ops.config.roles import scheduler, worker
+from clusterkit.ops.inventory import omitted
+from clusterkit.ops.operations import producers
+from clusterkit.ops.state import secrets
+from clusterkit.runtime._config import node_file
+from clusterkit.runtime._config.cluster_file import NODE, SCALER
+from clusterkit.runtime._util.suggest import did_you_mean
+from clusterkit.runtime.errors import BadInputError
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from rich.console import Console
+
+    from clusterkit.ops.inventory.model import Cluster, WorkerNode
+
+
+def export(cluster: Cluster, name: str, folder: Path) -> list[Path]:
+    """Write the files that the external node or scheduler ``name`` needs to ``folder``; return their paths.
+
+    Raises:
+        BadInputError: ``name`` is not external, its queues are not deployed, or ``folder`` has other files.
+        ClusterUnreachableError, ReleaseError: see `producers.export`.
+    """
+    node = _find(cluster, name)
+    routing = omitted.deployed(cluster.state_dir)
+    if node and routing and (missing := sorted(set(node.queues) - set(routing.queues))):
+        raise BadInputError(
+            f"nothing was exported: the queues {', '.join(missing)} of node {name!r} are not deployed",
+            next_step=cluster.command("cluster up"),
+        )
+    path = cluster_files.path_of_node(cluster, name)
+    file, wheel = producers.start_export(cluster, f"node {name!r}", path, folder)
+    settings = worker.node_file(cluster, node) if node else scheduler.node_file(cluster)
+    texts = producers.connection_texts(file) | {"node.json": settings.text()}
+    texts["worker.env"] = f"CLUSTERKIT_EXPORT={node_file.packed(texts)}\n"
+    scaler = (SCALER + name, secrets.of(cluster).broker[SCALER + name]) if node else None
+    texts |= worker_examples.texts(cluster, node, texts, wheel.name, scaler)
+    return [wheel, *producers.write_texts(folder, texts)]
+
+
+def rotate(cluster: Cluster, name: str, console: Console) -> None:
+    """Replace the passwords of the external node or scheduler ``name``, and close its connections.
+
+    Raises:
+        BadInputError: ``name`` is not external.
+        PreflightError, DeployError: a check or a step failed; run the command again.
+    """
+    node = _find(cluster, name)
+    others = tuple(
+        one.model_copy(update={"external": False}) if one is node else one for one in cluster.worker_nodes
+    )
+    without = cluster.model_copy(update={"worker_nodes": others} if node else {"external_scheduler": False})
+    producers.replace_passwords(cluster, name, [NODE + name, SCALER + name], console, without)
+
+
+def _find(cluster: Cluster, name: str) -> WorkerNode | None:
+    """Return the external node ``name``, or None for the external scheduler."""
+    if name not in cluster.exported:
+        hint = did_you_mean(name, cluster.exported, otherwise="It has") if cluster.exported else "It has none"
+        key = "`external_scheduler: true`" if name == "scheduler" else "`external: true` for the node"
+        raise BadInputError(
+            f"cluster {cluster.name!r} has no external node {name!r}. {hint}",
+            next_step=f"set {key} in the inventory, and run {cluster.command('cluster up')}",
+        )
+    return cluster.external.get(name)
