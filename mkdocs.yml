@@ -79,6 +79,7 @@ nav:
           - howto/migrate.md
           - howto/gpus.md
           - howto/compose.md
+          - howto/external-workers.md
           - howto/plan.md
           - howto/release.md
           - howto/canary.md
