@@ -14,11 +14,13 @@ import pytest
 from celery import Celery
 from harness import WAIT_TIMEOUT, LocalCluster, eventually
 from playwright.sync_api import Error as PlaywrightError
-from playwright.sync_api import Page
+from playwright.sync_api import Locator, Page
 
+from clusterkit.ops.remote import session
 from clusterkit.ops.state import secrets
 from clusterkit.runtime._builtin.drill import DRILL
 from clusterkit.runtime._builtin.probe import PROBE
+from clusterkit.runtime._config import pauses
 from clusterkit.runtime._config.node_name import logical
 
 
@@ -45,7 +47,7 @@ def viewer(
 @pytest.mark.core
 def test_requires_the_password(login: tuple[str, str, str]) -> None:
     url, user, _ = login
-    for path in ("/", "/workers", "/tasks", "/broker", "/failures", "/api/workers", "/api/tasks"):
+    for path in ("/", "/workers", "/tasks", "/broker", "/queues", "/failures", "/api/workers", "/api/tasks"):
         assert httpx.get(url + path, trust_env=False).status_code == 401
         assert httpx.get(url + path, auth=(user, "wrong"), trust_env=False).status_code == 401
 
@@ -155,7 +157,6 @@ def test_task_is_listed_and_its_page_shows_the_details(
     assert "seen in Flower" in content
 
 
-@pytest.mark.usefixtures("_inspected")
 def test_broker_page_shows_queue_metrics(page: Page, cluster: LocalCluster) -> None:
     def has_metrics(name: str) -> bool:
         page.goto("/broker")
@@ -240,6 +241,66 @@ def test_read_only_flower_under_a_prefix_lists_failures_but_refuses_a_retry(
             browser.assert_refused(
                 viewer, f"failures?source={source}", do=action, all="yes", keys="", token=action
             )
+
+
+def reload_until(page: Page, wanted: Locator, cluster: LocalCluster) -> None:
+    """Reload the open page until it has ``wanted``."""
+
+    def has_it() -> bool:
+        return bool(wanted.count() or (page.reload() and wanted.count()))
+
+    eventually(has_it, what=f"the page has {wanted}", cluster=cluster, every=2)
+
+
+def test_queues_page_pauses_and_resumes_a_queue(page: Page, cluster: LocalCluster, app: Celery) -> None:
+    row = page.get_by_role("row").filter(has=page.get_by_role("button", name="Resume io"))
+    page.goto("/workers")
+    page.get_by_role("link", name="Queues").click()
+    reload_until(page, page.get_by_role("button", name="Pause io"), cluster)
+    page.get_by_role("button", name="Pause io").press("Enter")
+    with session.store(cluster.model) as store:
+        try:
+            page.get_by_label("Reason").fill("<b id=injected>maintenance")
+            assert not pauses.read(store, ["io"]), "it is not confirmed yet"
+            browser.confirm(page, "Pause")
+            assert "Queue io is paused." in page.get_by_role("status").inner_text()
+            assert pauses.read(store, ["io"])["io"].who.startswith("admin via Flower")
+            reload_until(page, row.get_by_text("paused", exact=True), cluster)
+            held = app.send_task("tasks.probes.echo", ["held"], queue="io")
+            row.locator("[data-label=Ready]").get_by_text("1", exact=True).wait_for()  # it updates itself
+            assert "<b id=injected>maintenance" in row.inner_text()
+            assert held.state == "PENDING"
+            browser.check_layout(page, "queues")
+            page.get_by_role("button", name="Resume io").click()
+            browser.confirm(page, "Resume")
+            assert held.get(timeout=WAIT_TIMEOUT) == "held"
+        finally:
+            store.delete(pauses.PREFIX + "io")
+
+
+def test_page_command_and_status_count_a_delayed_task(
+    viewer: httpx.Client, cluster: LocalCluster, app: Celery
+) -> None:
+    def delayed() -> int:
+        return int(viewer.get("queues", params={"format": "json"}).json().get("delayed", 0))
+
+    app.send_task("tasks.probes.echo", countdown=2**25 + 2**24)  # it stays in one delay queue for a year
+    try:
+        eventually(delayed, what="the page counts the task", cluster=cluster, every=1)
+        listed = json.loads(cluster.make("queue-list", "JSON=1").stdout)
+        assert {one["name"] for one in listed["queues"]} == {"default", "cpu", "io"}
+        assert listed["delayed"] >= 1
+        assert cluster.healthy()["delayed"] >= 1
+    finally:
+        with session.operator_app(cluster.model).connection_for_write() as connection:
+            connection.default_channel.queue_purge("celery_delayed_25")
+
+
+def test_viewer_cannot_pause_or_resume_a_queue(viewer: httpx.Client) -> None:
+    eventually(lambda: 'aria-label="Queues"' in viewer.get("queues").text, what="the page lists the queues")
+    assert "<form" not in viewer.get("queues").text
+    for verb in ("pause", "resume"):
+        browser.assert_refused(viewer, "queues", queue="io", do=verb, reason="none")
 
 
 def opens(page: Page, path: str) -> bool:

@@ -1,4 +1,4 @@
-"""The ``clusterkit queue`` commands, which pause, dump, load or remove a queue."""
+"""The ``clusterkit queue`` commands, which list, pause, dump, load or remove a queue."""
 
 from __future__ import annotations
 
@@ -8,12 +8,45 @@ from typing import Annotated
 import typer
 
 from clusterkit.ops.cli import pause
-from clusterkit.ops.cli.console import print_json, print_line, single_phase
+from clusterkit.ops.cli.console import print_json, print_line, single_phase, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, command_group, load_deployed
 from clusterkit.ops.cli.waiting import locking
+from clusterkit.ops.common.tables import new_table
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 
-commands = command_group("Pause, resume, dump, load and remove queues.")
+commands = command_group("List, pause, resume, dump, load and remove queues.")
+
+
+@commands.command("list")
+def list_queues(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:
+    """Show each queue's tasks, rates and estimated wait.
+
+    Shows the numbers of Flower's Queues page. Rates are averages of the last minute.
+
+    \b
+    Examples:
+      clusterkit queue list
+      clusterkit queue list --json | jq '.queues[] | {name, ready, wait}'
+    """
+    from clusterkit.ops.remote import session
+    from clusterkit.runtime._config.pauses import Pause
+    from clusterkit.runtime._queues.overview import NUMBERS, read, shown
+
+    loaded = load_deployed(cluster, containers=True)
+    with session.monitor(loaded) as broker, session.store(loaded) as store:
+        found = read(broker.get, store, [*loaded.queues])
+    if as_json:
+        print_json(found)
+        return
+    table = new_table("Queues", "queue", *NUMBERS.values(), right=(*NUMBERS.values(),))
+    for one in found["queues"]:
+        table.add_row(one["name"], *(shown(key, one[key]) for key in NUMBERS))
+    stdout.print(table, f"delayed tasks of all queues: {found['delayed']:,}")
+    notes = [f"queue {one['name']} {one['problem']}" for one in found["queues"] if one["problem"]]
+    for note in (*notes, *(Pause(**one["paused"]) for one in found["queues"] if one["paused"])):
+        stdout.print(str(note), markup=False, highlight=False, soft_wrap=True)
+
+
 commands.command()(pause.pause)
 commands.command()(pause.resume)
 

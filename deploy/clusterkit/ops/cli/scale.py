@@ -91,7 +91,7 @@ def autoscale(
 
 
 def _show_autoscaled(cluster: str, done: Scaled, *, dry_run: bool) -> None:
-    from clusterkit.ops.cli.views import duration
+    from clusterkit.runtime._util.durations import duration
 
     numbers = ("hosts", "slots", "busy", "waiting", "wait")
     table = new_table(f"Cluster {cluster}", "node", *numbers, right=numbers)

@@ -15,6 +15,7 @@ from clusterkit.ops.common.tables import new_table
 from clusterkit.ops.config import urls
 from clusterkit.ops.health.models import RETIRING
 from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.runtime._util.durations import duration
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -73,6 +74,11 @@ def _facts(status: Status) -> Iterator[tuple[str, str]]:
     yield from status.urls.items()
     for line in sizing_lines(status.nodes):
         yield "size", line
+    if status.delayed:
+        yield (
+            "delayed",
+            f"{status.delayed} tasks wait for an ETA, a countdown, a retry, a key or a rate limit",
+        )
     if status.store_master:
         yield "results", f"the master is on {status.store_master}"
     if status.certificates:
@@ -211,16 +217,6 @@ def show_producers(cluster: Cluster, console: Console) -> None:
         allowed = ("yes" if flag else "no" for flag in (one.results, one.revoke))
         table.add_row(one.name, queues, *allowed)
     console.print(table)
-
-
-def duration(seconds: int) -> str:
-    """Format ``seconds`` for display, for example as `45s`, `12m`, `3h 20m` or `2d 4h`."""
-    minutes, hours, days = seconds // 60, seconds // 3600, seconds // 86_400
-    if days:
-        return f"{days}d {hours % 24}h"
-    if hours:
-        return f"{hours}h {minutes % 60}m"
-    return f"{minutes}m" if minutes else f"{seconds}s"
 
 
 def brief(seconds: float) -> str:

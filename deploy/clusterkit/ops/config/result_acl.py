@@ -104,7 +104,9 @@ _ROLES: Final = (
         "Carries out and records the actions on the administrator's pages in Flower; cannot store a result",
         f"{_CONNECTION} (~{_RESULTS} +get +del) (~{store_keys.SETTLED}* +set)"
         f" (~{store_keys.READERS}* +get +set)"
-        f" (~{_RESULTS} ~{store_keys.SETTLED}* +eval) (~{store_keys.AUDIT} +rpush)",
+        f" (~{_RESULTS} ~{store_keys.SETTLED}* +eval) (~{store_keys.AUDIT} +rpush)"
+        # Not the pauses of hosts (`pauses.of_host`).
+        f" (~{pauses.PREFIX}[^@]* +set +del) +wait (~{store_keys.REPLICATED} +set)",
         _FIND_MASTER,
     ),
     ResultAcl(

@@ -10,11 +10,11 @@ from clusterkit.ops.config import topology
 from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.ops.health.models import NO_ANSWER, RETIRING, STRAY, TIMED_OUT, UNREACHABLE
 from clusterkit.ops.remote.management import ALARM_ADVICE
-from clusterkit.ops.remote.pauses import UNSUPPORTED
 from clusterkit.ops.remote.playbook import FREE_SPACE
 from clusterkit.ops.state import audit, deployed, drain_marks, lock, releases, snapshot
 from clusterkit.ops.state.dev_session import APP_SERVICES
 from clusterkit.runtime._config.node_name import logical
+from clusterkit.runtime._queues.pausing import UNSUPPORTED
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping

@@ -16,6 +16,7 @@ from clusterkit.ops.remote.replies import from_all
 from clusterkit.ops.state import audit, drain_marks
 from clusterkit.runtime._config import pauses
 from clusterkit.runtime._config.node_name import logical, pool_of
+from clusterkit.runtime._config.queues import DELAY_PREFIX
 from clusterkit.runtime._config.x_death import DEAD_LETTERS
 from clusterkit.runtime._util import safeguards
 from clusterkit.runtime._worker import degraded
@@ -60,6 +61,8 @@ class Status:
     store_master: str = ""
     """Host or address of the result store's master; empty if it has no replicas or is unreachable."""
     paused: tuple[pauses.Pause, ...] = ()
+    delayed: int | None = None
+    """The number of tasks in the broker's delay queues, which all queues share; None if unknown."""
 
     @property
     def problems(self) -> tuple[str, ...]:
@@ -124,6 +127,7 @@ def judge(facts: Facts) -> Status:
     ]
     if hosts.dev_source:
         findings = [problems.under_dev(cluster, one) for one in findings]
+    delayed = (one.messages for name, one in facts.queues.items() if name.startswith(DELAY_PREFIX))
     backup = audit.last(cluster, "cluster backup")
     return Status(
         cluster.name,
@@ -149,6 +153,7 @@ def judge(facts: Facts) -> Status:
         backup.since if backup else "",
         facts.store_master,
         tuple(paused.values()),
+        None if "queues" in facts.unknown else sum(delayed),
     )
 
 

@@ -3,24 +3,21 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import time
 from dataclasses import asdict, dataclass
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
 from kombu.exceptions import OperationalError
 from redis.exceptions import RedisError
 
 from clusterkit.ops.common.errors import ClusterUnhealthyError, PreflightError
-from clusterkit.ops.operations.store_migration import wait_for_replica
 from clusterkit.ops.remote import session
-from clusterkit.ops.remote.pauses import obstacle, sync_pauses
 from clusterkit.ops.remote.replies import listeners
 from clusterkit.ops.state import audit
 from clusterkit.runtime._config import pauses
 from clusterkit.runtime._config.node_name import logical
-from clusterkit.runtime._config.pauses import Pause
+from clusterkit.runtime._queues.pausing import obstacle, save, sync_pauses
+from clusterkit.runtime._store.replication import wait_for_replica
 from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 
@@ -30,6 +27,7 @@ if TYPE_CHECKING:
     from celery import Celery
 
     from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.runtime._config.pauses import Pause
 
 #: Seconds that the worker nodes have to confirm, unless the caller sets another limit.
 TIMEOUT: Final = 60.0
@@ -91,20 +89,14 @@ def pause(
         ClusterUnreachableError: the result store or the broker does not answer.
     """
     _check(cluster, queue)
-    if not reason.strip():
-        raise BadInputError(
-            "the reason is empty",
-            next_step="pass --reason to say why the queue is paused; the cluster's status shows that text",
-        )
     if cluster.stock:
         raise PreflightError(
             "a queue cannot be paused with `celery_settings: stock`",
             next_step=f"remove that key from the inventory, and run {cluster.command('cluster up')}",
         )
-    app, now = session.operator_app(cluster), datetime.now(UTC).isoformat(timespec="seconds")
-    record = Pause(queue, audit.person(), now, " ".join(reason.split()))
+    app = session.operator_app(cluster)
     with _store(cluster, app) as store:
-        changed = bool(store.set(pauses.PREFIX + queue, json.dumps(record.to_json()), nx=True))
+        changed = save(store, queue, audit.person(), reason)
         found = pauses.read(store, [queue]).get(queue)
     nodes = _wait(cluster, app, queue, report, timeout, paused=True)
     return Outcome(queue, paused=True, changed=changed, pause=found, nodes=nodes)

@@ -15,7 +15,7 @@ from celery.backends.base import KeyValueStoreBackend
 
 from clusterkit.ops.queues import sources
 from clusterkit.runtime._store import rejections, revokes, settled
-from clusterkit.runtime._store.connection import NotConfirmedError
+from clusterkit.runtime._store.replication import wait_for_replica
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -29,8 +29,6 @@ _GROUP: Final = KeyValueStoreBackend.group_keyprefix
 #: Prefixes of the keys about tasks. Other keys (metrics, locks, rate limits) belong to the cluster.
 _PREFIXES: Final = (_RESULT, _GROUP, revokes.KEY, rejections.PREFIX, settled.PREFIX)
 _BATCH_SIZE: Final = 200
-#: Milliseconds to wait for a replica. Must be less than the client's socket timeout.
-_REPLICA_TIMEOUT_MS: Final = 4_000
 #: PTTL replies for a missing key and for a key without expiry.
 _MISSING, _NO_EXPIRY = -2, -1
 #: Roughly the bytes that a server needs for a key with an expiry, besides its name and value.
@@ -209,23 +207,6 @@ class Copier:
             yield (
                 f"the last task of the chord with group id {group} finished on an old worker during the"
                 " import, so its body was not sent: send the chord again"
-            )
-
-
-def wait_for_replica(store: redis.Redis) -> None:
-    """Wait until a replica has all writes made to ``store`` so far.
-
-    Raises:
-        NotConfirmedError: no replica confirmed the writes within 4 seconds.
-    """
-    with store.pipeline(transaction=False) as pipeline:
-        # WAIT covers only writes on its own connection, and a retry may have had nothing to write.
-        pipeline.set("clusterkit:moved", "", ex=60)
-        pipeline.wait(1, _REPLICA_TIMEOUT_MS)
-        if not pipeline.execute()[-1]:
-            raise NotConfirmedError(
-                "no replica of the result store confirmed the latest write"
-                f" within {_REPLICA_TIMEOUT_MS / 1000:g} s; check whether the replicas are down or lagging"
             )
 
 

@@ -151,11 +151,11 @@ class Broker:
 
     def version(self) -> str:
         """Return RabbitMQ's version."""
-        return str(self._get("overview")["rabbitmq_version"])
+        return str(self.get("overview")["rabbitmq_version"])
 
     def queues(self) -> dict[str, Queue]:
         """Return every queue of the virtual host ``/`` by name."""
-        found = self._get("queues/%2F?disable_stats=false&enable_queue_totals=true")
+        found = self.get("queues/%2F?disable_stats=false&enable_queue_totals=true")
         return {item["name"]: Queue.from_api(item) for item in found}
 
     def nodes(self) -> tuple[Node, ...]:
@@ -185,7 +185,7 @@ class Broker:
 
     def alarms(self) -> tuple[str, ...]:
         """Return a message for each memory or disk alarm, with the node, the cause and the fix."""
-        return tuple(alarm for node in self._get("nodes") for alarm in _alarms(node))
+        return tuple(alarm for node in self.get("nodes") for alarm in _alarms(node))
 
     def members_down(self) -> dict[str, list[str]]:
         """Map each running broker node to the quorum queues that have a stopped replica on that node."""
@@ -202,16 +202,16 @@ class Broker:
 
     def items(self, path: str, *names: str) -> list[dict[str, Any]]:
         """GET the list at the API endpoint ``path``, requesting only the fields in ``names``."""
-        found: list[dict[str, Any]] = self._get(f"{path}?columns={','.join(names)}")
+        found: list[dict[str, Any]] = self.get(f"{path}?columns={','.join(names)}")
         return found
 
     def declared(self) -> dict[str, list[dict[str, Any]]]:
         """Return the exchanges, bindings and policies of the virtual host ``/``, in definitions format."""
-        return {section: self._get(f"{section}/%2F") for section in ("exchanges", "bindings", "policies")}
+        return {section: self.get(f"{section}/%2F") for section in ("exchanges", "bindings", "policies")}
 
     def definitions(self) -> dict[str, Any]:
         """Return users, permissions, policies, exchanges, queues and bindings. Requires an administrator."""
-        found: dict[str, Any] = self._get("definitions")
+        found: dict[str, Any] = self.get("definitions")
         return found
 
     def add_definitions(self, definitions: dict[str, Any]) -> None:
@@ -226,7 +226,8 @@ class Broker:
         """Delete an existing user and close that user's connections. Requires an administrator."""
         self._request("DELETE", f"users/{quote(name)}", timeout=_WRITE_TIMEOUT)
 
-    def _get(self, path: str) -> Any:
+    def get(self, path: str) -> Any:
+        """GET ``path`` from the first node that answers."""
         return self._request("GET", path)
 
     def _request(self, method: str, path: str, body: object = None, timeout: float | None = None) -> Any:

@@ -19,8 +19,11 @@ from clusterkit.ops.remote.management import Broker
 from clusterkit.ops.state import audit, secrets
 from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._config.store_keys import AUDIT, AUDIT_PREFIX
+from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError, NoClusterError
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from celery import Celery
     from redis import Redis
 
@@ -76,19 +79,31 @@ def store_master(cluster: Cluster) -> str:
         return master_of(cluster, store)
 
 
-def merge_page_actions(cluster: Cluster) -> str:
-    """Copy the actions on Flower's pages from the result store to the audit log. Return the error, or ""."""
+@contextlib.contextmanager
+def store(cluster: Cluster) -> Iterator[Redis]:
+    """Yield a client of the result store. Raise `ClusterUnreachableError` if one of its commands fails."""
     from redis.exceptions import RedisError
 
     from clusterkit.runtime._store.connection import store_client
 
-    if not (path := cluster.state_dir / "operator.json").exists():
-        return ""
+    file = ClusterFile.load(cluster.state_dir / "operator.json")
     try:
-        with contextlib.closing(store_client(ClusterFile.load(path), retry_for=0, timeout=5)) as store:
-            stored: Any = store.lrange(AUDIT, 0, -1)
+        with contextlib.closing(store_client(file, retry_for=0)) as client:
+            yield client
     except RedisError as error:
-        return f"the result store does not answer: {error}"
+        raise ClusterUnreachableError(
+            f"the result store does not answer: {error}",
+            next_step=f"check {cluster.command('cluster status')}",
+        ) from error
+
+
+def merge_page_actions(cluster: Cluster) -> str:
+    """Copy the actions on Flower's pages from the result store to the audit log. Return the error, or ""."""
+    try:
+        with store(cluster) as client:
+            stored: Any = client.lrange(AUDIT, 0, -1)
+    except ClusterkitError as error:
+        return "" if isinstance(error, NoClusterError) else str(error)
     entries = {line: audit.validated(line) for line in (one.decode(errors="replace") for one in stored)}
     # Flower must not be able to record a command, such as a backup, that the status relies on.
     audit.merge(

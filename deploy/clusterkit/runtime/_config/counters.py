@@ -11,7 +11,7 @@ import operator
 import threading
 import time
 from bisect import bisect_left
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from copy import deepcopy
 from dataclasses import asdict, dataclass, field, fields
 from typing import TYPE_CHECKING, Any, Final
@@ -110,6 +110,8 @@ class Counters:
         self._starts: dict[str, deque[float]] = defaultdict(lambda: deque(maxlen=_RECENT_STARTS))
         #: (task name, one of `BAD_OUTCOMES`) -> the traceback or error of the latest such run.
         self.examples: dict[tuple[str, str], str] = {}
+        #: (queue, second on the monotonic clock) -> the number of deferred messages that return then.
+        self._returning: Counter[tuple[str, int]] = Counter()
         self._lock = threading.Lock()
         #: Seconds for which tasks have blocked this process's asyncio event loop; None if it has no loop.
         self.blocked: float | None = None
@@ -179,6 +181,20 @@ class Counters:
         with self._lock:
             self._of(task).deferred += 1
 
+    def returns(self, queue: str, seconds: int) -> None:
+        """Note that a deferred message returns to ``queue`` in ``seconds``."""
+        with self._lock:
+            self._returning[queue, round(time.monotonic()) + seconds] += 1
+
+    def still_deferred(self) -> dict[str, int]:
+        """Return the number of messages that this node has deferred and that have not returned, by queue."""
+        now, found = time.monotonic(), Counter[str]()
+        with self._lock:
+            self._returning = Counter({key: count for key, count in self._returning.items() if key[1] > now})
+            for (queue, _), count in self._returning.items():
+                found[queue] += count
+        return dict(found)
+
     def deduplicated(self, task: str) -> None:
         """Count a call of ``task`` that was skipped because it duplicates another call."""
         with self._lock:
@@ -226,6 +242,9 @@ class Report:
     """The host's free capacity (`_util.host_capacity`)."""
     blocked: float | None = None
     """The seconds for which async tasks have blocked the event loop of the main process, if it has one."""
+    running: dict[str, int] = field(default_factory=dict)
+    deferred: dict[str, int] = field(default_factory=dict)
+    """By queue: running tasks (without those on the fast path), and `Counters.still_deferred`."""
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> Report:

@@ -13,6 +13,8 @@ REVOKED: Final = "clusterkit:revoked"
 AUDIT, AUDIT_PREFIX = "clusterkit:audit", "page: "
 #: The version of clusterkit that last deployed the cluster.
 VERSION: Final = "clusterkit:version"
+#: Written before a WAIT, so that a replica has something to confirm.
+REPLICATED: Final = "clusterkit:moved"
 #: Prefix of the records of why a worker rejected a message.
 REJECTIONS: Final = "clusterkit:executions:rejected:"
 #: Prefix of the records of dead letters that were already reported to the caller, or replayed.

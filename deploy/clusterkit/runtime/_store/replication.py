@@ -6,6 +6,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from clusterkit.runtime._compat.result_backend import BaseBackend
+from clusterkit.runtime._config.store_keys import REPLICATED
 from clusterkit.runtime._store.connection import (
     NotConfirmedError,
     RetryPolicy,
@@ -22,8 +23,27 @@ if TYPE_CHECKING:
 
 #: Milliseconds in which a replica must confirm a write.
 _CONFIRM_TIMEOUT = 2_000
+#: Milliseconds to wait for a replica. Must be less than the client's socket timeout.
+_REPLICA_TIMEOUT_MS = 4_000
 #: The size limit of `try_write`, which copies the value several times.
 _SMALL_VALUE = 65_536
+
+
+def wait_for_replica(store: redis.Redis) -> None:
+    """Wait until a replica has all writes made to ``store`` so far.
+
+    Raises:
+        NotConfirmedError: no replica confirmed the writes within 4 seconds.
+    """
+    with store.pipeline(transaction=False) as pipeline:
+        # WAIT covers only writes on its own connection, and a retry may have had nothing to write.
+        pipeline.set(REPLICATED, "", ex=60)
+        pipeline.wait(1, _REPLICA_TIMEOUT_MS)
+        if not pipeline.execute()[-1]:
+            raise NotConfirmedError(
+                "no replica of the result store confirmed the latest write"
+                f" within {_REPLICA_TIMEOUT_MS / 1000:g} s; check whether the replicas are down or lagging"
+            )
 
 
 class ReplicatedBackend(BaseBackend):

@@ -45,10 +45,10 @@ _CHECK_INTERVAL, _RETRY_INTERVAL = 300.0, 5.0
 class Broker:
     """Reads RabbitMQ's HTTP API. `url` includes user and password, and ends in `/api/`."""
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, timeout: float = _TIMEOUT) -> None:
         parts = urlsplit(url)
         address = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}"
-        self._api = HttpApi(address, parts.username or "", parts.password or "", timeout=_TIMEOUT)
+        self._api = HttpApi(address, parts.username or "", parts.password or "", timeout=timeout)
 
     def queues(self) -> list[dict[str, Any]]:
         """Return all queues. Raise one of `rabbitmq_api.ERRORS` if the request fails."""

@@ -29,6 +29,7 @@ from clusterkit.ops.state import audit, drain_marks, lock, releases
 from clusterkit.runtime._config import pauses
 from clusterkit.runtime._config.capabilities import fitted
 from clusterkit.runtime._util import quorum_members
+from clusterkit.runtime._util.durations import duration
 from clusterkit.runtime._worker.settle.leaks import STATS
 from clusterkit.runtime.errors import ClusterUnreachableError
 from clusterkit.runtime.outbox import backlog
@@ -552,7 +553,7 @@ def test_reports_stopped_service() -> None:
     ("seconds", "expected"), [(5, "5s"), (61, "1m"), (3700, "1h 1m"), (200_000, "2d 7h")]
 )
 def test_formats_durations(seconds: int, expected: str) -> None:
-    assert views.duration(seconds) == expected
+    assert duration(seconds) == expected
 
 
 def test_every_problem_names_a_command() -> None:

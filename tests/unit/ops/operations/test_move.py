@@ -78,7 +78,7 @@ def test_keeps_existing_keys_in_the_new_store(server: Store) -> None:
 def test_deletes_nothing_before_replication_and_retries_idempotently(
     server: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(store_migration, "_REPLICA_TIMEOUT_MS", 1)
+    monkeypatch.setattr("clusterkit.runtime._store.replication._REPLICA_TIMEOUT_MS", 1)
     old, new = two_stores(server)
     old.rpush(f"{CHORD}.j", "part")
     with pytest.raises(NotConfirmedError):

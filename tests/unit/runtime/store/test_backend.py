@@ -416,9 +416,15 @@ REFUSED: dict[str, list[tuple[Any, ...]]] = {
     "producer-app": [("DEL", "celery-task-meta-x")],
     "producer-blind": [("GET", "celery-taskset-meta-x")],
     "producer-sensor": [("SET", "celery-taskset-meta-x", 1), ("DEL", "celery-taskset-meta-x.s")],
-    "flower": [("DEL", "celery-task-meta-x"), ("SET", "celery-taskset-meta-x", 1)],
+    "flower": [
+        ("DEL", "celery-task-meta-x"),
+        ("SET", "celery-taskset-meta-x", 1),
+        ("SET", "clusterkit:executions:counts:paused:io", "{}"),
+    ],
     "retry": [
         ("DEL", "clusterkit:audit"),
+        ("DEL", "clusterkit:executions:counts:paused:@h1"),
+        ("SET", "clusterkit:executions:counts:io@h1", "{}"),
         ("LTRIM", "clusterkit:audit", 1, 0),
         ("SET", "celery-task-meta-x", "forged"),
         ("SET", "clusterkit:executions:x", 1),

@@ -18,6 +18,7 @@ from kombu.exceptions import OperationalError
 from resultstore import ADDRESSES, Store, running, unwritable
 from steppedworker import Start, Worker
 
+from clusterkit.runtime._config.counters import Counters
 from clusterkit.runtime._config.task_keys import SINCE, TURN
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime._store import backend, leases
@@ -238,14 +239,16 @@ def test_a_held_task_keeps_its_lease_until_it_starts_or_is_dropped(start_worker:
 
 
 def test_a_rate_limit_key_separates_calls_and_a_named_one_joins_tasks(
-    start_worker: Start, copies: Any
+    start_worker: Start, copies: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(republish, "counters", counted := Counters())
     worker = start_worker("threads")
     for task, tenant in itertools.product(("pay", "ask", "a", "b"), "12"):
         worker.send(task + tenant, task, again=False, **{task + tenant: tenant})
         worker.settled(task + tenant)
     assert worker.runs == ["pay1", "pay2", "a1", "a2", "b1", "b2"]
     assert [copy["id"] for copy in copies] == ["ask1", "ask2"]
+    assert list(counted.still_deferred().values()) == [2]
 
 
 @pytest.mark.parametrize("pool", ["prefork", "unbatched"])

@@ -5,14 +5,18 @@ from __future__ import annotations
 import os
 import threading
 import time
+from collections import Counter
 from typing import Final, Protocol
 
 from celery.concurrency import solo
 from celery.utils.log import get_logger
+from celery.worker.state import active_requests
 
+from clusterkit.runtime._compat.internals import snapshot
 from clusterkit.runtime._config import counters as counts
 from clusterkit.runtime._config.counters import Report, counters
 from clusterkit.runtime._config.node_name import logical, pool_of
+from clusterkit.runtime._config.queues import named
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util import host_capacity
 from clusterkit.runtime._util.backoff import Backoff
@@ -89,5 +93,7 @@ class Reporter:
             tasks=counters.tasks(),
             sizing=self.sizing,
             blocked=counters.blocked,
+            running=dict(Counter(named(one.delivery_info) or "" for one in snapshot(active_requests))),
+            deferred=counters.still_deferred(),
             host=host_capacity.measure(),
         )

@@ -18,8 +18,9 @@ from kombu.exceptions import OperationalError
 
 from clusterkit.runtime._compat.delays import delayed_key
 from clusterkit.runtime._config import x_death
+from clusterkit.runtime._config.counters import counters
 from clusterkit.runtime._config.pauses import REDELIVERED
-from clusterkit.runtime._config.queues import DELAY_EXCHANGE, EXCHANGE
+from clusterkit.runtime._config.queues import DELAY_EXCHANGE, EXCHANGE, named
 from clusterkit.runtime._config.task_keys import DELIVERIES
 
 if TYPE_CHECKING:
@@ -87,6 +88,7 @@ class Delay:
         if problem:
             self._failed(request, problem)
         else:
+            counters.returns(named(request.message.delivery_info) or "", self.seconds)
             request.acknowledge()
             task_ready(request)
 

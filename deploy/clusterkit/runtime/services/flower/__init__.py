@@ -14,12 +14,16 @@ from tornado import template, web
 
 from clusterkit.runtime._compat import registry
 from clusterkit.runtime.services.flower.failures import FailuresPage
+from clusterkit.runtime.services.flower.queues import BrokerPage, QueuesPage
 from clusterkit.runtime.services.flower.site import Site
 
 if TYPE_CHECKING:
     from clusterkit.runtime.services.flower.page import Page
 
-_PAGES: Final[tuple[type[Page], ...]] = (FailuresPage,)
+_PAGES: Final[tuple[type[Page], ...]] = (
+    QueuesPage,
+    FailuresPage,
+)
 _LINK: Final = """<li class="nav-item"><a href="{{ reverse_url('NAME') }}" {% if active_tab == 'NAME' %}
   class="nav-link active" aria-current="page" {% else %} class="nav-link" {% end %}>TAB</a></li>"""
 
@@ -41,5 +45,6 @@ def install(*, retry_file: str = "", broker_api: str = "", admin: tuple[str, str
     options = {"site": Site(retry_file, broker_api) if retry_file else None, "admin": admin}
     flower.urls.handlers[:0] = [
         web.url("/kit/(.*)", web.StaticFileHandler, {"path": here / "static"}, name="kit"),
+        web.url("/broker", BrokerPage),
         *(web.url(page.path, page, options, name=page.name) for page in _PAGES),
     ]

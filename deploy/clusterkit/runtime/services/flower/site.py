@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import threading
 import time
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from redis.exceptions import RedisError
+
 from clusterkit.runtime._config.cluster_file import CONFIG_VARIABLE, ClusterFile
+from clusterkit.runtime._queues import overview
 from clusterkit.runtime._store.connection import store_client
+from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
 from clusterkit.runtime.services.exporter import Broker, Certificates
 from clusterkit.runtime.services.metrics import SOURCES, Metrics
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-_TIMEOUT: Final = 2.0  # seconds
+_TIMEOUT: Final = 8.0  # seconds
 #: Seconds for which an answer is reused: the interval of RabbitMQ's statistics.
 _FRESH: Final = 5.0
 #: Metric -> whether any value but 0 is the problem (or else 0 is), and the problem, with the metric's labels.
@@ -37,24 +42,55 @@ class Site:
         self.file, self.admin_file = map(ClusterFile.load, (os.environ[CONFIG_VARIABLE], retry_file))
         self.store = store_client(self.file, retry_for=0, timeout=_TIMEOUT)
         self.admin_store = store_client(self.admin_file, retry_for=0, timeout=_TIMEOUT)
-        self.broker = Broker(broker_api)
+        self.broker = Broker(broker_api, _TIMEOUT)
         self._metrics = Metrics(self.store, self.broker, self.file.queues, Certificates(self.store))
         self._answers: dict[Callable[[], Any], tuple[float, Any]] = {}
         self._lock = threading.RLock()
 
-    def cached(self, read: Callable[[], _T]) -> _T:
-        """Return ``read()``, or its result of the last 5 s, so that more viewers cause no more load."""
+    def cached(self, read: Callable[[], _T], seconds: float = _FRESH) -> _T:
+        """Return ``read()``, or its result of the last ``seconds``, so that more viewers add no load."""
         with self._lock:
             if self._answers.get(read, (0.0,))[0] < time.monotonic():
-                answer = read()
-                self._answers[read] = time.monotonic() + _FRESH, answer
+                try:
+                    answer = read()
+                except (ClusterkitError, RedisError) as error:  # or each viewer would wait for the timeout
+                    self._answers[read] = time.monotonic() + _FRESH, error
+                else:
+                    self._answers[read] = time.monotonic() + seconds, answer
             found: _T = self._answers[read][1]
-            return found
+        if isinstance(found, Exception):
+            raise found
+        return found
+
+    def forget(self, read: Callable[[], Any]) -> None:
+        """Discard the cached result of ``read``, which an action has changed."""
+        with self._lock:
+            self._answers.pop(read, None)
 
     def problems(self) -> list[str]:
         """Return the cluster's problems that show in its metrics. This sends nothing to the workers."""
-        return [
+        found = [
             _PROBLEMS[name][1].format(*(SOURCES.get(label, label) for label in labels))
             for name, labels, value in self._metrics.values()
             if name in _PROBLEMS and bool(value[0]) == _PROBLEMS[name][0]
         ]
+        with contextlib.suppress(ClusterkitError, RedisError):  # `found` names the server that is down
+            queues = self.cached(self.queues)["queues"]
+            found += [f"queue {one['name']} {one['problem']}" for one in queues if one["problem"]]
+        return found
+
+    def queues(self) -> dict[str, Any]:
+        """Return `overview.read` of the cluster's queues."""
+        return overview.read(self._get, self.store, self.file.queues)
+
+    def last_hour(self) -> dict[str, list[dict[str, int]]]:
+        """Return RabbitMQ's samples of each queue's ready messages: one per minute, newest first."""
+        items = self._get("queues/%2F?lengths_age=3600&lengths_incr=60&columns=name,messages_ready_details")
+        return {one["name"]: one.get("messages_ready_details", {}).get("samples", []) for one in items}
+
+    def _get(self, path: str) -> Any:
+        if not isinstance(found := self.broker.query(path), list):
+            raise ClusterUnreachableError(
+                "RabbitMQ's HTTP API does not answer", next_step="check clusterkit cluster status"
+            )
+        return found

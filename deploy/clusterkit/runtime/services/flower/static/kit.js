@@ -1,7 +1,8 @@
 // Updates a visible page every `data-live` seconds, and keeps the focus, open details, selections and typed text.
 const contents = document.getElementById("contents");
 const controls = () => [...contents.querySelectorAll("a, button, summary, input")];
-const isInUse = () => !getSelection().isCollapsed || contents.querySelector("details[open], input:focus, select:focus, [form]:checked");
+// Replacing a button while it is pressed (`:active`) would swallow the click.
+const isInUse = () => !getSelection().isCollapsed || contents.querySelector(":active, details[open], input:focus, select:focus, [form]:checked");
 const schedule = () => contents.dataset.live && setTimeout(update, contents.dataset.live * 1000);
 async function update() {
   if (!document.hidden && !isInUse()) {

@@ -1,17 +1,36 @@
-"""Tell workers to reload the list of paused queues, and check that a pause or resume took effect."""
+"""Record a queue's pause, tell workers to reload the pauses, and check that the change took effect."""
 
 from __future__ import annotations
 
+import json
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.runtime._config.pauses import COMMAND
+from clusterkit.runtime._config.pauses import COMMAND, PREFIX, Pause
+from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
     from celery import Celery
+    from redis import Redis
 
 UNSUPPORTED: Final = "cannot pause a queue: it runs in degraded mode"
 #: The minimum timeout for replies, in seconds. The wait ends as soon as all nodes have replied.
 _REPLY_TIMEOUT: Final = 5.0
+
+
+def save(store: Redis, queue: str, who: str, reason: str) -> bool:
+    """Record that ``queue`` is paused, unless it is already. Return whether this has changed anything.
+
+    Raises:
+        BadInputError: ``reason`` is empty.
+    """
+    if not reason.strip():
+        raise BadInputError(
+            "the reason is empty",
+            next_step="pass --reason to say why the queue is paused; the cluster's status shows that text",
+        )
+    record = Pause(queue, who, datetime.now(UTC).isoformat(timespec="seconds"), " ".join(reason.split()))
+    return bool(store.set(PREFIX + queue, json.dumps(record.to_json()), nx=True))
 
 
 def sync_pauses(app: Celery, nodes: int, seconds: float = 0) -> dict[str, dict[str, Any]]:

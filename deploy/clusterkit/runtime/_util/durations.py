@@ -1,0 +1,11 @@
+"""Formats durations for commands and pages."""
+
+
+def duration(seconds: int) -> str:
+    """Format ``seconds`` for display, for example as `45s`, `12m`, `3h 20m` or `2d 4h`."""
+    minutes, hours, days = seconds // 60, seconds // 3600, seconds // 86_400
+    if days:
+        return f"{days}d {hours % 24}h"
+    if hours:
+        return f"{hours}h {minutes % 60}m"
+    return f"{minutes}m" if minutes else f"{seconds}s"
