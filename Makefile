@@ -20,7 +20,7 @@ COMMANDS := \
   broker-restart broker-upgrade broker-remove broker-replace \
   failed-list failed-show failed-retry failed-drop \
   dlq-list dlq-show dlq-replay dlq-drop queue-dump queue-load queue-remove secrets-list \
-  queue-list queue-pause queue-resume \
+  queue-list queue-pause queue-resume schedule-list schedule-run \
   producer-list producer-export producer-rotate worker-export worker-rotate \
   lab-up lab-status lab-ssh lab-down compose-up compose-status compose-down \
   init schema drill dev submit flower compare bundle

@@ -19,6 +19,9 @@ from harness import WAIT_TIMEOUT, LocalCluster, eventually
 from postgres import Postgres
 from workers import ENTRY, Workers
 
+from clusterkit.ops.remote import session
+from clusterkit.runtime._store import timetable
+
 SETTINGS = storeproject.SETTINGS
 WAYS = ["async API", "to_thread"]
 #: `CELERY_CLUSTERKIT_DB_CONNECTIONS` in the project's settings.
@@ -81,6 +84,28 @@ def test_database_schedule_recovers_from_a_last_run_in_the_future(cluster: Local
         run(app, "repeat_from_tomorrow", "cocoa")
     cluster.log_of_schedule("repeat cocoa")
     run(app, "stop_repeating", "cocoa")
+
+
+def test_database_schedule_is_listed_and_runs_on_request(cluster: LocalCluster, app: Celery) -> None:
+    run(app, "repeat", "juice", 3_600)
+    with session.store(cluster.model) as store:
+
+        def ran() -> dict[str, Any] | None:
+            entries = {one["name"]: one for one in timetable.read(store)["entries"]}
+            return (
+                entries["repeat juice"]
+                if entries.get("repeat juice", {}).get("outcome") == "SUCCESS"
+                else None
+            )
+
+        before = eventually(ran, what="the overdue entry has run", cluster=cluster, every=0.5)
+        task_id = timetable.run(store, "repeat juice", WAIT_TIMEOUT)
+        after = eventually(ran, what="it has run again", cluster=cluster, every=0.5)
+        rules = {one["name"]: one["rule"] for one in timetable.read(store)["entries"]}
+    run(app, "stop_repeating", "juice")
+    assert (rules["repeat juice"], rules["celery.backend_cleanup"]) == ("every hour", "at 04:00 every day")
+    assert before["last_id"] != after["last_id"] == task_id
+    assert before["next_run"] == after["next_run"] != ""
 
 
 def test_standby_scheduler_takes_over_the_database_schedule(

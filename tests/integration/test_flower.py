@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import functools
 import json
+import statistics
+import time
 import uuid
 from collections.abc import Iterator
 from typing import Any
@@ -13,6 +15,7 @@ import httpx
 import pytest
 from celery import Celery
 from harness import WAIT_TIMEOUT, LocalCluster, eventually
+from labcluster import MEASUREMENTS
 from playwright.sync_api import Error as PlaywrightError
 from playwright.sync_api import Locator, Page
 
@@ -22,6 +25,7 @@ from clusterkit.runtime._builtin.drill import DRILL
 from clusterkit.runtime._builtin.probe import PROBE
 from clusterkit.runtime._config import pauses
 from clusterkit.runtime._config.node_name import logical
+from clusterkit.runtime.bulk import submit_many
 
 
 @pytest.fixture(scope="module")
@@ -47,7 +51,17 @@ def viewer(
 @pytest.mark.core
 def test_requires_the_password(login: tuple[str, str, str]) -> None:
     url, user, _ = login
-    for path in ("/", "/workers", "/tasks", "/broker", "/queues", "/failures", "/api/workers", "/api/tasks"):
+    for path in (
+        "/",
+        "/workers",
+        "/tasks",
+        "/broker",
+        "/queues",
+        "/schedule",
+        "/failures",
+        "/api/workers",
+        "/api/tasks",
+    ):
         assert httpx.get(url + path, trust_env=False).status_code == 401
         assert httpx.get(url + path, auth=(user, "wrong"), trust_env=False).status_code == 401
 
@@ -286,6 +300,7 @@ def test_page_command_and_status_count_a_delayed_task(
 
     app.send_task("tasks.probes.echo", countdown=2**25 + 2**24)  # it stays in one delay queue for a year
     try:
+        eventually(lambda: cluster.broker().queues()["celery_delayed_25"].messages, what="it waits", every=1)
         eventually(delayed, what="the page counts the task", cluster=cluster, every=1)
         listed = json.loads(cluster.make("queue-list", "JSON=1").stdout)
         assert {one["name"] for one in listed["queues"]} == {"default", "cpu", "io"}
@@ -296,11 +311,56 @@ def test_page_command_and_status_count_a_delayed_task(
             connection.default_channel.queue_purge("celery_delayed_25")
 
 
-def test_viewer_cannot_pause_or_resume_a_queue(viewer: httpx.Client) -> None:
+def test_schedule_page_runs_a_periodic_task(page: Page, cluster: LocalCluster, app: Celery) -> None:
+    page.goto("/schedule")
+    row = page.get_by_role("row").filter(has_text="echo-every-minute").filter(has_text="every minute")
+    reload_until(page, row, cluster)
+    reload_until(page, page.get_by_text("Active scheduler:"), cluster)
+    browser.check_layout(page, "schedule")
+    row.get_by_role("button", name="Run now").click()
+    browser.confirm(page, "Run now")
+    task_id = page.get_by_role("status").inner_text().split()[-1].rstrip(".")
+    assert app.AsyncResult(task_id).get(timeout=WAIT_TIMEOUT) == "from the schedule"
+    assert any(
+        (one["name"], one["rule"]) == ("echo-every-minute", "every minute")
+        for one in json.loads(cluster.make("schedule-list", "JSON=1").stdout)["entries"]
+    )
+
+
+def test_viewer_cannot_pause_a_queue_or_run_a_periodic_task(viewer: httpx.Client) -> None:
     eventually(lambda: 'aria-label="Queues"' in viewer.get("queues").text, what="the page lists the queues")
     assert "<form" not in viewer.get("queues").text
     for verb in ("pause", "resume"):
         browser.assert_refused(viewer, "queues", queue="io", do=verb, reason="none")
+    browser.assert_refused(viewer, "schedule", entry="echo-every-minute")
+
+
+@pytest.mark.long
+def test_measures_the_workers_rate_with_and_without_open_pages(
+    login: tuple[str, str, str], cluster: LocalCluster, app: Celery
+) -> None:
+    """Alternates 5 s windows. Five tabs of each page update once in every other window, as open tabs do."""
+    rates: dict[bool, list[float]] = {False: [], True: []}
+    seconds: dict[str, list[float]] = {"queues": [], "schedule": []}
+    with httpx.Client(base_url=login[0], auth=login[1:], timeout=WAIT_TIMEOUT, trust_env=False) as web:
+        try:
+            for is_open in [False, True, True, False] * 4:
+                while cluster.waiting("default") < 100_000:
+                    submit_many("tasks.probes.echo", range(30_000), app=app, ignore_result=True)
+                before, started = cluster.waiting("default"), time.monotonic()
+                for path in [*seconds] * 5 * is_open:
+                    seconds[path].append(web.get(path).raise_for_status().elapsed.total_seconds())
+                time.sleep(max(started + 5 - time.monotonic(), 0))
+                rates[is_open].append((before - cluster.waiting("default")) / (time.monotonic() - started))
+        finally:
+            with session.operator_app(cluster.model).connection_for_write() as connection:
+                connection.default_channel.queue_purge("default")
+    for is_open, found in rates.items():
+        spread = f"{min(found):.0f} to {max(found):.0f}"
+        MEASUREMENTS.append(f"{10 * is_open} open pages: {statistics.mean(found):.0f} tasks/s ({spread})")
+    for path, found in seconds.items():
+        took = f"median {statistics.median(found):.3f} s, at most {max(found):.3f} s"
+        MEASUREMENTS.append(f"/{path} with a backlog of 100,000: {took}")
 
 
 def opens(page: Page, path: str) -> bool:

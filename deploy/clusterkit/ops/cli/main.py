@@ -38,6 +38,7 @@ from clusterkit.ops.cli import (
     queue,
     release,
     scale,
+    schedule,
     secrets,
     status,
     takeover,
@@ -126,6 +127,7 @@ app.add_typer(broker.commands, name="broker")
 app.add_typer(failed.commands, name="failed")
 app.add_typer(dlq.commands, name="dlq")
 app.add_typer(queue.commands, name="queue")
+app.add_typer(schedule.commands, name="schedule")
 app.add_typer(secrets.commands, name="secrets")
 app.add_typer(producer.commands, name="producer")
 app.add_typer(worker.commands, name="worker")

@@ -33,8 +33,8 @@ def list_queues(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -
     from clusterkit.runtime._queues.overview import NUMBERS, read, shown
 
     loaded = load_deployed(cluster, containers=True)
-    with session.monitor(loaded) as broker, session.store(loaded) as store:
-        found = read(broker.get, store, [*loaded.queues])
+    with session.store(loaded) as store:
+        found = read(session.monitor(loaded).get, store, [*loaded.queues])
     if as_json:
         print_json(found)
         return

@@ -86,6 +86,7 @@ _TITLES = {
     "failed": "Failed tasks",
     "dlq": "Dead letters",
     "queue": "Queues",
+    "schedule": "Periodic tasks",
     "secrets": "Secrets",
     "producer": "Producers",
     "worker": "External nodes",

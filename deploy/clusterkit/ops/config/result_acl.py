@@ -19,6 +19,8 @@ _RESULTS: Final = "celery-task-meta-*"
 #: Saved groups and chord counters.
 _GROUPS: Final = "celery-taskset-meta-*"
 _SCHEDULE: Final = f"{schedule_keys.PREFIX}*"
+#: The scheduler's report and its lock. The report has no task arguments.
+_TIMETABLE: Final = f"~{schedule_keys.REPORT} ~{schedule_keys.LOCK}"
 #: Reserved for the workers' records of task executions.
 _EXECUTIONS: Final = "clusterkit:executions:*"
 #: The ids of revoked and aborted tasks.
@@ -96,6 +98,7 @@ _ROLES: Final = (
         "flower",
         "Reads results, metrics and the reasons of dead letters, revokes and aborts tasks",
         f"{_CLIENT} {_READER} +info {_REVOKER} ({_METRICS} +get +mget +exists +zrange)"
+        f" ({_TIMETABLE} +get +exists)"
         f" (~{store_keys.REJECTIONS}* +mget)",
         _FIND_MASTER,
     ),
@@ -106,7 +109,9 @@ _ROLES: Final = (
         f" (~{store_keys.READERS}* +get +set)"
         f" (~{_RESULTS} ~{store_keys.SETTLED}* +eval) (~{store_keys.AUDIT} +rpush)"
         # Not the pauses of hosts (`pauses.of_host`).
-        f" (~{pauses.PREFIX}[^@]* +set +del) +wait (~{store_keys.REPLICATED} +set)",
+        f" (~{pauses.PREFIX}[^@]* +set +del) +wait (~{store_keys.REPLICATED} +set)"
+        f" (~{schedule_keys.REQUESTS} +sadd +srem +expire)"
+        f" (~{schedule_keys.ANSWER}* {_TIMETABLE} +get +exists)",
         _FIND_MASTER,
     ),
     ResultAcl(

@@ -42,6 +42,7 @@ def expect(cluster: Cluster, store: redis.Redis) -> None:
     expected = {
         "nodes": {name: node.queues for name, node in cluster.expected_nodes()},
         "external": {name: [node.queues, node.scale_to_zero] for name, node in cluster.external.items()},
+        "scheduler": bool(cluster.group("schedulers") or cluster.external_scheduler),
         "servers": [(host, name, cluster.listen_address(host), port) for host, name, port in servers],
     }
     # A full or unreachable store must not block a drain, or the `up` that would repair it.

@@ -13,6 +13,8 @@ DUE: Final = f"{PREFIX}:schedule"
 STATICS: Final = f"{PREFIX}:statics"
 #: The active scheduler's lock. It expires 30 s after its last renewal.
 LOCK: Final = f"{PREFIX}:lock"
+#: For `_store.timetable`: the scheduler's report, the requests to run an entry, and the answers' prefix.
+REPORT, REQUESTS, ANSWER = f"{PREFIX}:report", f"{PREFIX}:requests", f"{PREFIX}:answer:"
 #: How far in the future a last run may be: a deployment accepts clocks that are 30 s off in either direction.
 CLOCK_TOLERANCE: Final = timedelta(seconds=60)
 

@@ -19,6 +19,7 @@ NUMBERS: Final = {
     "ready": "ready", "running": "running", "unacknowledged": "unacked", "deferred": "deferred",
     "consumers": "consumers", "in_rate": "in/s", "out_rate": "out/s", "wait": "wait", "empty_in": "empty in",
 }  # fmt: skip
+UNSERVED: Final = "has no consumer"
 _COLUMNS: Final = (
     "name,consumers,messages,messages_ready,messages_delayed,messages_unacknowledged,"
     "messages_details.avg_rate,message_stats.ack_details.avg_rate,effective_policy_definition"
@@ -58,7 +59,7 @@ def _row(
     if ready >= item.get("effective_policy_definition", {}).get("max-length", ready + 1):
         row["problem"] = f"is full with {ready} messages, and publishers are refused"
     elif ready and not item["consumers"] and not pause:
-        row["problem"] = "has no consumer"
+        row["problem"] = UNSERVED
     return row | {
         "ready": ready,
         "running": min(running, item["messages_unacknowledged"]),  # a report is older than the broker's count

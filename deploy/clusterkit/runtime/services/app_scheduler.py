@@ -48,6 +48,10 @@ def create(app: Celery, name: str, **options: Any) -> Scheduler:
         __active = False
         lock_key = getattr(own, "lock_key", None)  # RedBeat's receiver of `beat_init` reads it
 
+        @property
+        def clusterkit_standby(self) -> bool:
+            return not self.__active
+
         def tick(self, *args: Any, **kwargs: Any) -> float:
             if not self.__active:
                 if not lock.acquire(blocking=False):

@@ -30,7 +30,7 @@ from clusterkit.runtime._config import pauses
 from clusterkit.runtime._config.schedule_keys import CLOCK_TOLERANCE, DUE, PREFIX, STATICS, ClockCheck
 from clusterkit.runtime._store.connection import RETRY_TIMEOUT, store_client
 from clusterkit.runtime._util import probes
-from clusterkit.runtime.services import app_scheduler
+from clusterkit.runtime.services import app_scheduler, schedule_reporter
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -168,11 +168,10 @@ class Scheduler(RedBeatScheduler):
         seconds: float = super().tick(*args, **options)
         return seconds
 
-    def reserve(self, entry: RedBeatSchedulerEntry) -> RedBeatSchedulerEntry:
-        """Record that `entry` runs now. Return the entry without the beat-only option `starting_deadline`."""
-        reserved = super().reserve(entry)
-        reserved.options = {name: value for name, value in entry.options.items() if name != STARTING_DEADLINE}
-        return reserved
+    def apply_async(self, entry: RedBeatSchedulerEntry, *args: Any, **options: Any) -> Any:
+        """Send the task of `entry`, without the beat-only option `starting_deadline`."""
+        entry.options = {name: value for name, value in entry.options.items() if name != STARTING_DEADLINE}
+        return super().apply_async(entry, *args, **options)
 
 
 def scheduler_of(app: Celery, **options: Any) -> BeatScheduler:
@@ -189,6 +188,8 @@ def scheduler_of(app: Celery, **options: Any) -> BeatScheduler:
     scheduler = _create(app, **options)
     if not options.get("lazy"):  # a standby too, or a rolling update would wait for it forever
         probes.status.report(probes.READY)
+        if app.conf.get("clusterkit_cluster_file"):
+            schedule_reporter.Reporter(scheduler)
     if path := os.environ.get("CLUSTERKIT_READY_FILE"):
         _report_first_tick(scheduler, Path(path))
     return scheduler
@@ -211,7 +212,7 @@ def _report_first_tick(scheduler: BeatScheduler, path: Path) -> None:
 
     def first_tick(*args: Any, **options: Any) -> Any:
         seconds = tick(*args, **options)
-        del scheduler.tick
+        scheduler.tick = tick
         with contextlib.suppress(OSError):  # the release then waits for the service's `start_seconds`
             path.write_text(str(os.getpid()), encoding="ascii")
         return seconds

@@ -420,9 +420,12 @@ REFUSED: dict[str, list[tuple[Any, ...]]] = {
         ("DEL", "celery-task-meta-x"),
         ("SET", "celery-taskset-meta-x", 1),
         ("SET", "clusterkit:executions:counts:paused:io", "{}"),
+        ("SADD", schedule_keys.REQUESTS, "x"),
     ],
     "retry": [
         ("DEL", "clusterkit:audit"),
+        ("HGET", "clusterkit:redbeat:x", "definition"),
+        ("SET", schedule_keys.REPORT, "{}"),
         ("DEL", "clusterkit:executions:counts:paused:@h1"),
         ("SET", "clusterkit:executions:counts:io@h1", "{}"),
         ("LTRIM", "clusterkit:audit", 1, 0),

@@ -15,15 +15,13 @@ from tornado import template, web
 from clusterkit.runtime._compat import registry
 from clusterkit.runtime.services.flower.failures import FailuresPage
 from clusterkit.runtime.services.flower.queues import BrokerPage, QueuesPage
+from clusterkit.runtime.services.flower.schedule import SchedulePage
 from clusterkit.runtime.services.flower.site import Site
 
 if TYPE_CHECKING:
     from clusterkit.runtime.services.flower.page import Page
 
-_PAGES: Final[tuple[type[Page], ...]] = (
-    QueuesPage,
-    FailuresPage,
-)
+_PAGES: Final[tuple[type[Page], ...]] = (QueuesPage, SchedulePage, FailuresPage)
 _LINK: Final = """<li class="nav-item"><a href="{{ reverse_url('NAME') }}" {% if active_tab == 'NAME' %}
   class="nav-link active" aria-current="page" {% else %} class="nav-link" {% end %}>TAB</a></li>"""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import threading
 import time
@@ -11,6 +12,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from redis.exceptions import RedisError
 
 from clusterkit.runtime._config.cluster_file import CONFIG_VARIABLE, ClusterFile
+from clusterkit.runtime._config.counters import EXPECTED
+from clusterkit.runtime._config.schedule_keys import LOCK
 from clusterkit.runtime._queues import overview
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
@@ -75,8 +78,17 @@ class Site:
             if name in _PROBLEMS and bool(value[0]) == _PROBLEMS[name][0]
         ]
         with contextlib.suppress(ClusterkitError, RedisError):  # `found` names the server that is down
-            queues = self.cached(self.queues)["queues"]
-            found += [f"queue {one['name']} {one['problem']}" for one in queues if one["problem"]]
+            stored: Any = self.store.get(EXPECTED)
+            expected = json.loads(stored or "{}")
+            if expected.get("scheduler") and not self.store.exists(LOCK):
+                found.append("no scheduler is active")
+            external = expected.get("external", {}).values()
+            may_wait = {name for names, scales_to_zero in external if scales_to_zero for name in names}
+            found += [
+                f"queue {one['name']} {one['problem']}"
+                for one in self.cached(self.queues)["queues"]
+                if one["problem"] and not (one["name"] in may_wait and one["problem"] == overview.UNSERVED)
+            ]
         return found
 
     def queues(self) -> dict[str, Any]:

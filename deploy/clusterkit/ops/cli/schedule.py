@@ -1,0 +1,72 @@
+"""The ``clusterkit schedule`` commands, which list periodic tasks and run one now."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+from rich.text import Text
+
+from clusterkit.ops.cli.console import print_json, print_line, stdout
+from clusterkit.ops.cli.options import ClusterName, Json, command_group, load_deployed
+from clusterkit.ops.common.tables import new_table
+from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
+
+commands = command_group("List periodic tasks, and run one now.")
+
+
+@commands.command("list")
+def list_entries(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:
+    """Show each periodic task's rule, last run and next run.
+
+    \b
+    Examples:
+      clusterkit schedule list
+    """
+    from clusterkit.ops.remote import session
+    from clusterkit.runtime._queues.dead_message import readable
+    from clusterkit.runtime._store.timetable import read, relative
+
+    with session.store(load_deployed(cluster, containers=True)) as store:
+        found = read(store)
+    if as_json:
+        print_json(found)
+        return
+    table = new_table(
+        "Periodic tasks", "name", "task", "rule", "time zone", "last run", "outcome", "next run"
+    )
+    for one in found["entries"]:
+        last = relative(one["last_run"]) if one["last_run"] else "never"
+        due = relative(one["next_run"]) if one["next_run"] else "unknown" if one["enabled"] else "disabled"
+        cells = (one["name"], one["task"], one["rule"], one["timezone"], last, one["outcome"], due)
+        table.add_row(*(Text(readable(cell)) for cell in cells))
+    stdout.print(table if found["entries"] else "no periodic tasks")
+    for line in (f"active scheduler: {found['scheduler'] or 'none'}", *found["notes"]):
+        print_line(readable(line))
+
+
+@commands.command()
+def run(
+    entry: Annotated[str, typer.Argument(help="The periodic task's name in the schedule.")],
+    cluster: ClusterName = DEFAULT_CLUSTER,
+    as_json: Json = False,
+) -> None:
+    """Send a periodic task now, without moving its schedule.
+
+    The active scheduler sends the task, even if it is disabled. Fails if no scheduler does so within 45 s.
+
+    \b
+    Examples:
+      clusterkit schedule run echo-every-minute
+    """
+    from clusterkit.ops.remote import session
+    from clusterkit.ops.state.lock import audited
+    from clusterkit.runtime._store import timetable
+
+    loaded = load_deployed(cluster, containers=True)
+    with audited(loaded), session.store(loaded) as store:
+        task_id = timetable.run(store, entry)
+    if as_json:
+        print_json({"name": entry, "id": task_id})
+    else:
+        print_line(f"sent {entry} as task {task_id}")

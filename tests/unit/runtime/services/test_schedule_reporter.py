@@ -1,0 +1,151 @@
+"""Listing and running periodic tasks, with real schedulers and the result store's real permissions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from datetime import datetime
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from celery.schedules import BaseSchedule, crontab, schedstate, schedule
+from harness import WAIT_TIMEOUT
+from redbeat.schedulers import acquire_distributed_beat_lock
+from resultstore import Store, running
+
+from clusterkit.runtime._config.schedule_keys import LOCK, PREFIX, REQUESTS
+from clusterkit.runtime._store import backend, timetable
+from clusterkit.runtime._store.connection import store_client
+from clusterkit.runtime.errors import BadInputError, ClusterkitError, WaitTimeoutError
+from clusterkit.runtime.services import schedule_reporter
+from clusterkit.runtime.services.scheduler import scheduler_of
+
+
+class Never(BaseSchedule):
+    """A schedule class of the app."""
+
+    def is_due(self, _last_run_at: datetime) -> schedstate:
+        return schedstate(is_due=False, next=5)
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
+    with running(tmp_path_factory.mktemp("store"), replicated=False) as one:
+        yield one
+
+
+@pytest.fixture
+def store(server: Store, monkeypatch: pytest.MonkeyPatch) -> Store:
+    monkeypatch.setattr(schedule_reporter, "_MAX_PAUSE", 0)
+    client(server, "operator").flushall()
+    return server
+
+
+def client(store: Store, role: str) -> Any:
+    return store_client(store.file(role), retry_for=0)
+
+
+def start(store: Store, own: str = "") -> Any:
+    """Return a scheduler after its first tick. ``own`` is the app's scheduler class."""
+    app = store.app("scheduler")
+    app.conf.update(timezone="Asia/Tokyo", redbeat_lock_key=LOCK, redbeat_lock_timeout=WAIT_TIMEOUT)
+    backend.attach(app, replace(store.file("scheduler"), app_scheduler=own))
+    app.conf.beat_schedule = {
+        "leap": {"task": "add", "schedule": crontab(30, 2, "*", 29, 2), "args": ("s3cret", "!")},
+        "odd": {"task": "add", "schedule": Never(), "args": ("too few",)},
+    }
+    scheduler = scheduler_of(app)
+    acquire_distributed_beat_lock(sender=SimpleNamespace(scheduler=scheduler))
+    scheduler.tick()
+    return scheduler
+
+
+def request(store: Store, scheduler: Any, name: str) -> str:
+    """Ask for a run as the administrator's Flower does, and tick until there is an answer."""
+    with ThreadPoolExecutor(1) as pool:
+        answer = pool.submit(timetable.run, client(store, "retry"), name, WAIT_TIMEOUT)
+        while not answer.done():
+            scheduler.tick()
+    return answer.result()
+
+
+def entries(store: Store) -> dict[str, Any]:
+    return {one["name"]: one for one in timetable.read(client(store, "flower"))["entries"]}
+
+
+@pytest.mark.parametrize("own", ["", "celery.beat:Scheduler"])
+def test_a_requested_run_is_listed_with_its_outcome_and_moves_nothing(store: Store, own: str) -> None:
+    scheduler, operator = start(store, own), client(store, "operator")
+    before, stored = entries(store)["leap"], operator.hgetall(f"{PREFIX}leap")
+    assert (before["rule"], before["timezone"]) == (
+        "at 02:30 on day 29 of the month in February",
+        "Asia/Tokyo",
+    )
+    assert (before["next_run"][4:], before["last_run"]) == ("-02-29T02:30:00+09:00", "")
+    assert (entries(store)["odd"]["rule"], entries(store)["odd"]["next_run"]) == ("decided by Never", "")
+    task_id = request(store, scheduler, "leap")
+    assert (entries(store)["leap"]["last_id"], entries(store)["leap"]["outcome"]) == (task_id, "PENDING")
+    store.app("worker").backend.mark_as_failure(task_id, ValueError())
+    scheduler.tick()
+    assert (entries(store)["leap"]["outcome"], entries(store)["leap"]["next_run"]) == (
+        "FAILURE",
+        before["next_run"],
+    )
+    assert operator.hgetall(f"{PREFIX}leap") == stored
+    report = timetable.read(operator)
+    assert "s3cret" not in str(report)
+    assert ["own scheduler class" in note for note in report["notes"]] == [True] * bool(own)
+
+    operator.delete(f"celery-task-meta-{task_id}")  # it has expired
+    scheduler.close()
+    assert timetable.read(operator)["scheduler"] == ""
+    start(store, own)
+    assert entries(store)["leap"]["outcome"] == "FAILURE"
+
+
+def test_says_why_an_entry_was_not_sent(store: Store) -> None:
+    scheduler = start(store)
+    with pytest.raises(BadInputError, match=r"no entry 'leep'.*leap"):
+        request(store, scheduler, "leep")
+    with pytest.raises(ClusterkitError, match=r"could not send 'odd'.*missing 1 required"):
+        request(store, scheduler, "odd")
+    assert entries(store)["odd"]["outcome"] == "not sent"
+
+
+def test_a_request_that_no_scheduler_takes_fails_and_never_runs(store: Store) -> None:
+    with pytest.raises(ClusterkitError, match="no scheduler is active, so 'leap' was not sent"):
+        timetable.run(client(store, "retry"), "leap")
+    scheduler = start(store)
+    with pytest.raises(WaitTimeoutError, match="'leap' was not sent"):
+        timetable.run(client(store, "retry"), "leap", 0)
+    scheduler.tick()
+    assert entries(store)["leap"]["last_run"] == ""
+
+
+def test_a_standby_takes_no_request(store: Store) -> None:
+    operator = client(store, "operator")
+    operator.set(LOCK, "another scheduler")
+    operator.sadd(REQUESTS, '["key", "leap"]')
+    start(store, "celery.beat:Scheduler")
+    assert (operator.scard(REQUESTS), entries(store)) == (1, {})
+
+
+@pytest.mark.parametrize(
+    ("rule", "words"),
+    [
+        (schedule(0.5), "every 0.5 seconds"),
+        (schedule(90), "every 90 seconds"),
+        (schedule(7_200), "every 2 hours"),
+        (schedule(86_400), "every day"),
+        (crontab(), "every minute"),
+        (crontab("*/15", "9-17", "mon-fri"), "every 15 minutes during hour 9 to 17 on Monday to Friday"),
+        (crontab("*/25"), "every hour at minute 0, 25, 50"),
+        (crontab(0), "every hour at minute 0"),
+        (crontab(0, "6,18"), "at 06:00, 18:00 every day"),
+        (crontab(5, 4, "sat,sun"), "at 04:05 on Sunday, Saturday"),
+    ],
+)
+def test_describes_a_rule_in_words(rule: BaseSchedule, words: str) -> None:
+    assert schedule_reporter.in_words(rule) == words
