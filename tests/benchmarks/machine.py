@@ -29,8 +29,7 @@ def hardware(root: Path) -> dict[str, str]:
 
 def describe(cluster: Cluster, root: Path) -> dict[str, str]:
     """Return the hardware, the software versions and the load average."""
-    with session.monitor(cluster) as broker:
-        rabbitmq = broker.version()
+    rabbitmq = session.monitor(cluster).version()
     return {
         **hardware(root),
         "broker": f"RabbitMQ {rabbitmq}, one node, on the same cores",

@@ -156,8 +156,8 @@ def test_broker_denies_operations_outside_the_role(lab: LabCluster, role: str) -
 
 def test_broker_has_no_guest_user(lab: LabCluster) -> None:
     # A failed login would prove nothing: RabbitMQ refuses guest from other hosts anyway.
-    with session.administrator(lab.model) as broker:
-        broker.timeout = WAIT_TIMEOUT
-        users = {user["name"] for user in broker.definitions()["users"]}
+    broker = session.administrator(lab.model)
+    broker.timeout = WAIT_TIMEOUT
+    users = {user["name"] for user in broker.definitions()["users"]}
     assert "operator" in users
     assert "guest" not in users

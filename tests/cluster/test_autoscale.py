@@ -98,8 +98,7 @@ class Backlog:
 
     def _counted(self) -> int:
         """Return the queue length from the broker's API, which autoscaling uses. It lags by seconds."""
-        with self._cluster.broker() as broker:
-            return broker.queues()["cpu"].ready
+        return self._cluster.broker().queues()["cpu"].ready
 
     def runs(self, what: str, host: str = "") -> Counter[int]:
         """Count each task's ``what`` records ("start" or "end"), on ``host`` or on all hosts."""

@@ -97,11 +97,11 @@ def nothing_is_lost(cluster: LabCluster, way: str) -> Iterator[None]:
         cluster.healthy()
         output = json.loads(process.communicate()[0])
     assert output["lost"] == []
-    with cluster.broker() as broker:
-        assert broker.version().startswith("4.3.")
-        delayed = [queue for name, queue in broker.queues().items() if name.startswith("celery_delayed_")]
-        assert sum(queue.ready for queue in delayed) == DELAYED
-        assert {len(queue.members) for queue in delayed} == {len(cluster.model.hosts)}
+    broker = cluster.broker()
+    assert broker.version().startswith("4.3.")
+    delayed = [queue for name, queue in broker.queues().items() if name.startswith("celery_delayed_")]
+    assert sum(queue.ready for queue in delayed) == DELAYED
+    assert {len(queue.members) for queue in delayed} == {len(cluster.model.hosts)}
     for host in cluster.model.hosts:
         versions = cluster.on(host, "cat /etc/os-release; python3 --version; valkey-server --version")
         assert all(part in versions for part in ("forky", "Python 3.14", "v=9.")), versions

@@ -17,10 +17,10 @@ BROKERS = 3
 
 def is_fully_replicated(cluster: LabCluster) -> bool:
     """Return whether every broker is running and has a member of every quorum queue."""
-    with cluster.broker() as broker:
-        nodes = [node.running for node in broker.nodes()]
-        queues = [queue for queue in broker.queues().values() if queue.type == "quorum"]
-        return nodes == [True] * BROKERS and all(len(queue.members) == BROKERS for queue in queues)
+    broker = cluster.broker()
+    nodes = [node.running for node in broker.nodes()]
+    queues = [queue for queue in broker.queues().values() if queue.type == "quorum"]
+    return nodes == [True] * BROKERS and all(len(queue.members) == BROKERS for queue in queues)
 
 
 def test_second_run_changes_nothing(forky: LabCluster) -> None:
@@ -29,9 +29,9 @@ def test_second_run_changes_nothing(forky: LabCluster) -> None:
 
 
 def test_queue_policy_sets_consumer_timeout_and_delayed_retry(forky: LabCluster) -> None:
-    with forky.broker() as broker:
-        assert broker.version().startswith("4.3.")
-        (policy,) = (one["definition"] for one in broker.declared()["policies"] if one["name"] == "cpu")
+    broker = forky.broker()
+    assert broker.version().startswith("4.3.")
+    (policy,) = (one["definition"] for one in broker.declared()["policies"] if one["name"] == "cpu")
     assert policy["consumer-timeout"] == topology.consumer_timeout_ms(forky.model, "cpu")
     assert policy["delayed-retry-type"] == "failed"
 

@@ -17,6 +17,6 @@ def test_full_broker_disk_loses_no_task_and_all_replicas_recover(cluster: LabClu
     cluster.healthy()
     cluster.drill("broker-disk-full")
     cluster.healthy()
-    with cluster.broker() as broker:
-        assert {len(queue.members) for queue in broker.queues().values() if queue.type == "quorum"} == {3}
+    broker = cluster.broker()
+    assert {len(queue.members) for queue in broker.queues().values() if queue.type == "quorum"} == {3}
     assert "clusterkit-drill" not in cluster.on("h1", "findmnt")

@@ -60,9 +60,9 @@ def test_a_slow_host_is_not_reported_as_unreachable(cluster: LabCluster) -> None
 def test_the_doctor_reports_a_broker_connection_that_fails_mid_query(cluster: LabCluster) -> None:
     # This queue acts as a worker node that never replies, so the doctor waits after each command.
     mailbox = "unresponsive@test.celery.pidbox"
+    broker = session.administrator(cluster.model)
     with (
         ThreadPoolExecutor(1) as pool,
-        session.administrator(cluster.model) as broker,
         transport.connected(cluster.model) as connection,
     ):
         channel = connection.channel()
@@ -118,8 +118,7 @@ def test_a_queue_member_that_is_down_blocks_other_restarts_until_it_is_repaired(
         return []
 
     try:
-        with cluster.broker() as broker:
-            eventually(broker.members_down, what="the broker reports the member as down", every=1)
+        eventually(cluster.broker().members_down, what="the broker reports the member as down", every=1)
         (fix,) = eventually(diagnosed, what="the doctor reports it")
         assert "`clusterkit broker restart --host h2 --cluster " in fix
         refused = cluster.make("broker-restart", "HOST=h1", "TIMEOUT=1", code=5)

@@ -33,9 +33,9 @@ def test_all_brokers_are_clustered_and_all_worker_nodes_reply(cluster: LabCluste
     status = cluster.healthy()
     nodes = {node["name"] for node in status["nodes"]}
     assert nodes == {name for name, _ in cluster.model.expected_nodes()}
-    with cluster.broker() as broker:
-        assert len(broker.nodes()) == len(BROKERS)
-        assert all(node.running for node in broker.nodes())
+    broker = cluster.broker()
+    assert len(broker.nodes()) == len(BROKERS)
+    assert all(node.running for node in broker.nodes())
 
 
 def test_status_shows_the_result_store_master(cluster: LabCluster) -> None:
@@ -57,10 +57,10 @@ def test_metrics_cover_every_worker_node_and_certificate(cluster: LabCluster) ->
 
 
 def test_every_quorum_queue_has_a_member_on_each_broker(cluster: LabCluster) -> None:
-    with cluster.broker() as broker:
-        for queue in broker.queues().values():
-            if queue.type == "quorum":
-                assert len(queue.members) == len(BROKERS), queue
+    broker = cluster.broker()
+    for queue in broker.queues().values():
+        if queue.type == "quorum":
+            assert len(queue.members) == len(BROKERS), queue
 
 
 def test_no_secret_appears_in_command_lines_or_logs(cluster: LabCluster) -> None:

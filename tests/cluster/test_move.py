@@ -137,8 +137,7 @@ def interrupted_move(old: LocalCluster, *variables: str) -> str:
 
 
 def has_a_producer(cluster: LocalCluster) -> bool:
-    with cluster.broker() as broker:
-        return {"user": "producer"} in broker.items("connections", "user")
+    return {"user": "producer"} in cluster.broker().items("connections", "user")
 
 
 @pytest.fixture(scope="module")

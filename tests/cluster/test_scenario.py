@@ -242,10 +242,8 @@ def test_draining_a_host_under_load_runs_every_task_exactly_once(cluster: LabClu
 
 
 def test_killed_broker_restarts_and_rejoins(cluster: LabCluster, ledger: Ledger) -> None:
-    with cluster.broker() as broker:
-        (leader,) = (
-            one["leader"] for one in broker.items("queues", "name", "leader") if one["name"] == "cpu"
-        )
+    broker = cluster.broker()
+    (leader,) = (one["leader"] for one in broker.items("queues", "name", "leader") if one["name"] == "cpu")
     before = cluster.broker_pids()
     (host,) = (host for host in before if f"@{host}" in leader)
     cluster.on(host, "systemctl kill --signal=KILL clusterkit-rabbitmq")

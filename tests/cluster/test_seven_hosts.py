@@ -92,8 +92,7 @@ def test_a_broker_host_is_replaced_by_a_blank_one(lab: LabCluster) -> None:
     lab.make("cluster-up")
     assert [client.wait(result, timeout=WAIT_TIMEOUT) for result in waiting] == [6765] * 20
     lab.healthy()
-    with lab.broker() as broker:
-        assert {len(queue.members) for queue in broker.queues().values() if queue.type == "quorum"} == {3}
+    assert {len(queue.members) for queue in lab.broker().queues().values() if queue.type == "quorum"} == {3}
 
 
 @pytest.fixture

@@ -19,8 +19,7 @@ def test_up_restores_stopped_services_and_deleted_definitions(cluster: LocalClus
     subprocess.run([supervisorctl, "stop", "scheduler"], check=True, capture_output=True)
     with transport.connected(cluster.model) as connection, connection.channel() as channel:
         channel.exchange_delete(EXCHANGE)
-    with session.administrator(cluster.model) as broker:
-        broker.remove_policy("io")
+    session.administrator(cluster.model).remove_policy("io")
     problems = cluster.status()["problems"]
     for what in ("service scheduler on localhost: stopped", f"exchange {EXCHANGE}", "policy io"):
         assert [problem for problem in problems if what in problem and "clusterkit cluster up" in problem], (

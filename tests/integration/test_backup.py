@@ -45,8 +45,8 @@ def test_restores_a_destroyed_cluster_from_its_backup(cluster: LocalCluster, tmp
         "nightly", "tasks.probes.echo", schedule(timedelta(hours=9)), args=["mine"], app=operator
     )
     entry.save()
-    with session.administrator(cluster.model) as broker:
-        broker.add_definitions({"queues": [QUEUE]})
+    broker = session.administrator(cluster.model)
+    broker.add_definitions({"queues": [QUEUE]})
 
     cluster.make("cluster-backup", f"FILE={file}", f"PASSWORD_FILE={password}")
     assert file.stat().st_mode & 0o777 == 0o600
@@ -71,8 +71,8 @@ def test_restores_a_destroyed_cluster_from_its_backup(cluster: LocalCluster, tmp
     )
     assert restored.args == ["mine"]
     restored.delete()
-    with session.administrator(cluster.model) as broker:
-        assert "audit" in broker.queues()
+    broker = session.administrator(cluster.model)
+    assert "audit" in broker.queues()
 
     (cluster.home / "vault.yml").write_bytes(secrets + b"# another\n")
     output = cluster.make("cluster-restore", f"FILE={file}", f"PASSWORD_FILE={password}", code=2).stderr

@@ -40,8 +40,7 @@ CONSUMER_TIMEOUT = "{ok, T} = application:get_env(rabbit, consumer_timeout)"
 
 def test_a_new_cluster_runs_the_pinned_servers(cluster: LocalCluster) -> None:
     pinned = str(conda.pinned(ROOT / servers.LOCK))
-    with cluster.broker() as broker:
-        assert f"/rabbitmq-server-{broker.version()}-" in pinned
+    assert f"/rabbitmq-server-{cluster.broker().version()}-" in pinned
     store = operator_app(cluster.model).backend.client
     assert f"/valkey-server-{store.info('server')['valkey_version']}-" in pinned
     prefix = conda.prefix_of(conda.pinned(ROOT / servers.LOCK)).resolve()
@@ -221,8 +220,7 @@ def test_refuses_to_remove_a_queue_that_tasks_are_routed_to(cluster: LocalCluste
     cluster.variables.write_text(good)
     assert "tasks.compute.count_primes: queue cpu" in refused.stderr
     assert "the inventory's queues (default, compute, io)" in refused.stderr
-    with cluster.broker() as broker:
-        assert "compute" not in broker.queues()
+    assert "compute" not in cluster.broker().queues()
     assert cluster.pids() == before
 
 

@@ -135,7 +135,8 @@ def test_a_reconnecting_node_obeys_commands_that_were_sent_meanwhile(
     """The pool `solo` has no heartbeat and no watchdog, so its process can be suspended for long."""
     slot = cluster.running_slot("worker-solo")
     process, control_queue = psutil.Process(cluster.pid_of(slot)), celery_name(slot) + PIDBOX
-    with suspended([process]), administrator(cluster.model) as broker:
+    with suspended([process]):
+        broker = administrator(cluster.model)
 
         def connections() -> list[str]:
             return [

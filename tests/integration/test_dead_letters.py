@@ -140,8 +140,7 @@ def test_lists_rejected_messages_with_the_workers_reason(cluster: LocalCluster) 
     assert "tasks.nobody.knows" in shown.stdout
 
     def counted() -> int:
-        with cluster.broker() as broker:
-            return broker.queues()[DEAD_LETTERS].ready
+        return cluster.broker().queues()[DEAD_LETTERS].ready
 
     eventually(lambda: counted() == 6, what="the broker has counted them")
     assert "6 dead letters" in cluster.make("cluster-status").stdout
@@ -262,25 +261,22 @@ def test_dumps_a_queue_to_a_file_and_loads_it_again(
 def test_reports_a_full_dead_letter_queue_and_loses_no_message(
     cluster: LocalCluster,
 ) -> None:
-    with session.administrator(cluster.model) as broker:
-        (policy,) = (one for one in broker.declared()["policies"] if one["name"] == DEAD_LETTERS)
-        small = {**policy, "definition": {**policy["definition"], "max-length": 1}}
-        broker.add_definitions({"policies": [small]})
-        try:
-            for _ in range(8):
-                put(cluster, "default", b"{")
-                eventually(lambda: not cluster.waiting("default"), what="it is rejected")
+    broker = session.administrator(cluster.model)
+    (policy,) = (one for one in broker.declared()["policies"] if one["name"] == DEAD_LETTERS)
+    small = {**policy, "definition": {**policy["definition"], "max-length": 1}}
+    broker.add_definitions({"policies": [small]})
+    try:
+        for _ in range(8):
+            put(cluster, "default", b"{")
+            eventually(lambda: not cluster.waiting("default"), what="it is rejected")
 
-            def is_reported() -> bool:
-                output = str(cluster.status()["problems"])
-                return (
-                    f"{DEAD_LETTERS} is full" in output
-                    and "dead letters cannot leave queue default" in output
-                )
+        def is_reported() -> bool:
+            output = str(cluster.status()["problems"])
+            return f"{DEAD_LETTERS} is full" in output and "dead letters cannot leave queue default" in output
 
-            eventually(is_reported, what="the status reports it", cluster=cluster)
-        finally:
-            broker.add_definitions({"policies": [policy]})
+        eventually(is_reported, what="the status reports it", cluster=cluster)
+    finally:
+        broker.add_definitions({"policies": [policy]})
     eventually(lambda: cluster.waiting(DEAD_LETTERS) == 8, what="all have arrived", cluster=cluster)
 
 

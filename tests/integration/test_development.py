@@ -16,12 +16,12 @@ VHOST = "development"
 def test_a_worker_runs_on_a_plain_rabbitmq(cluster: LocalCluster, tmp_path: Path) -> None:
     url = urlsplit(session.operator_app(cluster.model).conf.broker_url)
     permissions = {"user": url.username, "vhost": VHOST, "configure": ".*", "write": ".*", "read": ".*"}
-    with session.administrator(cluster.model) as broker:
-        broker.add_definitions({"vhosts": [{"name": VHOST}], "permissions": [permissions]})
-        try:
-            outcome = devapp.run(
-                url._replace(path=f"/{VHOST}").geturl(), tmp_path, str(cluster.release_bin / "python")
-            )
-        finally:
-            broker._request("DELETE", f"vhosts/{VHOST}")
+    broker = session.administrator(cluster.model)
+    broker.add_definitions({"vhosts": [{"name": VHOST}], "permissions": [permissions]})
+    try:
+        outcome = devapp.run(
+            url._replace(path=f"/{VHOST}").geturl(), tmp_path, str(cluster.release_bin / "python")
+        )
+    finally:
+        broker._request("DELETE", f"vhosts/{VHOST}")
     assert outcome == devapp.EXPECTED

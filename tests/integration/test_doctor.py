@@ -51,29 +51,27 @@ def misconfigured(cluster: LocalCluster, writable: Path) -> Iterator[LocalCluste
     store = app.backend.client
     no_directory = writable / "a-file"
     no_directory.touch()
-    with session.administrator(cluster.model) as broker:
-        try:
-            broker.add_definitions({"policies": [POLICY], "users": [USER]})
-            schedule.write(store, [ScheduleEntry("old", {"definition": json.dumps(ENTRY)}, None)])
-            store.config_set("maxmemory-policy", "volatile-lru")
-            limit(app, 90_000)
-            cluster.settings(worker_nodes=CHANGED, writable=[str(no_directory)])
-            # The HTTP API shows a queue's policy with its statistics, which update every 5 s.
-            eventually(
-                lambda: (
-                    "ours" in {queue.get("policy") for queue in broker.items("queues/%2F", "name", "policy")}
-                ),
-                what="the policy counts",
-                every=0.5,
-            )
-            yield cluster
-        finally:
-            cluster.variables.write_text(inventory)
-            limit(app, None)
-            store.config_set("maxmemory-policy", "noeviction")
-            store.delete(f"{PREFIX}old")
-            broker.remove_policy("ours")
-            broker.remove_user("visitor")
+    broker = session.administrator(cluster.model)
+    try:
+        broker.add_definitions({"policies": [POLICY], "users": [USER]})
+        schedule.write(store, [ScheduleEntry("old", {"definition": json.dumps(ENTRY)}, None)])
+        store.config_set("maxmemory-policy", "volatile-lru")
+        limit(app, 90_000)
+        cluster.settings(worker_nodes=CHANGED, writable=[str(no_directory)])
+        # The HTTP API shows a queue's policy with its statistics, which update every 5 s.
+        eventually(
+            lambda: "ours" in {queue.get("policy") for queue in broker.items("queues/%2F", "name", "policy")},
+            what="the policy counts",
+            every=0.5,
+        )
+        yield cluster
+    finally:
+        cluster.variables.write_text(inventory)
+        limit(app, None)
+        store.config_set("maxmemory-policy", "noeviction")
+        store.delete(f"{PREFIX}old")
+        broker.remove_policy("ours")
+        broker.remove_user("visitor")
 
 
 def limit(app: Celery, seconds: int | None) -> None:

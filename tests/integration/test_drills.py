@@ -131,8 +131,7 @@ def test_unconfirmed_tasks_of_a_killed_producer_count_as_unknown(cluster: LocalC
 @pytest.mark.long
 def test_an_interrupted_drill_undoes_its_fault(cluster: LocalCluster, tmp_path: Path) -> None:
     def alarmed() -> bool:
-        with cluster.broker() as broker:
-            return any(node.memory_alarm for node in broker.nodes())
+        return any(node.memory_alarm for node in cluster.broker().nodes())
 
     with (tmp_path / "output").open("w") as output:
         command = [str(BIN / "clusterkit"), "drill", "memory-alarm", "--tasks", "100", "--rate", "20"]

@@ -279,8 +279,8 @@ def test_the_status_and_a_metric_show_that_failures_are_being_dropped(
     cluster: LocalCluster, gate: str, limit: dict[str, int]
 ) -> None:
     model = cluster.model
-    with cluster.broker() as broker:
-        (policy,) = (one for one in broker.declared()["policies"] if one["name"] == FAILED)
+    broker = cluster.broker()
+    (policy,) = (one for one in broker.declared()["policies"] if one["name"] == FAILED)
     failure = Failure("LookupError", gate, "", "default@localhost", "default", "")
 
     def is_reported() -> bool:
@@ -292,7 +292,8 @@ def test_the_status_and_a_metric_show_that_failures_are_being_dropped(
             f"queue {FAILED} is full with 3 failed tasks" in one for one in cluster.status()["problems"]
         )
 
-    with session.administrator(model) as broker, transport.connected(model) as connection:
+    broker = session.administrator(model)
+    with transport.connected(model) as connection:
         connection.default_channel.queue_purge(FAILED)
         broker.add_definitions({"policies": [policy | {"definition": policy["definition"] | limit}]})
         try:
@@ -339,8 +340,8 @@ def test_running_tasks_finish_when_their_queue_is_deleted(
     finally:
         open_gate(store, gate)
         declared = topology.declared(model)
-        with session.administrator(model) as broker:
-            broker.add_definitions({kind: declared[kind] for kind in ("queues", "bindings")})
+        broker = session.administrator(model)
+        broker.add_definitions({kind: declared[kind] for kind in ("queues", "bindings")})
     assert [sent[queue].get(timeout=WAIT_TIMEOUT) for queue in ("default", "gevent")] == ["finished"] * 2
     assert [one.id for one in wait_for(cluster, gate, 1)] == [sent["batches"].id]
     assert {runs(store, one) for one in sent.values()} == {1}
@@ -406,8 +407,8 @@ def test_a_failure_is_acknowledged_and_logged_before_the_queue_is_declared(
         assert "clusterkit cluster up" in cluster.make("failed-list", code=2).stderr
     finally:
         declared = topology.declared(cluster.model)
-        with session.administrator(cluster.model) as broker:
-            broker.add_definitions({kind: declared[kind] for kind in ("exchanges", "queues", "bindings")})
+        broker = session.administrator(cluster.model)
+        broker.add_definitions({kind: declared[kind] for kind in ("exchanges", "queues", "bindings")})
     app.send_task(TASK, [gate, []], queue="solo")
     wait_for(cluster, gate, 1)
 

@@ -188,15 +188,15 @@ def test_imports_from_a_rabbitmq_that_requires_a_client_certificate(
 @contextlib.contextmanager
 def virtual_host(cluster: LocalCluster) -> Iterator[str]:
     """Yield the URL of an empty virtual host with classic queues, on the cluster's own RabbitMQ."""
-    with session.administrator(cluster.model) as api:
-        try:
-            api._request("PUT", "vhosts/old", {"default_queue_type": "classic"})
-            api._request("PUT", "users/old", {"password": PASSWORD, "tags": "management"})
-            api._request("PUT", "permissions/old/old", dict.fromkeys(("configure", "write", "read"), ".*"))
-            yield f"amqp://old:{PASSWORD}@127.0.0.1:{cluster.model.ports.amqp}/old"
-        finally:
-            api._request("DELETE", "vhosts/old")
-            api.remove_user("old")
+    api = session.administrator(cluster.model)
+    try:
+        api._request("PUT", "vhosts/old", {"default_queue_type": "classic"})
+        api._request("PUT", "users/old", {"password": PASSWORD, "tags": "management"})
+        api._request("PUT", "permissions/old/old", dict.fromkeys(("configure", "write", "read"), ".*"))
+        yield f"amqp://old:{PASSWORD}@127.0.0.1:{cluster.model.ports.amqp}/old"
+    finally:
+        api._request("DELETE", "vhosts/old")
+        api.remove_user("old")
 
 
 @dataclass

@@ -303,21 +303,21 @@ def test_a_worker_that_reconnects_while_the_store_is_down_still_consumes(
     workers.start()
     (name,) = workers.nodes
     workers.store.stop()
-    with administrator(cluster.model) as broker:
+    broker = administrator(cluster.model)
 
-        def connections() -> set[str]:
-            found = broker.items("consumers", "queue", "channel_details")
-            details = [one["channel_details"] for one in found if one["queue"]["name"] == name + PIDBOX]
-            return {one["connection_name"] for one in details if one}
+    def connections() -> set[str]:
+        found = broker.items("consumers", "queue", "channel_details")
+        details = [one["channel_details"] for one in found if one["queue"]["name"] == name + PIDBOX]
+        return {one["connection_name"] for one in details if one}
 
-        def has_reconnected() -> bool:
-            if workers.log(name).count("Connected to amqp") > 1:
-                return True
-            for connection in connections():  # the list lags, and may name an earlier worker's connection
-                with contextlib.suppress(ClusterkitError):
-                    broker._request("DELETE", f"connections/{quote(connection)}")
-            return False
+    def has_reconnected() -> bool:
+        if workers.log(name).count("Connected to amqp") > 1:
+            return True
+        for connection in connections():  # the list lags, and may name an earlier worker's connection
+            with contextlib.suppress(ClusterkitError):
+                broker._request("DELETE", f"connections/{quote(connection)}")
+        return False
 
-        eventually(has_reconnected, what="the worker has reconnected", every=1)
+    eventually(has_reconnected, what="the worker has reconnected", every=1)
     sent = app.send_task("echo", [1], queue=QUEUE, ignore_result=True)
     eventually(lambda: f"[{sent.id}] received" in workers.log(name), what="the worker consumes")

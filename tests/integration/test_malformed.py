@@ -40,8 +40,7 @@ def main_pids(cluster: LocalCluster) -> dict[str, int]:
 
 def held(cluster: LocalCluster) -> dict[str, int]:
     """Return the number of ready and unacknowledged messages in each node's queue."""
-    with cluster.broker() as broker:
-        queues = broker.queues()
+    queues = cluster.broker().queues()
     return {name: queues[name].ready + queues[name].unacknowledged for name in POOLS}
 
 

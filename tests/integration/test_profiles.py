@@ -80,9 +80,8 @@ class Run:
         return self.finished().total() - MANY
 
     def _left(self) -> int:
-        with self.cluster.broker() as broker:
-            queue = broker.queues()["batches"]
-            return queue.ready + queue.unacknowledged
+        queue = self.cluster.broker().queues()["batches"]
+        return queue.ready + queue.unacknowledged
 
 
 @pytest.fixture
@@ -151,8 +150,7 @@ def test_prefetched_tasks_do_not_wait_behind_unexpectedly_long_tasks(
         return app.send_task(DRILL, [run, number, milliseconds], queue="default")
 
     def is_left(running: int, waiting: int) -> bool:
-        with cluster.broker() as broker:
-            queue = broker.queues()["default"]
+        queue = cluster.broker().queues()["default"]
         return (queue.unacknowledged, queue.ready) == (running, waiting)
 
     values(submit_many(DRILL, ((run, number, 1) for number in range(MANY)), app=app, queue="default"))

@@ -85,8 +85,7 @@ def wait_until_settled(cluster: LocalCluster) -> None:
     """Wait until no queue has ready or unacknowledged messages."""
 
     def held() -> int:
-        with cluster.broker() as broker:
-            queues = broker.queues()
+        queues = cluster.broker().queues()
         return sum(queues[name].ready + queues[name].unacknowledged for name in POOLS)
 
     eventually(lambda: not held(), what="every message is settled", cluster=cluster, every=2)

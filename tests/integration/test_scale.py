@@ -272,8 +272,7 @@ def test_task_exceeding_the_consumer_timeout_is_dead_lettered(
     cluster: LocalCluster, load: Load, tmp_path: Path
 ) -> None:
     """`consumer_timeout` is derived from `time_limit`, so the test has to lower it by hand."""
-    with cluster.broker() as broker:
-        (policy,) = (one for one in broker.declared()["policies"] if one["name"] == "gevent")
+    (policy,) = (one for one in cluster.broker().declared()["policies"] if one["name"] == "gevent")
 
     def set_consumer_timeout(milliseconds: int, tick: int) -> None:
         own = policy["definition"].get("consumer-timeout")

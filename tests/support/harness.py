@@ -147,8 +147,8 @@ class LocalCluster:
         """
         model = drain_marks.without(self.model)
         try:
-            with self.broker() as broker:
-                brokers, queues = broker.nodes(), broker.queues()
+            broker = self.broker()
+            brokers, queues = broker.nodes(), broker.queues()
         except ClusterUnreachableError:
             return False
         healthy = [node.running and not node.memory_alarm and not node.disk_alarm for node in brokers]
@@ -164,8 +164,7 @@ class LocalCluster:
 
     def has_memory_alarm(self) -> bool:
         """Return whether a broker blocks publishers because of a memory alarm."""
-        with self.broker() as broker:
-            return any(node.memory_alarm for node in broker.nodes())
+        return any(node.memory_alarm for node in self.broker().nodes())
 
     def healthy(self) -> dict[str, Any]:
         """Wait until the cluster is healthy, and return its status."""

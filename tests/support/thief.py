@@ -220,8 +220,8 @@ def losing_nothing(lab: LabCluster, folder: Path, title: str, seconds: int) -> I
     control = client.connect(path=lab.model.state_dir / "operator.json", timeout=60).control
     nodes = len(lab.model.expected_nodes())
     assert len(control.cancel_consumer(PARKED, reply=True, limit=nodes, timeout=60)) == nodes
-    with lab.broker() as broker:  # a node replies before it has cancelled its consumer
-        eventually(lambda: not broker.queues()[PARKED].consumers, what="no node consumes it", every=1)
+    broker = lab.broker()  # a node replies before it has cancelled its consumer
+    eventually(lambda: not broker.queues()[PARKED].consumers, what="no node consumes it", every=1)
     for _ in range(BACKLOG):
         send(backlog, queue=PARKED)
     for countdown in range(5, seconds, 3):

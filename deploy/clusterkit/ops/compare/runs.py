@@ -148,8 +148,7 @@ def _celery(cluster: Cluster, wanted: Wanted, console: Console) -> Iterator[dict
         if was_running and wanted.function:
             # The workers may have imported an older version of the function.
             restart.restart(cluster, [f"worker-{node.name}" for node in cluster.worker_nodes], console)
-        with session.monitor(cluster) as broker:
-            yield {"RabbitMQ": broker.version()}
+        yield {"RabbitMQ": session.monitor(cluster).version()}
     finally:
         (cluster.home / comparison_app.ALLOWED_FILE).unlink(missing_ok=True)
         if not wanted.keep:

@@ -389,8 +389,7 @@ def _wait_for_members(cluster: Cluster) -> None:
     wanted = len(cluster.group("brokers"))
 
     def lacking() -> list[str]:
-        with session.monitor(cluster) as broker:
-            queues = broker.queues().values()
+        queues = session.monitor(cluster).queues().values()
         return [queue.name for queue in queues if queue.type == "quorum" and len(queue.members) < wanted]
 
     if wanted > 1 and not images.until(lambda: not lacking(), _MEMBERS_DEADLINE, pause=1):

@@ -210,8 +210,7 @@ def _left(drill: str, confirmed: set[int], executions: list[Execution], dead: se
 
 
 def _waiting(cluster: Cluster) -> int:
-    with session.monitor(cluster) as broker:
-        queues = broker.queues()
+    queues = session.monitor(cluster).queues()
     names = {*loaded_queues(cluster), NOTIFICATIONS} & queues.keys()
     return sum(queues[name].ready + queues[name].unacknowledged for name in names)
 

@@ -225,7 +225,8 @@ def broker_disk_full(context: FaultContext) -> Iterator[None]:
     give_up_at = time.monotonic() + _BROKER_BACK
     while True:
         # The node may have crashed and be starting, and the alarm takes some seconds to clear.
-        with contextlib.suppress(ClusterUnreachableError), session.monitor(context.cluster) as broker:
+        with contextlib.suppress(ClusterUnreachableError):
+            broker = session.monitor(context.cluster)
             if all(one.running and not one.disk_alarm for one in broker.nodes()):
                 time.sleep(STATS_DELAY)  # statistics from after the fault
                 down = set[str]().union(*facts.members_down(broker).values())

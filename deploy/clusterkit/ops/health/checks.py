@@ -95,7 +95,8 @@ def remarks(cluster: Cluster, manifest: dict[str, Any]) -> list[str]:
     found = review.remarks(cluster, manifest)
     if manifest.get("urgent"):
         # A warning must not fail the deployment; the steps that need the broker report an outage.
-        with contextlib.suppress(ClusterUnreachableError), session.monitor(cluster) as broker:
+        with contextlib.suppress(ClusterUnreachableError):
+            broker = session.monitor(cluster)
             found += routes.ignored_priorities(manifest["urgent"], broker.version())
     return found
 

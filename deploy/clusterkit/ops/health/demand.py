@@ -119,8 +119,7 @@ def watch(cluster: Cluster) -> list[Demand]:
 
 
 def _sample(cluster: Cluster) -> Sample:
-    with session.monitor(cluster) as broker:
-        waiting = {name: queue.ready for name, queue in broker.queues().items()}
+    waiting = {name: queue.ready for name, queue in session.monitor(cluster).queues().items()}
     found = reports(cluster)
     try:
         paused = pauses.read(session.operator_app(cluster).backend.client, cluster.queues)

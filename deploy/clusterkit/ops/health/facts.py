@@ -207,7 +207,7 @@ def _attempt(cluster: Cluster, query_hosts: Callable[[], Hosts], seconds: float,
         broker = session.monitor(cluster)
         broker.timeout = max(broker.timeout, seconds)
         store = store_client(file, retry_for=0, timeout=STORE_TIMEOUT * seconds / _FIRST_ATTEMPT)
-    with broker, contextlib.closing(store):
+    with contextlib.closing(store):
         found = collect(cluster, app, broker, store, query_hosts, doctor=doctor, seconds=seconds)
     return replace(found, tasks=file.tasks)
 

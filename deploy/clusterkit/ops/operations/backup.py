@@ -145,8 +145,7 @@ def create(cluster: Cluster, path: Path, vault: Vault, console: Console) -> Back
     phases = ["Definitions", "Schedule", "Files", "Encrypt"]
     with locked_progress(cluster, "backup", phases, console) as progress:
         progress.start("Definitions")
-        with session.administrator(cluster) as broker:
-            found = broker.definitions()
+        found = session.administrator(cluster).definitions()
         progress.start("Schedule")
         with _result_store(cluster) as store:
             entries = tuple(schedule.read(store))
@@ -326,8 +325,7 @@ def finish_restore(backup: Backup, cluster: Cluster, *, force: bool, console: Co
         managed = topology.definitions(cluster, secrets.of(cluster))
         restorable, skipped = definitions.additions(backup.definitions, managed)
         if restorable:
-            with session.administrator(cluster) as broker:
-                broker.add_definitions(restorable)
+            session.administrator(cluster).add_definitions(restorable)
         progress.start("Schedule")
         with _result_store(cluster) as store:
             kept = schedule.write(store, list(backup.schedule), replace=force)

@@ -266,11 +266,11 @@ def _broker_state(cluster: Cluster) -> list[str]:
     Raises:
         ClusterUnreachableError: the broker is not responding.
     """
-    with session.administrator(cluster) as broker:
-        version = broker.version()  # a new version has feature flags that a full run must enable
-        definitions = broker.definitions()
-        nodes = broker.items("nodes", "name", "being_drained")
-        queues = broker.items("queues", "name", "type", "arguments", "leader", "members", "online")
+    broker = session.administrator(cluster)
+    version = broker.version()  # a new version has feature flags that a full run must enable
+    definitions = broker.definitions()
+    nodes = broker.items("nodes", "name", "being_drained")
+    queues = broker.items("queues", "name", "type", "arguments", "leader", "members", "online")
     declared = topology.declared(cluster)
     wanted = {one["name"] for kind in ("queues", "exchanges") for one in declared[kind]}
     bindings = [one for one in definitions["bindings"] if {one["source"], one["destination"]} <= wanted]

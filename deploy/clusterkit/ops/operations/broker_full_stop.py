@@ -206,8 +206,7 @@ class _Run:
             count, _, queue = line.partition(" ")
             if count.isdecimal():
                 messages[queue] = int(count)
-        with session.administrator(self._cluster) as broker:
-            return Holdings(definitions.titles(broker.definitions()), messages)
+        return Holdings(definitions.titles(session.administrator(self._cluster).definitions()), messages)
 
 
 def show(cluster: Cluster, result: UpgradeResult, console: Console) -> None:

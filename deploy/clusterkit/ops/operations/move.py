@@ -89,14 +89,14 @@ def check(old: Cluster, new: Cluster, *, schedule_only: bool = False, force: boo
     reasons = [
         f"{node} is not responding; run {new.command('cluster status')}" for node in unresponsive_nodes(new)
     ]
-    with session.administrator(old) as broker:
-        reasons += _missing_queues(old, new, broker)
-        if not schedule_only:
-            reasons += _no_room_for_failed_tasks(old, new, broker)
-        if not force:
-            reasons += _missing_tasks(old, new)
-        if not (force or schedule_only):
-            reasons += _connected_producers(old, new, broker)
+    broker = session.administrator(old)
+    reasons += _missing_queues(old, new, broker)
+    if not schedule_only:
+        reasons += _no_room_for_failed_tasks(old, new, broker)
+    if not force:
+        reasons += _missing_tasks(old, new)
+    if not (force or schedule_only):
+        reasons += _connected_producers(old, new, broker)
     reasons += _store_problems(old, new)
     if not schedule_only:
         reasons += _missing_pauses(old, new)
@@ -141,8 +141,7 @@ def _no_room_for_failed_tasks(old: Cluster, new: Cluster, broker: Broker) -> Ite
     source = broker.queues().get(FAILED)
     if not (source and source.messages):
         return
-    with session.monitor(new) as new_broker:
-        target = new_broker.queues().get(FAILED)
+    target = session.monitor(new).queues().get(FAILED)
     if target is None:
         yield f"it lacks the queue {FAILED} for the failed tasks; run {new.command('cluster up')}"
     elif (total := source.messages + target.messages) > new.failed_max_length:
@@ -320,11 +319,11 @@ def _move_schedule(old: Cluster, new: Cluster, progress: Progress) -> tuple[str,
 
 def _disconnect(cluster: Cluster, names: dict[str, str], progress: Progress) -> None:
     """Delete RabbitMQ users until the next deployment. ``names`` maps each user to its owner's name."""
-    with session.administrator(cluster) as broker:
-        users = {user["name"] for user in broker.items("users", "name")}
-        for user in filter(users.__contains__, names):
-            broker.remove_user(user)
-            progress.done(f"disconnected {names[user]}", changed=True)
+    broker = session.administrator(cluster)
+    users = {user["name"] for user in broker.items("users", "name")}
+    for user in filter(users.__contains__, names):
+        broker.remove_user(user)
+        progress.done(f"disconnected {names[user]}", changed=True)
 
 
 def _move_results(old: Cluster, new: Cluster, progress: Progress) -> int:

@@ -268,8 +268,7 @@ def _running_version(cluster: Cluster) -> str:
     if not (cluster.state_dir / "operator.json").exists():
         return ""
     try:
-        with session.monitor(cluster) as broker:
-            return broker.version()
+        return session.monitor(cluster).version()
     except ClusterUnreachableError:
         return ""
 
@@ -277,8 +276,7 @@ def _running_version(cluster: Cluster) -> str:
 def _refuse_alarms(cluster: Cluster) -> None:
     """Raise if a broker alarm blocks publishers, because new worker nodes could not be health-checked."""
     try:
-        with session.monitor(cluster) as broker:
-            alarms = broker.alarms()
+        alarms = session.monitor(cluster).alarms()
     except ClusterUnreachableError:  # a stopped broker has no alarms, and the deployment will start it
         return
     if alarms:

@@ -566,8 +566,8 @@ def _health_check(cluster: Cluster, progress: Progress) -> None:
     Raises:
         ClusterUnhealthyError: a worker node did not respond.
     """
-    with session.monitor(cluster) as broker:
-        busy = {queue.name for queue in broker.queues().values() if queue.ready or queue.unacknowledged}
+    broker = session.monitor(cluster)
+    busy = {queue.name for queue in broker.queues().values() if queue.ready or queue.unacknowledged}
     status, logs, back = (cluster.command(f"cluster {one}") for one in ("status", "logs", "rollback"))
     advice = f"all hosts run the new release; check {status} and {logs}, or run {back}"
     checks.verify(cluster, progress, lambda _: advice, but=busy)
@@ -617,8 +617,7 @@ def _check_consumer_timeout(deployed: Cluster, wanted: Cluster) -> None:
 
 
 def _check_queues(cluster: Cluster) -> None:
-    with session.administrator(cluster) as broker:
-        bindings = broker.items("bindings/%2F", "source", "destination")
+    bindings = session.administrator(cluster).items("bindings/%2F", "source", "destination")
     bound = {binding["destination"] for binding in bindings if binding["source"] == topology.EXCHANGE}
     if missing := sorted(cluster.queues.keys() - bound):
         raise ReleaseError(
@@ -642,8 +641,7 @@ def check_tasks(cluster: Cluster, old: Tasks, new: Tasks, *, strict: bool = True
         return
     counts: dict[str, int | str]
     try:
-        with session.monitor(cluster) as broker:
-            queues = broker.queues()
+        queues = session.monitor(cluster).queues()
         counts = {name: waiting(queues, queue) for name, queue in missing.items()}
     except ClusterUnreachableError:  # `up` also runs on a stopped cluster
         counts = dict.fromkeys(missing, "an unknown number of")

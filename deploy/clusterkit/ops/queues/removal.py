@@ -43,7 +43,8 @@ def remove(cluster: Cluster, queue: str, to: str, report: Callable[[str], None])
     """
     _check_names(cluster, queue, to)
     _check_not_paused(cluster, queue, to)
-    with session.administrator(cluster) as broker, connected(cluster) as connection:
+    broker = session.administrator(cluster)
+    with connected(cluster) as connection:
         exists, bindings = queue in broker.queues(), broker.declared()["bindings"]
         if not exists and queue not in queue_problems.unbound_delay_targets(bindings):
             raise BadInputError(

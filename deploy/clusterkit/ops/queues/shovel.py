@@ -99,29 +99,29 @@ class Shovel:
             BadInputError: a delayed task is for a queue that the new cluster does not have.
             ClusterkitError: see `empty`.
         """
-        with session.administrator(self._old) as broker:
-            self._routes = _routes(broker.declared()["bindings"])
+        broker = session.administrator(self._old)
+        self._routes = _routes(broker.declared()["bindings"])
+        queues = broker.queues()
+        wanted = (*_LEVELS, *self._new.queues, DEAD_LETTERS, NOTIFICATIONS, FAILED)
+        names = [name for name in wanted if name in queues]
+        self._empty(names)
+        moved_at = time.monotonic()
+        # A message in transit between two queues shows up only in the broker's counts.
+        while True:
+            self._report("waiting for the broker to update its message counts")
+            time.sleep(STATS_DELAY)
             queues = broker.queues()
-            wanted = (*_LEVELS, *self._new.queues, DEAD_LETTERS, NOTIFICATIONS, FAILED)
-            names = [name for name in wanted if name in queues]
-            self._empty(names)
-            moved_at = time.monotonic()
-            # A message in transit between two queues shows up only in the broker's counts.
-            while True:
-                self._report("waiting for the broker to update its message counts")
-                time.sleep(STATS_DELAY)
-                queues = broker.queues()
-                left = [name for name in names if queues[name].messages or not queues[name].counted]
-                if self._empty(names):
-                    moved_at = time.monotonic()
-                elif not left:
-                    return
-                elif time.monotonic() - moved_at > STATS_TIMEOUT:
-                    raise WaitTimeoutError(
-                        f"cannot read the remaining messages in {', '.join(left)} on the old cluster;"
-                        " another consumer may be holding them unacknowledged. Stop all consumers"
-                        " of those queues"
-                    )
+            left = [name for name in names if queues[name].messages or not queues[name].counted]
+            if self._empty(names):
+                moved_at = time.monotonic()
+            elif not left:
+                return
+            elif time.monotonic() - moved_at > STATS_TIMEOUT:
+                raise WaitTimeoutError(
+                    f"cannot read the remaining messages in {', '.join(left)} on the old cluster;"
+                    " another consumer may be holding them unacknowledged. Stop all consumers"
+                    " of those queues"
+                )
 
     def _empty(self, queues: list[str]) -> int:
         with connected(self._old) as connection, connection.channel() as channel:

@@ -134,12 +134,6 @@ class Broker:
         #: Seconds to wait for each request that changes nothing.
         self.timeout = _TIMEOUT
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        pass
-
     @contextlib.contextmanager
     def within(self, seconds: float) -> Iterator[None]:
         """Limit all requests made inside the block to ``seconds`` in total."""

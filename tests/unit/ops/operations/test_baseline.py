@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import subprocess
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -161,7 +160,7 @@ def test_a_broker_alarm_is_refused_even_if_only_a_new_host_is_checked(
     blank = asdict(HostFacts(**FACTS)) | {"running": False}
     monkeypatch.setattr(playbook, "run", lambda *_: Outcome({Task.FIND_PROBLEMS: {"h8": blank}}))
     broker = SimpleNamespace(alarms=lambda: ("h1: disk alarm",))
-    monkeypatch.setattr(session, "monitor", lambda _: contextlib.nullcontext(broker))
+    monkeypatch.setattr(session, "monitor", lambda _: broker)
     with pytest.raises(PreflightError, match="alarm is blocking publishers"):
         prepare.check_hosts(cluster, Progress("", [], QUIET), only=["h8"])
 
@@ -263,7 +262,7 @@ def test_new_broker_version_counts_as_a_change(private: Cluster, monkeypatch: py
             definitions=lambda: dict.fromkeys((*baseline._SECTIONS, "bindings"), ()),
             items=lambda *_: (),
         )
-        monkeypatch.setattr(session, "administrator", lambda _: contextlib.nullcontext(broker))
+        monkeypatch.setattr(session, "administrator", lambda _: broker)
         return baseline._broker_state(private)
 
     assert baseline.difference(of("4.0.5"), of("4.1.0")) == "version"

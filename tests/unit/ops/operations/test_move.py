@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 from collections.abc import Iterator
 from datetime import UTC, datetime
@@ -144,7 +143,7 @@ def test_new_cluster_needs_room_for_the_failed_tasks(
         queues = {} if count is None else {FAILED: Queue(FAILED, "quorum", count, 0, 0)}
         return SimpleNamespace(queues=lambda: queues)
 
-    monkeypatch.setattr(session, "monitor", lambda _: contextlib.nullcontext(broker(target)))
+    monkeypatch.setattr(session, "monitor", lambda _: broker(target))
     cluster = inventory.load()
     found = "".join(move._no_room_for_failed_tasks(cluster, cluster, broker(source)))
     assert problem in found if problem else not found

@@ -378,7 +378,7 @@ def test_health_check_skips_busy_queues_and_reports_unresponsive_nodes(
     expected: dict[str, str] = {}
     app = SimpleNamespace(backend=SimpleNamespace(client=SimpleNamespace(set=expected.__setitem__)))
     monkeypatch.setattr(session, "operator_app", lambda _: app)
-    monkeypatch.setattr(session, "monitor", lambda _: contextlib.nullcontext(Broker()))
+    monkeypatch.setattr(session, "monitor", lambda _: Broker())
     with pytest.raises(ClusterUnhealthyError, match="cpu@h1 did not answer on queue cpu"):
         rollout._health_check(CLUSTER, Progress("", [], Console(quiet=True)))
     assert skipped == {"io"}

@@ -48,8 +48,7 @@ def broker(monkeypatch: pytest.MonkeyPatch) -> Iterator[management.Broker]:
     monkeypatch.setattr(management, "_TIMEOUT", 0.1)
     with HTTPServer(("127.0.0.1", 0), Slow) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
-        with management.Broker([f"http://127.0.0.1:{server.server_port}"], "guest", "guest") as broker:
-            yield broker
+        yield management.Broker([f"http://127.0.0.1:{server.server_port}"], "guest", "guest")
         server.shutdown()
 
 
@@ -73,11 +72,11 @@ def test_prefers_the_view_of_the_majority_partition(monkeypatch: pytest.MonkeyPa
         return [{"name": name, "running": name in views[api.url]} for name in "abc"]
 
     monkeypatch.setattr(HttpApi, "request", request)
-    with management.Broker([*views], "monitor", "") as broker:
-        assert [node.name for node in broker.nodes() if not node.running] == ["a"]
-        assert broker._nodes[0].url == "http://well"
-        views["http://well"] = {"b"}  # now each is alone
-        assert len(broker.nodes()) == 3
+    broker = management.Broker([*views], "monitor", "")
+    assert [node.name for node in broker.nodes() if not node.running] == ["a"]
+    assert broker._nodes[0].url == "http://well"
+    views["http://well"] = {"b"}  # now each is alone
+    assert len(broker.nodes()) == 3
 
 
 def test_hung_node_does_not_delay_the_node_list() -> None:
@@ -91,7 +90,8 @@ def test_hung_node_does_not_delay_the_node_list() -> None:
         for server in (hangs, well):
             threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         urls = [f"http://127.0.0.1:{server.server_port}" for server in (hangs, well)]
-        with management.Broker(urls, "monitor", "") as broker, broker.within(60):
+        broker = management.Broker(urls, "monitor", "")
+        with broker.within(60):
             assert [node.name for node in broker.nodes()] == ["rabbit@h2"]
         released.set()
         for server in (hangs, well):
