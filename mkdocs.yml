@@ -68,6 +68,7 @@ nav:
           - howto/pause.md
           - howto/keys.md
           - howto/unique.md
+          - howto/checkpoints.md
           - howto/revoke.md
           - howto/outbox.md
           - howto/bulk.md

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from pydantic import Field
 
+from clusterkit.runtime import checkpoint
 from clusterkit.runtime.errors import BadInputError
 from tasks.app import app
 from tasks.checks import checked
@@ -85,6 +86,22 @@ def count_primes(
     if stop <= start:
         return 0
     return _sieve(start, stop).count(1)
+
+
+@app.task
+@checked
+def count_primes_below(stop: Annotated[int, Field(ge=0, le=MAX_SIEVE_STOP)]) -> int:
+    """Count the primes below `stop` (at most 10**12). The task reports its progress, and can resume."""
+
+    def count(step: checkpoint.Step) -> int:
+        start, found = step.cursor  # a resumed task has no variables but its cursor
+        while start < stop:
+            end = min(start + MAX_SIEVE_SPAN, stop)
+            start, found = end, found + _sieve(start, end).count(1)
+            step.save([start, found], done=start, total=stop)
+        return int(found)
+
+    return checkpoint.step("sieve", count, start=[2, 0])
 
 
 @app.task

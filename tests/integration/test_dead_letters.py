@@ -20,6 +20,7 @@ from clusterkit.ops.queues import transport
 from clusterkit.ops.remote import session
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.ops.state import audit
+from clusterkit.runtime._config.publish_ids import ORIGIN
 from clusterkit.runtime._config.x_death import DEAD_LETTERS, DEATHS
 
 #: Enough dead-lettered messages that a listing can be interrupted.
@@ -181,7 +182,7 @@ def test_replay_preserves_body_and_headers(cluster: LocalCluster) -> None:
         (message,) = waiting(cluster, "io")
     assert message.body == b'[["x"],{},{}]'
     kept = {key: value for key, value in message.headers.items() if not key.startswith("x-delivery")}
-    assert kept == {**headers, DEATHS: 1}
+    assert kept == {**headers, DEATHS: 1, ORIGIN: 0}
     assert message.properties["correlation_id"] == headers["id"]
 
 

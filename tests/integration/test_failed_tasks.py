@@ -234,7 +234,8 @@ def test_a_failure_is_copied_through_another_broker_if_one_is_frozen(
         def keep(name: str) -> None:
             message = SimpleNamespace(body=b"[[], {}, {}]", headers={"id": f"{gate}-{name}"}, properties={})
             request: Any = SimpleNamespace(name=TASK, id=name, message=message)
-            keeper.keep(failed_tasks._Entry(request, LookupError(), failure, is_held=False))
+            copy = failed_tasks.copy_of(message, failure)
+            keeper.keep(failed_tasks._Entry(request, LookupError(), lambda: copy, is_held=False))
             keeper.finish()
 
         if phase == "connected":

@@ -53,7 +53,7 @@ class Workers:
 
     def launch(self, app: str, *options: str, **variables: str) -> str:
         """Start `celery --app APP worker OPTIONS` with more environment variables; return the node's name."""
-        name = f"{self.queue}.{'zyxw'[len(self.nodes)]}@localhost"
+        name = f"{self.queue}.{'zyxwvuts'[len(self.nodes)]}@localhost"
         config = self.folder / f"{name}.json"
         cluster_files.write(self.file, config)
         command = [*self.celery, "--app", app, "worker", "--hostname", name]

@@ -15,6 +15,7 @@ import re
 import stat
 import sys
 import time
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -304,7 +305,8 @@ def wait(
     Args:
         result: The task or group to wait for.
         timeout: Seconds for the whole wait. Default: no limit.
-        on_progress: Called with `(done, total)` each time a task of a group finishes.
+        on_progress: Called with `(done, total)` each time a task of a group finishes, or a single task
+            reports its progress, as `checkpoint` does. A `total` of 0 means unknown.
         resume: A shell command that fetches the result later. Error messages suggest it to the user.
 
     Raises:
@@ -326,7 +328,10 @@ def wait(
     try:
         if isinstance(result, GroupResult):
             return _wait_for_group(result, timeout, on_progress)
-        return result.get(timeout=timeout, interval=POLL_INTERVAL)
+        on_message = None
+        if on_progress and result.backend.is_async:  # Celery cannot follow a backend that it polls
+            on_message = partial(_report_progress, result.id, on_progress)
+        return result.get(timeout=timeout, interval=POLL_INTERVAL, on_message=on_message)
     except KeyboardInterrupt as error:
         raise InterruptedByUserError(
             f"stopped waiting for {result.id}; the work keeps running on the cluster", next_step=later
@@ -351,6 +356,12 @@ def wait(
                 next_step=f"{_command('cluster status', file)}; then {later}",
             ) from error
         raise
+
+
+def _report_progress(task_id: str, on_progress: Callable[[int, int], None], meta: dict[str, Any]) -> None:
+    found = meta["result"] if (meta.get("task_id"), meta["status"]) == (task_id, backend.PROGRESS) else None
+    if isinstance(found, dict) and all(type(found.get(name)) is int for name in ("current", "total")):
+        on_progress(found["current"], found["total"])
 
 
 def _is_stored_error(result: AsyncResult | GroupResult, error: Exception) -> bool:

@@ -17,6 +17,7 @@ ROOT = Path(__file__).parents[3]
 PUBLIC = (
     "",
     ".bulk",
+    ".checkpoint",
     ".client",
     ".errors",
     ".executor",

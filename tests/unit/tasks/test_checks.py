@@ -71,6 +71,7 @@ def test_the_signature_stays_the_functions_own() -> None:
         ("tasks.compute.fibonacci_many", "cpu"),
         ("tasks.compute.is_prime", "cpu"),
         ("tasks.compute.count_primes", "cpu"),
+        ("tasks.compute.count_primes_below", "cpu"),
         ("tasks.compute.monte_carlo_pi", "cpu"),
         ("tasks.compute.mandelbrot_tile", "cpu"),
         ("tasks.text.count_words", "cpu"),

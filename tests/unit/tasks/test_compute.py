@@ -75,6 +75,11 @@ def test_counts_of_neighbouring_ranges_add_up_to_the_whole() -> None:
     assert sum(parts) == compute.count_primes(0, 77_700)
 
 
+def test_primes_are_counted_across_checkpoints(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(compute, "MAX_SIEVE_SPAN", 777)
+    assert [compute.count_primes_below(stop) for stop in (0, 3, 10_000)] == [0, 1, 1_229]
+
+
 def test_too_many_numbers_for_one_sieve_are_refused() -> None:
     with pytest.raises(ValueError, match="at most 10000000 in one task"):
         compute.count_primes(0, 10_000_001)

@@ -519,6 +519,7 @@ def submit(
       clusterkit submit tasks.compute.fibonacci '[30]'
       clusterkit submit tasks.probes.sleep '[5]' --no-wait --countdown 60
     """
+    from clusterkit.ops.common.progress import task_bar
     from clusterkit.runtime import client, script
 
     if not (task or listed):
@@ -547,7 +548,12 @@ def submit(
             f"clusterkit cluster logs --task {result.id} --cluster {quote(cluster)} shows the task's state"
         )
         resume = state if resources.INSTALLED else ""
-        typer.echo(json.dumps(client.wait(result, timeout=timeout, resume=resume)) if wait else result.id)
+        if not wait:
+            typer.echo(result.id)
+            return
+        with task_bar() as show:
+            value = client.wait(result, timeout=timeout, on_progress=show, resume=resume)
+        typer.echo(json.dumps(value))
 
     script.run(send, on_error=report)
 

@@ -6,11 +6,14 @@ A background thread redraws the table or reports slow steps, so shared state is 
 
 from __future__ import annotations
 
+import contextlib
 import threading
 import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Self
 
+from rich import progress as bars
+from rich.console import Console
 from rich.live import Live
 from rich.spinner import Spinner
 from rich.table import Table
@@ -19,10 +22,10 @@ from rich.text import Text
 from clusterkit.ops.common.waits import Waits
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterator, Sequence
     from types import TracebackType
 
-    from rich.console import Console, RenderableType
+    from rich.console import RenderableType
 
 REFRESHES_PER_SECOND = 8
 #: Seconds between checks for slow steps.
@@ -220,3 +223,18 @@ class Progress:
 
 def _one_line(text: str, style: str) -> Text:
     return Text(text, style=style, no_wrap=True, overflow="ellipsis")
+
+
+@contextlib.contextmanager
+def task_bar() -> Iterator[Callable[[int, int], None]]:
+    """Yield a function that shows a task's `(done, total)` as a bar, if standard error is a terminal."""
+    console = Console(stderr=True)
+    bar = bars.Progress(bars.BarColumn(), bars.MofNCompleteColumn(), console=console, transient=True)
+    row = bar.add_task("", visible=False)
+
+    def show(done: int, total: int) -> None:
+        bar.tasks[0].total = total or None  # `update` cannot make it unknown again
+        bar.update(row, completed=done, visible=True)
+
+    with bar if console.is_interactive else contextlib.nullcontext():
+        yield show

@@ -21,7 +21,7 @@ from clusterkit.ops.remote.management import STATS_DELAY
 from clusterkit.ops.remote.replies import listening
 from clusterkit.runtime import client
 from clusterkit.runtime._compat import apps
-from clusterkit.runtime._config import pauses
+from clusterkit.runtime._config import counters, pauses
 from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._config.node_name import logical
 from clusterkit.runtime._config.schedule_keys import PREFIX
@@ -114,6 +114,8 @@ class Facts:
     outbox: backlog.Backlog | None = None
     schedule_problems: tuple[Finding, ...] = ()
     paused: dict[str, pauses.Pause] = field(default_factory=dict)
+    stalled: dict[str, list[Response]] = field(default_factory=dict)
+    """Worker node -> its `Report.stalled`."""
     certificates: Certificates | None = None
     """Collected only for the status. The remaining fields are collected only for the doctor."""
     access: dict[str, list[Response]] = field(default_factory=dict)
@@ -350,6 +352,7 @@ def _query_store(cluster: Cluster, store: Any, *, doctor: bool) -> Response:
             "store_master": session.master_of(cluster, store) if cluster.sentinel else "",
             "schedule_problems": tuple(schedule_problems.check(cluster, store)),
             "paused": pauses.read(store, cluster.queues),
+            "stalled": {node: one.stalled for node, one in counters.read(store).items() if not one.final},
         }
         if doctor:
             settings = store.config_get("maxmemory", "maxmemory-policy", "appendonly")

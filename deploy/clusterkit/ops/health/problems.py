@@ -253,6 +253,21 @@ def of_handovers(cluster: Cluster, services: tuple[ServiceStatus, ...]) -> list[
     return [Finding(what, f"run that deployment again, or `{up(cluster)}`")]
 
 
+def of_stalled(cluster: Cluster, stalled: dict[str, list[dict[str, Any]]]) -> list[Finding]:
+    """Return a remark for each running task whose next checkpoint is overdue."""
+    return [
+        Finding(
+            f"task {one['task']} ({one['id']}) on {logical(node)} has made no progress in its step"
+            f" {one['step']!r} for {one['seconds']} s",
+            f"check `{cluster.command('cluster logs', '--task', one['id'])}`; if the step is just slow, raise"
+            " the task's `clusterkit_stalled_after`",
+            Severity.REMARK,
+        )
+        for node, tasks in stalled.items()
+        for one in tasks
+    ]
+
+
 def of_clocks(clocks: dict[str, int]) -> list[Finding]:
     """Return a problem per host whose clock is over 30 s off. ``clocks`` maps hosts to offsets in seconds."""
     return [

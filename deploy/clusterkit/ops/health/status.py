@@ -113,6 +113,7 @@ def judge(facts: Facts) -> Status:
         *problems.of_pauses(cluster, found, paused),
         *problems.of_services(cluster, hosts.services),
         *problems.of_handovers(cluster, hosts.services),
+        *problems.of_stalled(cluster, facts.stalled),
         *problems.of_disks(hosts.full_disks),
         *problems.of_clocks(hosts.clocks),
         *(() if "queues" in facts.unknown else queue_problems.check(facts, {*consumed, *paused})),

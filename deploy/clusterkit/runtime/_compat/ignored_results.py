@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from celery import states
 from celery.app.trace import TraceInfo
 from celery.canvas import Signature, _chain, group
+from celery.exceptions import Ignore
 
 from clusterkit.runtime._compat import internals
 
@@ -26,6 +27,10 @@ _freeze = Signature.freeze
 _apply_tasks = group._apply_tasks
 
 
+class Handover(Ignore):
+    """The outcome of a task that resumes in another run. Its arguments are the reason and its position."""
+
+
 def patch_ignore_exception() -> None:
     """Make a task that raises `Ignore` fail its chord and the rest of its chain."""
     TraceInfo.handle_ignore = _fail_canvas_on_ignore
@@ -38,6 +43,8 @@ def patch_ignored_results() -> None:
 
 
 def _fail_canvas_on_ignore(info: TraceInfo, task: Any, request: Any, **options: Any) -> None:
+    if isinstance(info.retval, Handover):
+        return
     _handle_ignore(info, task, request, **options)
     if request.is_eager or str(info.retval) == _REPLACED or not (request.chord or request.chain):
         return

@@ -91,6 +91,6 @@ def send_ack(request: BaseRequest) -> None:
     request._on_ack(celery.worker.request.logger, request._connection_errors)
 
 
-def send_reject(request: BaseRequest) -> None:
-    """Reject the message of ``request`` without requeueing, even if ``request.acknowledged`` is set."""
-    request._on_reject(celery.worker.request.logger, request._connection_errors, False)  # noqa: FBT003 - requeue
+def send_reject(request: BaseRequest, *, requeue: bool = False) -> None:
+    """Dead-letter or requeue the message of ``request``, even if ``request.acknowledged`` is set."""
+    request._on_reject(celery.worker.request.logger, request._connection_errors, requeue)

@@ -90,6 +90,8 @@ class Counts:
     """Messages that were delayed because of `concurrency_limit`, `unique_key` or `debounce`."""
     deduplicated: int = 0
     """Skipped duplicate calls of a unique task. They also count as started and succeeded."""
+    interrupted: int = 0
+    """Runs that stopped at a checkpoint, to resume from a copy of their message."""
     waited: Histogram = field(default_factory=Histogram)
     """The time from the publish or the ETA to the start."""
     ran: Histogram = field(default_factory=Histogram)
@@ -200,6 +202,11 @@ class Counters:
         with self._lock:
             self._of(task).deduplicated += 1
 
+    def interrupted(self, task: str) -> None:
+        """Count a run that was interrupted at a checkpoint."""
+        with self._lock:
+            self._of(task).interrupted += 1
+
     def ran(self) -> tuple[int, float]:
         """Return the number of successful tasks and their total run time in seconds."""
         with self._lock:
@@ -245,6 +252,8 @@ class Report:
     running: dict[str, int] = field(default_factory=dict)
     deferred: dict[str, int] = field(default_factory=dict)
     """By queue: running tasks (without those on the fast path), and `Counters.still_deferred`."""
+    stalled: list[dict[str, Any]] = field(default_factory=list)
+    """The running tasks whose next checkpoint is overdue: `task`, `id`, `step`, `seconds` since the last."""
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> Report:

@@ -19,6 +19,8 @@ from clusterkit.runtime._config.counters import SENT
 #: Header of a retry: ``SENT`` of the call's first message. It relates the retries of one call to each other
 #: without comparing the clocks of the producer and the worker.
 FIRST_SENT: Final = "clusterkit-first-sent"
+#: Header of a replay, and of the retry of a task with checkpoints: `origin` of the earlier message.
+ORIGIN: Final = "clusterkit-origin"
 
 
 def marks(request: Any) -> dict[str, float]:
@@ -33,6 +35,11 @@ def called_at(request: Any) -> float | None:
     """Return when the task was first sent, before any retry, in seconds since the epoch; None if unknown."""
     first: float | None = request.get(FIRST_SENT) or request.get(SENT)
     return first
+
+
+def origin(request: Any) -> float:
+    """Return when the task was first sent, before any retry or replay; 0 if unknown."""
+    return float(request[ORIGIN] or 0 if ORIGIN in request else called_at(request) or 0)
 
 
 def succeeded(request: Any, result: Any) -> bool:

@@ -218,11 +218,14 @@ def _option(task: Any, option: str) -> Any:
 def _misspelled(task: Any) -> Iterable[str]:
     # The worker sets flags with the prefix, so only a similar name, a string or a number counts.
     for name in (name.removeprefix(PREFIX) for name in dir(task) if name.startswith(PREFIX)):
-        if name in {*OPTIONS, "run_returns"}:  # the latter is an option of async tasks
+        value = _option(task, name)
+        if name == "stalled_after" and not (value is None or (type(value) in {int, float} and value > 0)):
+            yield f"{PREFIX}{name} must be seconds above 0, not {value!r}"
+        if name in {*OPTIONS, "run_returns", "stalled_after"}:  # for async tasks, and for checkpoints
             continue
         if near := difflib.get_close_matches(name, OPTIONS, n=1):
             yield f"the option {PREFIX}{name} is unknown. Did you mean '{PREFIX}{near[0]}'?"
-        elif type(_option(task, name)) in {str, int, float}:
+        elif type(value) in {str, int, float}:
             known = ", ".join(PREFIX + option for option in OPTIONS)
             yield f"the option {PREFIX}{name} is unknown. Options: {known}"
 

@@ -26,6 +26,7 @@ from clusterkit.runtime._config import hidden_arguments, publish_ids, size_limit
 from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._publish import argsrepr, connecting, priorities, refusals, tracing
 from clusterkit.runtime._publish.routes import Router
+from clusterkit.runtime._store import checkpoints
 from clusterkit.runtime.errors import PublishTimeoutError
 
 if TYPE_CHECKING:
@@ -231,6 +232,8 @@ class AMQP(CapturableAMQP, BaseAMQP):
             headers = options["headers"] = {**carried, SENT: time.time()}
             if SENT in carried:
                 headers[publish_ids.FIRST_SENT] = publish_ids.called_at(carried)
+            if publish_ids.ORIGIN in carried and (run := checkpoints.latest()):
+                headers[checkpoints.HEADER] = run.dump()  # the retry may start before this run has ended
             delays.round_up(self.app, message, options)
             try:
                 with tracing.sending(name, message.headers.get("id", ""), headers):

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 import redis.exceptions
 
 from clusterkit.runtime._compat.wire import UNREADABLE
-from clusterkit.runtime._config import failure_record, store_keys, task_keys
+from clusterkit.runtime._config import failure_record, publish_ids, store_keys, task_keys
 from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._config.x_death import DEATHS, identity
 from clusterkit.runtime._queues.dead_message import readable
@@ -203,6 +203,8 @@ def _for_replay(dead: DeadLetter) -> Message:
     message = dead.message.without_deaths()
     kept = {name: value for name, value in message.headers.items() if name not in _NOT_REPLAYED}
     headers: dict[str, Any] = {} if dead.failure else {DEATHS: dead.times}
+    with contextlib.suppress(TypeError, ValueError):  # the message may be malformed
+        headers[publish_ids.ORIGIN] = publish_ids.origin(kept)  # the task resumes from its checkpoint
     if dead.has_expired:
         headers["expires"] = None
     if SENT in message.headers:

@@ -37,6 +37,8 @@ if TYPE_CHECKING:
 
     from clusterkit.runtime._config.cluster_file import ClusterFile
 
+#: The state of a task that reports its progress, as in the package celery-progress.
+PROGRESS: Final = "PROGRESS"
 #: Arguments: the expected value (empty for none), the new value, its lifetime in seconds (0: unlimited).
 COMPARE_AND_SET: Final = """
 if (redis.call('GET', KEYS[1]) or '') ~= ARGV[1] then return 0 end
@@ -227,6 +229,16 @@ class Backend(EncodingBackend):
                 self.check_confirmation(replies)
                 self.client.publish(key, value)
                 return
+
+    def write_progress(self, client: Any, request: Context, progress: dict[str, Any]) -> None:
+        """Store the state `PROGRESS` through ``client``, unless this call of the task has a final state."""
+        key = self.get_key_for_task(request.id)
+        found = client.get(key) or b""
+        before = self.decode(found) if found else {"status": states.PENDING}
+        if before["status"] not in states.READY_STATES or publish_ids.supersedes(request, before):
+            value = self.encode(self.result_meta(progress, PROGRESS, None, request) | {"task_id": request.id})
+            if client.eval(COMPARE_AND_SET, 1, key, found, value, self.expires or 0):
+                client.publish(key, value)
 
     def result_meta(
         self, result: Any, state: str, traceback: Any, request: Any, **options: Any

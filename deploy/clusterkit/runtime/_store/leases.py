@@ -26,7 +26,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from clusterkit.runtime._config.task_keys import digest
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Mapping, Sequence
+
+    from clusterkit.runtime._config.task_keys import Rules
 
 PREFIX: Final = "clusterkit:executions:key:"
 #: Seconds until a lease expires. The watchdog restarts a main process that has hung for 40 s.
@@ -190,6 +192,17 @@ class Lease:
         `debounce` and `debounce_max_wait`.
         """
         return cls(f"{PREFIX}{task}:{option}:{digest(key)}", limit, waits=waits)
+
+
+def wanted(task: str, rules: Rules, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Lease]:
+    """Return the leases that a call of ``task`` needs, in the order in which it must acquire them."""
+    found = []
+    if rules.is_unique:
+        found.append(Lease.of(task, "unique", rules.key(rules.unique_key, args, kwargs), 1, rules.waits))
+    if rules.concurrency_limit:
+        key = rules.key(rules.concurrency_key or "", args, kwargs)
+        found.append(Lease.of(task, "limit", key, rules.concurrency_limit))
+    return found
 
 
 class Answer(NamedTuple):

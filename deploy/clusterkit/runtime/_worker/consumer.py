@@ -12,6 +12,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from amqp.exceptions import RecoverableConnectionError
+from celery import signals
 from celery.concurrency import solo
 from celery.utils.log import get_logger
 from celery.worker import state
@@ -22,7 +23,7 @@ from clusterkit.runtime._compat.consumer import drop_cancelled_timers, on_connec
 from clusterkit.runtime._compat.events import BufferedDispatcher, GreenDispatcher, without_confirms
 from clusterkit.runtime._compat.green_pools import Greenlets
 from clusterkit.runtime._compat.internals import cancel_task, set_socket_timeout, snapshot
-from clusterkit.runtime._config import profiles
+from clusterkit.runtime._config import profiles, stops
 from clusterkit.runtime._config.app_choices import KEPT
 from clusterkit.runtime._config.celery_settings import weakened
 from clusterkit.runtime._config.node_name import pool_of
@@ -96,6 +97,8 @@ class Consumer(Lifecycle):
         registry.apply(registry.Role.WORKER | registry.Role.CONSUMER)
         self.initial_prefetch_count: int = min(self.initial_prefetch_count, resize.MAX_PREFETCH)
         self._adapt_to_pool()
+        stops.prepare(self.app.amqp.queues, self.controller.time_limit, self.controller.soft_time_limit)
+        signals.worker_shutting_down.connect(stops.stop_all)  # a busy solo worker cannot call `stop`
         self._drain, self._too_late = None, []
         self._flush_scheduled = self._connecting = False
         self._last_timer_tick = time.monotonic()
@@ -208,6 +211,16 @@ class Consumer(Lifecycle):
         """Update the task's rate limit, and give Celery no token bucket. Called when any limit changes."""
         if not self.disable_rate_limits:
             self.rates.update(type)
+
+    def add_task_queue(self, queue: str, *args: Any, **options: Any) -> None:
+        """Start consuming from ``queue``."""
+        stops.set_cancelled(queue, cancelled=False)
+        super().add_task_queue(queue, *args, **options)
+
+    def cancel_task_queue(self, queue: str) -> None:
+        """Stop consuming from ``queue``, and interrupt its running tasks at their next checkpoints."""
+        super().cancel_task_queue(queue)
+        stops.set_cancelled(queue, cancelled=True)
 
     def ensure_connected(self, conn: Connection) -> Connection:
         """Connect ``conn``, however long that takes, without triggering the worker's hang detection."""
@@ -381,6 +394,7 @@ class Consumer(Lifecycle):
     def stop(self) -> None:
         """Stop consuming and requeue the tasks that have not started."""
         watchdog.stopping()
+        stops.stop_all()
         self._keeper.finish()
         self._drain = Drain(self)
         if self.event_dispatcher:

@@ -31,16 +31,18 @@ from redis.exceptions import RedisError
 from clusterkit.runtime._compat import apps, custom_properties, task_log, tracer, wire
 from clusterkit.runtime._compat.consumer import BaseConsumer
 from clusterkit.runtime._compat.events import FLUSH_DELAY
+from clusterkit.runtime._compat.ignored_results import Handover
+from clusterkit.runtime._compat.internals import exception_of
 from clusterkit.runtime._compat.request import was_revoked
 from clusterkit.runtime._config import size_limits
 from clusterkit.runtime._config.counters import SENT, counters
 from clusterkit.runtime._config.failure_record import without_arguments
 from clusterkit.runtime._config.pauses import REDELIVERED
-from clusterkit.runtime._store import rejections
+from clusterkit.runtime._store import checkpoints, rejections
 from clusterkit.runtime._worker.admit import unique
 from clusterkit.runtime._worker.execute import revokes
 from clusterkit.runtime._worker.receive import duplicates, redelivery, validation
-from clusterkit.runtime._worker.settle import failures, requeue
+from clusterkit.runtime._worker.settle import failures, interruptions, requeue
 from clusterkit.runtime._worker.settle.failed_tasks import KeptRequest
 
 if TYPE_CHECKING:
@@ -50,6 +52,7 @@ if TYPE_CHECKING:
     from kombu import Message
 
     from clusterkit.runtime._worker.admit.keys import Keys
+    from clusterkit.runtime._worker.admit.pause import Pauses
     from clusterkit.runtime._worker.admit.step import Admission
     from clusterkit.runtime._worker.execute import fast_path
     from clusterkit.runtime._worker.execute.error_boundary import ErrorBoundary
@@ -67,6 +70,7 @@ class Lifecycle(BaseConsumer):
     boundary: ErrorBoundary
     admission: Admission
     keys: Keys
+    pauses: Pauses
     #: None on the solo pool and with brokers other than RabbitMQ.
     acks: wire.Acks | None
     #: Passes a request to the pool, or queues it until a slot is free.
@@ -233,15 +237,22 @@ class Lifecycle(BaseConsumer):
     def _wrap_body(body: Callable[..., Any]) -> Callable[..., Any]:
 
         def call(*args: Any, **kwargs: Any) -> Any:
+            checkpoints.attempt.set(attempt := [time.monotonic(), None])
             try:
                 result = body(*args, **kwargs)
             except BaseException as error:
+                if attempt[1]:
+                    interruptions.conclude(attempt[1], error)
                 if isinstance(error, Exception) or failures.is_termination(error):
                     raise
                 raise failures.TaskExitedError(
                     f"the task raised {safe_repr(error)}, which counts as a failure;"
                     " change the task to return, or to raise a subclass of Exception"
                 ) from error
+            finally:
+                attempt[0] = None
+            if attempt[1]:
+                interruptions.conclude(attempt[1], None)
             if type(result) in _LAZY:  # with `ignore_result`, Celery would report a success
                 raise TypeError(
                     f"the task returned {result!r}, which Celery does not run. If it is a coroutine, make the"
@@ -262,6 +273,8 @@ class Lifecycle(BaseConsumer):
                 if outcome[0] and revokes.is_outcome(outcome):
                     request.is_revoked = True
                     return request.revoked()
+                if outcome[0] and isinstance(handover := exception_of(outcome[1]), Handover):
+                    return interruptions.hand_over(request, handover, self.pauses.queue_of(request))
                 if not outcome[0] and outcome[2] is not None:  # None: a duplicate, which did not run
                     counters.succeeded(request.type, outcome[2])
             return callback(*args, **options)
@@ -400,10 +413,14 @@ class Request(KeptRequest):
             return
         self._counted = True
         waited, sent = None, self.request_dict.get(SENT)
-        if sent is not None:
+        # The copy of an interrupted task has the original's publish time, and is flagged as redelivered.
+        is_copy = checkpoints.HEADER in self.request_dict and not self.request_dict.get("x-delivery-count")
+        if sent is not None and not is_copy:
             due = max(sent, self.eta.timestamp()) if self.eta else sent
             waited = max(self.time_start - due, 0.0)  # clocks differ
-        counters.started(self.type, waited, redelivered=bool(self.delivery_info["redelivered"]))
+        counters.started(
+            self.type, waited, redelivered=bool(self.delivery_info["redelivered"]) and not is_copy
+        )
 
 
 @signals.worker_process_init.connect  # type: ignore[untyped-decorator]

@@ -12,6 +12,7 @@ from celery.app import trace
 from celery.result import denied_join_result
 
 from clusterkit.runtime._compat import apps, event_loop, redirect
+from clusterkit.runtime._store import checkpoints
 from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime._worker.execute import coroutines
 from clusterkit.runtime.testing import _memory
@@ -65,6 +66,8 @@ class TaskQueue:
         self.sent = sent
         """The tasks sent so far, in order, including those that have run."""
         self._waiting = waiting
+        #: Task ID -> the checkpoint from which its retry resumes.
+        self._positions: dict[str, str] = {}
 
     def clear(self) -> None:
         """Forget the tasks sent so far. Those that are waiting will not run."""
@@ -166,6 +169,33 @@ class TaskQueue:
                 f"after one delivery:   {pformat(once)}\nafter two deliveries: {pformat(twice)}"
             )
 
+    def assert_resumable(
+        self, signature: Signature, *, state: Callable[[], Any], reset: Callable[[], Any]
+    ) -> None:
+        """Run a task twice, the second time with an interruption at every checkpoint, and compare the runs.
+
+        Each delivery runs as in `run`, and raises the same errors.
+
+        Args:
+            signature: The task and its arguments.
+            state: Returns what the task changes, as values that compare with `==`.
+            reset: Undoes those changes. It is called between the two runs.
+
+        Raises:
+            AssertionError: The result or the state differs, or the task has no checkpoint to stop at.
+        """
+        plain = self.run(signature), copy.deepcopy(state())
+        reset()
+        interruptions: list[str] = []
+        resumed = self._complete(self._send(signature), interruptions=interruptions), state()
+        if not interruptions:
+            raise AssertionError(f"{signature.task} has no checkpoint at which it could be interrupted")
+        if resumed != plain:
+            raise AssertionError(
+                f"{signature.task} is not resumable: {len(interruptions)} interruptions changed its result or"
+                f" state\nwithout: {pformat(plain)}\nwith:    {pformat(resumed)}"
+            )
+
     def drain(self, *, propagate: bool = True, limit: int = 1_000) -> None:
         """Run the waiting tasks, and the tasks that they send, in order. Afterwards `result.get()` works.
 
@@ -180,7 +210,7 @@ class TaskQueue:
         for _ in range(len(self._waiting) + limit):
             if not self._waiting:
                 break
-            _deliver(self._waiting.pop(next(iter(self._waiting))), propagate=propagate)
+            _deliver(self._waiting.pop(next(iter(self._waiting))), self._positions, propagate=propagate)
         if self._waiting:
             raise AssertionError(
                 f"drain() gave up: the tasks have sent more than {limit} further tasks;"
@@ -205,10 +235,14 @@ class TaskQueue:
         self.sent.remove(sent)
         return self._waiting.pop(sent)
 
-    def _complete(self, message: Message, *, redelivered: bool = False) -> Any:
+    def _complete(
+        self, message: Message, *, redelivered: bool = False, interruptions: list[str] | None = None
+    ) -> Any:
         sent = message.describe()
         for attempt in range(_ATTEMPTS):
-            result = _deliver(message, redelivered=redelivered and not attempt)
+            result = _deliver(
+                message, self._positions, interruptions, redelivered=redelivered and not attempt
+            )
             retry = next((one for one in self._waiting if one.id == sent.id), None)
             if retry is None:
                 return result
@@ -216,7 +250,43 @@ class TaskQueue:
         raise AssertionError(f"{sent.name} still retries after {_ATTEMPTS} attempts: check its max_retries")
 
 
-def _deliver(message: Message, *, redelivered: bool = False, propagate: bool = True) -> Any:
+class _InterruptedRun(checkpoints.Run):
+    """A run that stops at its first checkpoint."""
+
+    def stop_reason(self) -> str:
+        return "a test" if self.count > self.inherited else ""
+
+
+def _deliver(
+    message: Message,
+    positions: dict[str, str],
+    interruptions: list[str] | None = None,
+    *,
+    redelivered: bool = False,
+    propagate: bool = True,
+) -> Any:
+    """Run a task. With ``interruptions``, stop and resume it at each checkpoint, and list the positions."""
+    task_id = message.describe().id
+    position = positions.pop(task_id, "")
+    while True:
+        run = (checkpoints.Run if interruptions is None else _InterruptedRun)(position)
+        token = checkpoints.attempt.set([0.0, run])
+        try:
+            result = _trace(message, run, positions, redelivered=redelivered, propagate=propagate)
+        except BaseException:
+            if not isinstance(run.error, checkpoints.Interrupted):
+                raise
+        finally:
+            checkpoints.attempt.reset(token)
+        if interruptions is None or not isinstance(run.error, checkpoints.Interrupted):
+            return result
+        interruptions.append(position := run.dump())
+        redelivered = True
+
+
+def _trace(
+    message: Message, run: checkpoints.Run, positions: dict[str, str], *, redelivered: bool, propagate: bool
+) -> Any:
     request = {**message.request(), "hostname": _NODE, "is_eager": False}
     request["delivery_info"]["redelivered"] = redelivered
     task = _find(request["task"], message.app)
@@ -225,7 +295,10 @@ def _deliver(message: Message, *, redelivered: bool = False, propagate: bool = T
     tracer = trace.build_tracer(task.name, task, hostname=_NODE, app=task.app)
     with denied_join_result():  # a prefork worker refuses get() inside a task
         value, problem, *_ = tracer(request["id"], request["args"], request["kwargs"], request)
+    if problem and problem.state == states.RETRY:
+        positions[request["id"]] = run.dump()
     if problem is None:
+        run.check_complete()
         stored = task.backend.get_task_meta(request["id"], cache=False)
         return stored["result"] if stored["status"] == states.SUCCESS else value
     if propagate and problem.state in {states.FAILURE, states.REJECTED}:

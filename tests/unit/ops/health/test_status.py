@@ -105,6 +105,9 @@ class Store(dict[str, str | None]):
     def mget(self, keys: list[str]) -> list[str | None]:
         return [self.get(key) for key in keys]
 
+    def zrange(self, *_: Any) -> list[Any]:
+        return []
+
     def zrangebyscore(self, *_: Any, **__: Any) -> list[Any]:
         return []
 

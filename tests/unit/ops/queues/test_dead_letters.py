@@ -24,6 +24,7 @@ from clusterkit.runtime._config import task_keys
 from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._config.failure_record import HEADER, Failure
+from clusterkit.runtime._config.publish_ids import ORIGIN
 from clusterkit.runtime._config.x_death import DEATHS
 from clusterkit.runtime._queues.dead_message import FAILURES, Selection
 from clusterkit.runtime._queues.replay import Replayed
@@ -184,9 +185,9 @@ def test_replay_restores_the_original_headers_and_counts_deaths(cluster: Cluster
     *_, (_, last) = dead.replayed
     assert last.headers.pop(SENT) > 1, "the wait time restarts"
     assert [message.headers for _, message in dead.replayed] == [
-        {"task": "shop.ping", "id": "id-1", "mine": 1, DEATHS: 1},
-        {"task": "shop.ping", "id": "id-2", "expires": None, DEATHS: 4},
-        {"task": "shop.ping", "id": "id-3", DEATHS: 1},
+        {"task": "shop.ping", "id": "id-1", "mine": 1, DEATHS: 1, ORIGIN: 0},
+        {"task": "shop.ping", "id": "id-2", "expires": None, DEATHS: 4, ORIGIN: 0},
+        {"task": "shop.ping", "id": "id-3", DEATHS: 1, ORIGIN: 1.0},
     ]
 
 

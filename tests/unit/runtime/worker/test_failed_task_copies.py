@@ -11,6 +11,7 @@ from celery import Celery
 from celery.exceptions import MaxRetriesExceededError
 
 from clusterkit.runtime._config.failure_record import Failure
+from clusterkit.runtime._config.publish_ids import ORIGIN
 from clusterkit.runtime._queues.dead_message import DeadLetter
 from clusterkit.runtime._queues.messages import Message
 from clusterkit.runtime._queues.replay import _for_replay
@@ -58,4 +59,4 @@ def test_the_copy_has_no_priority_and_a_retry_restores_it(priority: int) -> None
     copy = copy_of(original, Failure("KeyError", "", "", "cpu@h1", "cpu", ""))
     assert "priority" not in copy.properties
     retried = _for_replay(DeadLetter.of(Message(copy.body, {}, copy.headers)))
-    assert (retried.properties, retried.headers) == ({"priority": priority}, original.headers)
+    assert (retried.properties, retried.headers) == ({"priority": priority}, original.headers | {ORIGIN: 0})

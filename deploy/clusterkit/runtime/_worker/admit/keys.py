@@ -28,13 +28,13 @@ from clusterkit.runtime._config.counters import counters
 from clusterkit.runtime._config.task_keys import DELIVERIES, SINCE
 from clusterkit.runtime._store import leases
 from clusterkit.runtime._store.connection import store_client
-from clusterkit.runtime._store.leases import Lease
 from clusterkit.runtime._worker.admit.step import Answer, Policy
 from clusterkit.runtime._worker.receive import redelivery
 from clusterkit.runtime._worker.settle.republish import Delay
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
+    from clusterkit.runtime._store.leases import Lease
     from clusterkit.runtime._worker.settle.requeue import Backlog
 
 logger = get_logger(__name__)
@@ -102,7 +102,7 @@ class Keys(Policy):
             if run := self._runs.get(request):  # it has kept its leases while it was held
                 self._runs[request] = _Run(run.leases)
                 return None
-            wanted = self._leases_of(request, rules)
+            wanted = leases.wanted(request.type, rules, request.args, request.kwargs)
             since, wait, result = self._acquire(request, wanted)
         if since is not None:
             headers[SINCE] = since  # for a copy of the message, whichever policy republishes it
@@ -157,17 +157,6 @@ class Keys(Policy):
             threading.Thread(target=self._check_forever, name="leases", daemon=True).start()
         else:
             self._consumer.timer.call_repeatedly(_CHECK_INTERVAL, self.check)
-
-    @staticmethod
-    def _leases_of(request: Any, rules: task_keys.Rules) -> list[Lease]:
-        wanted = []
-        if rules.is_unique:
-            key = rules.key(rules.unique_key, request.args, request.kwargs)
-            wanted.append(Lease.of(request.type, "unique", key, 1, rules.waits))
-        if rules.concurrency_limit:
-            key = rules.key(rules.concurrency_key or "", request.args, request.kwargs)
-            wanted.append(Lease.of(request.type, "limit", key, rules.concurrency_limit))
-        return wanted
 
     def _acquire(self, request: Any, wanted: list[Lease]) -> leases.Answer:
         """Take all the ``wanted`` leases (expiring locks in the result store) for ``request``, or none."""

@@ -24,7 +24,7 @@ from celery.worker.state import active_requests, reserved_requests, task_reserve
 from redis.exceptions import RedisError
 
 from clusterkit.runtime._compat.internals import snapshot
-from clusterkit.runtime._config import pauses
+from clusterkit.runtime._config import pauses, stops
 from clusterkit.runtime._config.queues import named
 from clusterkit.runtime._store.backend import store_of
 from clusterkit.runtime._store.connection import store_client
@@ -179,6 +179,7 @@ class Pauses(Policy):
         self.queues = {queue: self.queues.get(queue, time.monotonic()) for queue in found}
         self.tasks = self._consumer.app.tasks if found else ()
         self._known = True
+        stops.set_paused(found)
 
     def _schedule(self) -> None:
         if is_consuming(self._consumer) and (self._held or self.queues.keys() != self._stopped.keys()):

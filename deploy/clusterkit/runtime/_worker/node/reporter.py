@@ -17,6 +17,7 @@ from clusterkit.runtime._config import counters as counts
 from clusterkit.runtime._config.counters import Report, counters
 from clusterkit.runtime._config.node_name import logical, pool_of
 from clusterkit.runtime._config.queues import named
+from clusterkit.runtime._store import checkpoints
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util import host_capacity
 from clusterkit.runtime._util.backoff import Backoff
@@ -96,4 +97,5 @@ class Reporter:
             running=dict(Counter(named(one.delivery_info) or "" for one in snapshot(active_requests))),
             deferred=counters.still_deferred(),
             host=host_capacity.measure(),
+            stalled=checkpoints.stalled(self._store, snapshot(active_requests)),
         )

@@ -27,7 +27,7 @@ from clusterkit.runtime._compat import custom_properties
 from clusterkit.runtime._compat.wire import UNREADABLE
 from clusterkit.runtime._config import task_keys
 from clusterkit.runtime._config.counters import SENT
-from clusterkit.runtime._config.publish_ids import FIRST_SENT
+from clusterkit.runtime._config.publish_ids import FIRST_SENT, ORIGIN
 
 if TYPE_CHECKING:
     from kombu import Message
@@ -242,6 +242,7 @@ FIELDS: Final[dict[str, _Rule]] = {
     task_keys.DELIVERIES: _none_or(_number),
     SENT: _none_or(_seconds),
     FIRST_SENT: _none_or(_seconds),
+    ORIGIN: _none_or(_seconds),
     custom_properties.HEADER: _none_or(custom_properties.problem),
 }
 #: Request fields that the worker sets, and that the body's third part would overwrite.

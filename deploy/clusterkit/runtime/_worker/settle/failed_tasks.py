@@ -5,6 +5,8 @@ background thread or greenlet waits until the broker confirms the copy, then ack
 
 If the broker does not accept the copy, the original is dead-lettered, which works even during a memory or
 disk alarm. The original is never requeued, so the task does not run again by itself (docs/decisions/0028).
+
+The same thread publishes the copies of interrupted tasks (`interruptions`).
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ from clusterkit.runtime._compat.request import BaseRequest, send_ack, send_rejec
 from clusterkit.runtime._config import size_limits, x_death
 from clusterkit.runtime._config.failure_record import FAILED, HEADER, PRIORITY, Failure, without_arguments
 from clusterkit.runtime._config.queues import named
-from clusterkit.runtime._publish import connecting
+from clusterkit.runtime._publish import connecting, priorities
 from clusterkit.runtime._store import rejections
 from clusterkit.runtime._util.backoff import Backoff
 
@@ -66,7 +68,7 @@ _LONGEST_ERROR: Final = 1_000
 #: Nobody would receive the result of a second run of these tasks.
 _NOT_KEPT: Final = frozenset({CALL, PROBE})
 #: `expiration` would remove the copy early, and the broker checks `user_id` against the publishing user.
-_NOT_COPIED: Final = frozenset({"application_headers", "expiration", "user_id"})
+_NOT_COPIED: Final = frozenset({"application_headers", "expiration", "user_id", "priority"})
 
 
 class BlockedError(Exception):
@@ -120,7 +122,8 @@ class KeptRequest(BaseRequest):
             if self.has_failed and not self._is_kept and (held or self.is_orphan or not self.task.acks_late):
                 self._is_kept = True
                 failure = self._describe(error, traceback)
-                keeper(self.app, self.hostname).keep(_Entry(self, error, failure, is_held=bool(held)))
+                copy = functools.partial(copy_of, self.message, failure)
+                keeper(self.app, self.hostname).keep(_Entry(self, error, copy, is_held=bool(held)))
             elif held:
                 self.release()
 
@@ -151,10 +154,13 @@ class KeptRequest(BaseRequest):
 @dataclass(frozen=True)
 class _Entry:
     request: KeptRequest
-    error: BaseException
-    failure: Failure
+    error: BaseException | None
+    """The task's exception; None if it was interrupted."""
+    copy: Callable[[], amqp.Message]
     is_held: bool
     """Whether the message is still unacknowledged. False for a task with ``acks_late=False``."""
+    route: tuple[str, str] = (FAILED, FAILED)
+    """The copy's exchange and routing key."""
 
     @property
     def is_requeued(self) -> bool:
@@ -164,16 +170,21 @@ class _Entry:
 
 def copy_of(message: Message, failure: Failure) -> amqp.Message:
     """Return ``message`` as it was published, with ``failure`` in a header and the body unchanged."""
-    headers = {name: value for name, value in message.headers.items() if name not in x_death.BROKER_HEADERS}
-    properties = {name: value for name, value in message.properties.items() if name not in _NOT_COPIED}
-    if (priority := properties.pop("priority", None)) is not None:
+    headers = {**message.headers, HEADER: failure.to_header()}
+    if (priority := message.properties.get("priority")) is not None:
         headers[PRIORITY] = priority
+    return _copy(message, headers, None)
+
+
+def _copy(message: Message, headers: dict[str, Any], priority: int | None) -> amqp.Message:
+    headers = {name: value for name, value in headers.items() if name not in x_death.BROKER_HEADERS}
+    properties = {name: value for name, value in message.properties.items() if name not in _NOT_COPIED}
+    if priority is not None:
+        properties["priority"] = priority
     body = message.body
     if headers.get("compression"):  # kombu has decompressed it
         body, _ = compress(body, headers["compression"])
-    return amqp.Message(
-        body, application_headers=headers | {HEADER: failure.to_header()}, **properties | {"delivery_mode": 2}
-    )
+    return amqp.Message(body, application_headers=headers, **properties | {"delivery_mode": 2})
 
 
 class Keeper:
@@ -212,6 +223,12 @@ class Keeper:
                 self._thread.start()
         if self._waits or state.should_terminate:
             self._wait()
+
+    def resend(self, request: Any, headers: dict[str, Any], route: tuple[str, str], *, is_held: bool) -> None:
+        """Publish an interrupted task with ``headers``, then acknowledge or else requeue the original."""
+        message = request.message
+        priority = priorities.fitted(message.properties.get("priority"), message.channel.connection, route[1])
+        self.keep(_Entry(request, None, functools.partial(_copy, message, headers, priority), is_held, route))
 
     def finish(self) -> None:
         """Prepare for shutdown: wait until the messages of failed tasks are copied to `celery.failed`.
@@ -257,32 +274,39 @@ class Keeper:
         task = f"{request.name}[{request.id}]"
         try:
             self._store(entry)
-        except (AccessRefused, NotFound) as error:  # the definitions were changed by hand
-            logger.error("Failed task %s is not kept: %s; run clusterkit cluster up", task, error)  # noqa: TRY400
         except Exception as error:  # noqa: BLE001 - must affect only this message
-            fate = "dead-lettered" if entry.is_held else "not kept"
-            logger.warning("Failed task %s is %s: cannot copy it to %s: %r", task, fate, FAILED, error)
-            if entry.is_held:
-                self._dead_letter(entry)
+            if entry.error is None:
+                fate = "requeued, and resumes from its last stored checkpoint" if entry.is_held else "lost"
+                logger.error("Interrupted task %s is %s: cannot publish it: %r", task, fate, error)  # noqa: TRY400
+                if entry.is_held:
+                    send_reject(request, requeue=True)
                 return
+            if isinstance(error, AccessRefused | NotFound):  # the definitions were changed by hand
+                logger.error("Failed task %s is not kept: %s; run clusterkit cluster up", task, error)  # noqa: TRY400
+            else:
+                fate = "dead-lettered" if entry.is_held else "not kept"
+                logger.warning("Failed task %s is %s: cannot copy it to %s: %r", task, fate, FAILED, error)
+                if entry.is_held:
+                    self._dead_letter(request, entry.error)
+                    return
         if entry.is_held and not entry.is_requeued:
             request.release()
 
-    def _dead_letter(self, entry: _Entry) -> None:
+    def _dead_letter(self, request: KeptRequest, error: BaseException) -> None:
         try:
-            rejections.recorder(self._app, self._node).write(entry.request.message, entry.error, ran=True)
+            rejections.recorder(self._app, self._node).write(request.message, error, ran=True)
         finally:
-            send_reject(entry.request)
+            send_reject(request)
 
     def _store(self, entry: _Entry) -> None:
         if self._is_still_blocked():
             raise BlockedError("the broker has a memory or disk alarm")
         if not self._backoff.is_over():
             raise BlockedError("the broker timed out, so saving failed tasks is paused; check the broker")
-        copy, give_up_at = copy_of(entry.request.message, entry.failure), time.monotonic() + TIMEOUT
+        copy, give_up_at = entry.copy(), time.monotonic() + TIMEOUT
         while not entry.is_requeued:
             try:
-                self._publish(copy, give_up_at)
+                self._publish(copy, entry.route, give_up_at)
             except BlockedError:
                 raise  # the connection stays open to learn when the alarm clears
             except Exception as error:
@@ -297,7 +321,7 @@ class Keeper:
                 self._backoff.reset()
                 return
 
-    def _publish(self, copy: amqp.Message, give_up_at: float) -> None:
+    def _publish(self, copy: amqp.Message, route: tuple[str, str], give_up_at: float) -> None:
         connection = self._connection = self._connection or self._app.connection_for_write(heartbeat=0)
         if not connection.connected:
             connecting.connect(connection, give_up_at - time.monotonic())
@@ -308,7 +332,7 @@ class Keeper:
             give_up_at = min(give_up_at, time.monotonic() + _BROKER_TIMEOUT)
         with connecting.until(connection, give_up_at):
             connection.default_channel.basic_publish_confirm(
-                copy, FAILED, FAILED, mandatory=True, timeout=TIMEOUT, confirm_timeout=TIMEOUT
+                copy, *route, mandatory=True, timeout=TIMEOUT, confirm_timeout=TIMEOUT
             )
 
     def _leave_broker(self) -> None:

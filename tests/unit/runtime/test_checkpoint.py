@@ -1,0 +1,361 @@
+"""The checkpoint API: off the cluster, in the pytest plugin, and on a real result store."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import subprocess
+import sys
+import time
+import uuid
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import resultstore
+from celery import Celery, states
+from celery.app.trace import build_tracer
+from labcluster import MEASUREMENTS
+
+from clusterkit.ops.common.progress import task_bar
+from clusterkit.runtime import checkpoint, client
+from clusterkit.runtime._compat import result_consumer
+from clusterkit.runtime._compat.ignored_results import Handover
+from clusterkit.runtime._config import app_choices, stops, task_keys
+from clusterkit.runtime._config.counters import SENT
+from clusterkit.runtime._store import backend, checkpoints
+from clusterkit.runtime._worker.admit import unique
+from clusterkit.runtime._worker.lifecycle import Lifecycle
+from clusterkit.runtime.checkpoint import CheckpointError
+from clusterkit.runtime.testing import TaskQueue, _queue
+
+
+@pytest.fixture
+def app() -> Celery:
+    return Celery("unit", set_as_current=False)
+
+
+@pytest.fixture
+def queue() -> Iterator[TaskQueue]:
+    with _queue.recording() as recorded:
+        yield recorded
+
+
+def task_of(app: Celery, function: Callable[[], Any], **options: Any) -> Any:
+    """Return a task that calls ``function``. Celery refuses a lambda."""
+
+    def call() -> Any:
+        return function()
+
+    return app.task(call, **{"name": uuid.uuid4().hex, "shared": False, "lazy": False, **options})
+
+
+def test_steps_work_in_a_plain_call_and_in_eager_mode(app: Celery) -> None:
+    def both() -> list[Any]:
+        return [*checkpoint.iterate("items", "ab"), checkpoint.once("pair", divmod, 7, 2)]
+
+    task = app.task(both, shared=False)
+    assert both() == both() == task() == task.apply().get() == ["a", "b", [3, 1]]
+
+
+@pytest.mark.parametrize("items", [{1}, iter([1]), lambda _: [1]])
+def test_refuses_items_in_which_it_cannot_resume(items: Any) -> None:
+    with pytest.raises(TypeError, match="cannot resume in this"):
+        checkpoint.iterate("items", items)
+
+
+@pytest.mark.parametrize(
+    ("body", "expected"),
+    [
+        (lambda: [checkpoint.once("a", int) for _ in range(2)], "two steps have the name 'a'"),
+        (lambda: [checkpoint.once(one, int) for one in checkpoint.iterate("a", "b")], "'b' began before 'a'"),
+        (lambda: checkpoint.once("a", object), "must be JSON values"),
+        (lambda: checkpoint.step("a", lambda step: step.save("x" * 9_000)), "the limit is 8,192"),
+        (
+            lambda: [checkpoint.once(str(number), lambda: "x" * 999) for number in range(99)],
+            "use fewer steps",
+        ),
+    ],
+)
+def test_a_misuse_fails_in_eager_mode_too(app: Celery, body: Callable[[], Any], expected: str) -> None:
+    with pytest.raises(CheckpointError, match=expected):
+        task_of(app, body).apply().get()
+
+
+def test_the_plugin_interrupts_def_and_async_def_tasks_at_every_checkpoint(
+    app: Celery, queue: TaskQueue
+) -> None:
+    done: list[Any] = []
+    runs: list[None] = []
+    ids = sorted(uuid.uuid4() for _ in range(3))
+
+    def after(last: uuid.UUID | None) -> list[uuid.UUID]:
+        return [one for one in ids if last is None or one > last]
+
+    @app.task(shared=False)
+    def plain() -> int:
+        runs.append(None)
+        for one in checkpoint.iterate("ids", after, cursor=lambda one: one):
+            done.append(one)  # noqa: PERF402
+        return checkpoint.once("count", len, done)
+
+    async def add(step: checkpoint.Step) -> Any:
+        while step.cursor < 2:
+            done.append(step.cursor)
+            await step.asave(step.cursor + 1)
+        return step.cursor
+
+    @app.task(shared=False)
+    async def awaiting() -> Any:
+        runs.append(None)
+        async for one in checkpoint.iterate("ids", ids):
+            done.append(one)  # noqa: PERF401
+        return await checkpoint.astep("add", add, start=0), await checkpoint.aonce("nap", asyncio.sleep, 0, 7)
+
+    for task, resumed_runs in ((plain, 5), (awaiting, 8)):
+        done.clear()
+        runs.clear()
+        queue.assert_resumable(task.s(), state=lambda: done, reset=done.clear)
+        assert len(runs) == 1 + resumed_runs
+
+
+def test_the_plugin_finds_a_variable_that_an_interruption_resets(app: Celery, queue: TaskQueue) -> None:
+    total = task_of(app, lambda: sum(checkpoint.iterate("numbers", range(4))))
+    with pytest.raises(AssertionError, match="is not resumable: 4 interruptions"):
+        queue.assert_resumable(total.s(), state=list, reset=list)
+    with pytest.raises(AssertionError, match="has no checkpoint"):
+        queue.assert_resumable(task_of(app, int).s(), state=list, reset=list)
+
+
+def test_a_retry_in_the_plugin_resumes(app: Celery, queue: TaskQueue) -> None:
+    done = []
+
+    @app.task(bind=True, shared=False)
+    def flaky(task: Any) -> None:
+        for number in checkpoint.iterate("numbers", range(3)):
+            if number == 1 and not task.request.retries:
+                raise task.retry()
+            done.append(number)
+
+    queue.run(flaky.s())
+    assert done == [0, 1, 2]
+
+
+class Runs:
+    """Runs functions as deliveries of one message, in the worker's wrapper and Celery's tracer."""
+
+    def __init__(self, store: resultstore.Store) -> None:
+        self.app, self.id = store.app("worker"), uuid.uuid4().hex
+        self.result = self.app.AsyncResult(self.id)
+
+    def run(self, function: Callable[[], Any], headers: Any = None, **options: Any) -> Any:
+        """Return the function's result or exception."""
+        task = task_of(self.app, function, **{"acks_late": True, **options})
+        task.run = Lifecycle._wrap_body(task.run)
+        request = {"id": self.id, "delivery_info": {"routing_key": "default"}, SENT: 1.0, **(headers or {})}
+        request = {name: value for name, value in request.items() if value is not None}
+        outcome = unique.wrap_tracer(task, build_tracer(task.name, task, app=self.app))(
+            self.id, (), {}, request
+        )
+        return outcome.info.retval if outcome.info else outcome.retval
+
+    def progress(self) -> tuple[str, Any]:
+        meta = self.app.backend.get_task_meta(self.id, cache=False)
+        return meta["status"], meta["result"]
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[resultstore.Store]:
+    with resultstore.running(tmp_path_factory.mktemp("store"), replicated=False) as running:
+        yield running
+
+
+@pytest.fixture
+def runs(store: resultstore.Store, monkeypatch: pytest.MonkeyPatch) -> Iterator[Runs]:
+    monkeypatch.setattr(checkpoints, "INTERVAL", 0)
+    monkeypatch.setattr(checkpoints, "_TIMEOUT", 60)
+    stops.prepare(["default"], None, None)
+    yield Runs(store)
+    stops.prepare([], None, None)
+
+
+def numbers(at: int = -1, action: Callable[[], Any] = list, count: int = 5) -> list[int]:
+    """Return the items that this run does. Call ``action`` during the item ``at``."""
+    done = []
+    for number in checkpoint.iterate("numbers", range(count)):
+        if number == at:
+            action()
+        done.append(number)
+    return done
+
+
+def fail() -> None:
+    raise LookupError
+
+
+def test_a_superseded_run_stops_and_moves_neither_the_cursor_nor_the_progress(runs: Runs) -> None:
+    def successor() -> None:
+        assert isinstance(runs.run(lambda: numbers(2, fail), ignore_result=True), LookupError)
+
+    stopped = runs.run(lambda: numbers(2, successor))
+    assert (type(stopped), stopped.args[0]) == (Handover, checkpoints.SUPERSEDED)
+    assert runs.progress()[1]["current"] == 2
+    assert runs.run(numbers) == [2, 3, 4]
+
+
+def test_progress_has_the_form_of_celery_progress_and_reaches_a_waiting_client(
+    runs: Runs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(result_consumer, "_POLL_INTERVAL", 0)
+    seen: list[Any] = []
+    runs.run(lambda: numbers(2, lambda: seen.append(runs.progress())))
+    form = {"pending": False, "current": 2, "total": 5, "percent": 40.0, "description": "numbers"}
+    assert seen == [("PROGRESS", form)]
+
+    runs.id = uuid.uuid4().hex
+    runs.run(lambda: numbers(3, stops.stop_all))
+    waiting = runs.app.AsyncResult(runs.id)
+
+    def finish(*counts: int) -> None:
+        seen.append(counts)
+        runs.app.backend.mark_as_done(runs.id, "done")
+
+    assert client.wait(waiting, timeout=120, on_progress=finish) == "done"
+    assert seen[1] == (4, 5)
+
+
+@pytest.mark.parametrize("is_terminal", [True, False])
+def test_the_bar_of_submit_appears_only_on_a_terminal(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, *, is_terminal: bool
+) -> None:
+    for name in ("TTY_COMPATIBLE", "TTY_INTERACTIVE"):
+        monkeypatch.setenv(name, str(int(is_terminal)))
+    monkeypatch.setenv("TERM", "xterm")
+    with task_bar() as show:
+        show(1, 0)
+        show(4, 5)
+    out, err = capsys.readouterr()
+    assert (out, bool(err), "4/5" in err) == ("", is_terminal, is_terminal)
+
+
+@pytest.mark.parametrize("state", [states.SUCCESS, states.FAILURE, states.REVOKED])
+def test_progress_replaces_only_the_final_state_of_an_earlier_call(runs: Runs, state: str) -> None:
+    request, seen = SimpleNamespace(**{SENT: 1.0}), []
+    runs.app.backend.store_result(runs.id, None if state == "SUCCESS" else KeyError(), state, request=request)
+    for sent in (1.0, 2.0):
+        runs.run(lambda: numbers(2, lambda: seen.append(runs.progress()[0])), {SENT: sent})
+    assert seen == [state, "PROGRESS"]
+
+
+def test_an_ignored_result_gets_no_progress(runs: Runs) -> None:
+    runs.run(numbers, ignore_result=True)
+    assert runs.progress() == ("PENDING", None)
+
+
+def test_progress_goes_to_the_apps_own_backend_and_on_request_to_the_store(
+    runs: Runs, tmp_path: Path
+) -> None:
+    own, seen = Celery(backend=f"file://{tmp_path}", set_as_current=False).backend, []
+
+    def look() -> None:
+        seen.append((own.get_state(runs.id), runs.progress()[0]))
+        own.mark_as_done(runs.id, None)
+
+    for copied in (None, True):
+        runs.id = uuid.uuid4().hex
+        runs.run(lambda: (numbers(2, look), look()), {app_choices.COPY_RESULT: copied}, backend=own)
+    assert [state for state, _ in seen] == ["PROGRESS", "SUCCESS"] * 2
+    assert [state for _, state in seen] == ["PENDING"] * 2 + [backend.PROGRESS] * 2
+
+
+def test_a_task_that_catches_the_interruption_is_interrupted_anyway(runs: Runs) -> None:
+    def stubborn() -> str:
+        with contextlib.suppress(BaseException):
+            numbers(1, stops.stop_all)
+        return "done"
+
+    assert isinstance(runs.run(stubborn), Handover)
+
+
+def test_a_task_that_is_acknowledged_early_is_never_interrupted(runs: Runs) -> None:
+    assert runs.run(lambda: numbers(1, stops.stop_all), acks_late=False) == list(range(5))
+
+
+def test_a_task_that_is_called_directly_has_no_checkpoints(runs: Runs) -> None:
+    inner = task_of(runs.app, lambda: numbers(count=2))
+    assert runs.run(lambda: [inner() for _ in checkpoint.iterate("numbers", range(2))]) == [[0, 1]] * 2
+
+
+def test_refuses_to_resume_with_fewer_steps_or_another_list(runs: Runs) -> None:
+    runs.run(lambda: (checkpoint.once("first", int), numbers(2, fail)))
+    assert "has returned where an earlier run had" in str(runs.run(lambda: checkpoint.once("first", fail)))
+    longer = runs.run(lambda: (checkpoint.once("first", fail), numbers(count=6)))
+    assert "had 5 items, but now has 6" in str(longer)
+    assert runs.run(lambda: (checkpoint.once("first", fail), numbers())) == (0, [2, 3, 4])
+
+
+def test_a_message_without_a_publish_time_resumes_only_if_it_is_redelivered(runs: Runs) -> None:
+    runs.run(lambda: numbers(2, fail), {SENT: None})
+    assert isinstance(runs.run(lambda: numbers(1, fail), {SENT: None}), LookupError)
+    redelivery = {SENT: None, "delivery_info": {"redelivered": True}}
+    assert "progress before its redelivery" in runs.run(numbers, redelivery).args[0]
+    assert runs.run(numbers, redelivery) == [1, 2, 3, 4], "even if the copy could not be published"
+
+
+def test_a_checkpoint_expires_soon_after_a_success(runs: Runs, store: resultstore.Store) -> None:
+    key, admin = checkpoints.key_of({"id": runs.id, SENT: 1.0}), store.admin(store.addresses[0])
+    runs.run(lambda: numbers(2, fail))
+    assert admin.ttl(key) > 13 * 86_400
+    runs.run(numbers)
+    assert 0 < admin.ttl(key) <= 600
+
+
+def test_a_resumed_unique_task_does_not_share_its_result(runs: Runs, monkeypatch: pytest.MonkeyPatch) -> None:
+    shared: list[Any] = []
+    monkeypatch.setattr(unique, "_share", lambda *call: shared.append(call[-1]))
+    runs.run(lambda: numbers(2, fail))
+    for sent in (1.0, 2.0):
+        runs.run(numbers, {SENT: sent, task_keys.UNIQUE: ["name", "token"]}, clusterkit_unique_key="key")
+    assert shared == [list(range(5))]
+
+
+def test_refuses_a_checkpoint_inside_a_django_transaction() -> None:
+    program = """
+from django.conf import settings
+from django.db import transaction
+from clusterkit.runtime._store.checkpoints import Run, StoredRun
+settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}})
+StoredRun.refuse_transaction(Run())
+print("outside")
+with transaction.atomic():
+    StoredRun.refuse_transaction(Run())
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert done.stdout == "outside\n"
+    assert "CheckpointError: a checkpoint is inside a database transaction" in done.stderr
+
+
+@pytest.mark.long
+def test_measures_a_checkpoint_against_update_state(runs: Runs, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Both loops run for seconds, so the checkpoints include their share of the writes."""
+    monkeypatch.setattr(checkpoints, "INTERVAL", 1.0)
+
+    def update(count: int) -> None:
+        for number in range(count):
+            runs.app.current_task.update_state(state="PROGRESS", meta={"current": number, "total": count})
+
+    def by_hand(count: int) -> None:
+        checkpoint.step("hand", lambda step: any(step.save([one, "text"]) for one in range(count)))
+
+    loops = {
+        "update_state": (update, 4_000),
+        "iterate": (lambda count: numbers(count=count), 1_000_000),
+        "save of a list": (by_hand, 200_000),
+    }
+    for name, (loop, count) in loops.items():
+        runs.id, wall, cpu = uuid.uuid4().hex, time.perf_counter(), time.process_time()
+        assert not isinstance(runs.run(lambda: loop(count)), BaseException)  # noqa: B023
+        wall, cpu = (1e6 * one / count for one in (time.perf_counter() - wall, time.process_time() - cpu))
+        MEASUREMENTS.append(f"{name}: {wall:.1f} µs per item, {cpu:.1f} µs of the worker's CPU time")
