@@ -31,6 +31,7 @@ ALONE = {
     "integration/test_pytest_plugin.py",
     "integration/test_quickstart.py",
     "integration/test_routing.py",
+    "integration/test_servers_only.py",
     "cluster/test_alerts.py",
     "cluster/test_broker_upgrade.py",
     "cluster/test_clones.py",

@@ -340,7 +340,7 @@ def test_detects_manual_changes_and_repairs_them_while_removing_a_worker_host(
     seen = {one["what"].split()[0]: one["seen"] for one in findings if one["rule"] == "drift"}
     assert sorted(seen) == ["h1", "h2", "h3", "h4"]
     assert (seen["h4"], seen["h3"]) == ("packages (changed)", "firewall (changed)")
-    assert "CVE-2026-66079" in str([one for one in findings if one["rule"] == "server-vulnerable"])
+    assert "CVE-2026-66079" in str([one for one in findings if one["rule"] == "exposed-server-vulnerable"])
     fourth_host()
     result = up_result(cluster.make("cluster-up", "JSON=1"))
     assert "cpu@h4" not in result["probes_ms"]["cpu"]

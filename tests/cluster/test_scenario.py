@@ -168,7 +168,8 @@ def test_up_loads_the_certificates_that_a_failed_run_has_only_written(cluster: L
     eventually(lambda: not set(served()) & set(wanted), what="both servers have another certificate")
     cluster.on(host, f"cp /root/tls/* {broker} && cp /root/tls/* {proxy} && rm -r /root/tls")
     done = cluster.make("cluster-up", "JSON=1", "FULL=1")
-    assert "RabbitMQ 4.0.5 has known vulnerabilities: CVE-2026-66079" in done.stderr, "from the preflight"
+    warning = f"has known vulnerabilities, and {labapp.worker_network(cluster)} can reach it: CVE-2026-66079"
+    assert f"RabbitMQ 4.0.5 {warning}" in done.stderr, "from the preflight"
     result = up_result(done)
     MEASUREMENTS.append(f"no change, every step: {result['seconds']} s")
     assert result["changes"] == 0, result

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ipaddress
 import shutil
 import tomllib
 from typing import TYPE_CHECKING, Any, Final
@@ -20,11 +21,19 @@ SETTINGS: Final[dict[str, Any]] = {
     "celery_app": "ledger.app:app",
     "service_backend": "systemd",
     "drills": True,
-    "queues": {"default": {}, "cpu": {}, "io": {}},
+    "queues": {"default": {}, "cpu": {}, "io": {}, "box": {}},
     "worker_nodes": [
         {"name": "cpu", "pool": "prefork", "queues": ["cpu", "default"], "concurrency": 3},
         {"name": "io", "pool": "gevent", "queues": ["io"], "concurrency": 20, "hosts": [*GPU_HOSTS]}
         | {"devices": [GPU], "stop_first": True},
+        {
+            "name": "box",
+            "queues": ["box"],
+            "concurrency": 2,
+            "external": True,
+            "scale_to_zero": True,
+            "grace_period": 10,
+        },
     ],
     "producers": [{"name": "web"}],
     # systemd would interpret these characters unless they are escaped.
@@ -88,6 +97,13 @@ def write_settings(lab: LabCluster) -> None:
         lab.on(host, f"cat >/etc/systemd/system/stand-in-gpus.service <<'END'\n{_STAND_INS}END")
         lab.on(host, "systemctl enable --now stand-in-gpus")
     lab.variables.write_text(yaml.safe_dump(SETTINGS | {"app_source": source(lab)}, sort_keys=False))
+    with lab.variables.open("a") as file:
+        file.write(f"worker_networks: [{worker_network(lab)}]\n")
+
+
+def worker_network(lab: LabCluster) -> ipaddress.IPv4Network:
+    """Return the part of the lab's network that is reserved for external nodes."""
+    return ipaddress.IPv4Network(f"{lab.gateway.rpartition('.')[0]}.192/27")
 
 
 def create(lab: LabCluster) -> None:

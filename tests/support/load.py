@@ -121,14 +121,15 @@ class Load:
         while not self._stop.wait(1 / self._rate):
             self.send(0.01, "ledger.app.flaky" if self._checked else "ledger.app.work")
 
-    def send(self, seconds: float, task: str = "ledger.app.work") -> None:
-        """Send one task that runs for ``seconds``."""
+    def send(self, seconds: float, task: str = "ledger.app.work") -> int:
+        """Send one task that runs for ``seconds``, and return its number."""
         with self._lock:  # keeps task numbers unique
             arguments = [self.run, self.sent, seconds]
             sent = self._app.send_task(task, arguments, queue=self._queue, ignore_result=not self._checked)
             if self._checked:
                 self._unchecked.append(sent.id)
             self.sent += 1
+            return self.sent - 1
 
     def fail(self, share: float) -> None:
         """Make this ``share`` of the runs of a ``checked`` load fail from now on, on every release."""

@@ -1,0 +1,90 @@
+"""A cluster of servers alone: the worker node and the scheduler are external, and no host has the app."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import httpx
+import load
+import pytest
+import yaml
+from harness import ENVIRONMENT, PORT_BASE, WAIT_TIMEOUT, LocalCluster, eventually, new_cluster
+
+from clusterkit.ops.config import urls
+from clusterkit.ops.state import secrets
+from clusterkit.runtime import client
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    cluster = new_cluster("servers", tmp_path_factory.mktemp("clusters"))
+    host = {
+        "hosts": {"localhost": {"ansible_connection": "local", "ansible_python_interpreter": sys.executable}}
+    }
+    (cluster.directory / "hosts.yml").write_text(
+        json.dumps(dict.fromkeys(("brokers", "results", "monitors"), host))
+    )
+    settings = {
+        "celery_app": "ledger.app:app",
+        "service_backend": "supervisor",
+        "port_base": PORT_BASE + 1_000,
+        "queues": {"default": {}},
+        "worker_nodes": [{"name": "web", "external": True, "concurrency": 1}],
+        "external_scheduler": True,
+        "producers": [{"name": "shop"}],
+    }
+    cluster.variables.write_text(yaml.safe_dump(settings))
+    cluster.remove_leftovers()
+    try:
+        assert "clusterkit worker export web --out DIR" in cluster.make("cluster-up").stdout
+        yield cluster
+    finally:
+        cluster.make("cluster-destroy", "YES=1")
+
+
+@contextlib.contextmanager
+def running(cluster: LocalCluster, node: str, folder: Path) -> Iterator[None]:
+    cluster.make("worker-export", f"NODE={node}", f"OUT={folder / node}")
+    command = [sys.executable, "-c", "from clusterkit.runtime.services.command import main; main()"]
+    variables = {**ENVIRONMENT, "CLUSTERKIT_CONFIG": str(folder / node)}
+    with subprocess.Popen(command, cwd=load.SOURCE, env=variables) as process:
+        try:
+            yield
+        finally:
+            process.terminate()
+
+
+def test_servers_alone_run_the_tasks_of_external_nodes(cluster: LocalCluster, tmp_path: Path) -> None:
+    missing = ["worker node web@*: has no replica", "queue default has no consumer", "no scheduler is active"]
+
+    def reports_the_missing() -> bool:
+        found = cluster.status()["problems"]
+        return len(found) == len(missing) and all(map(str.startswith, found, missing))
+
+    eventually(reports_the_missing, what="the status misses the nodes, and nothing else", cluster=cluster)
+    for refused in ("cluster-release", "cluster-rollback"):
+        assert "all of its nodes are external" in cluster.make(refused, code=2).stderr
+    with running(cluster, "web", tmp_path), running(cluster, "scheduler", tmp_path):
+        [node] = cluster.healthy()["nodes"]
+        assert node["name"].startswith("web@")
+        assert cluster.make("submit", "TASK=ledger.app.spare").stdout == '"one"\n'
+        cluster.make("producer-export", "NAME=shop", f"OUT={tmp_path / 'shop'}")
+        shop = client.connect(path=tmp_path / "shop" / "cluster.json", timeout=WAIT_TIMEOUT)
+        assert client.wait(shop.send_task("ledger.app.spare"), timeout=WAIT_TIMEOUT) == "one"
+        url = f"{urls.pages(cluster.model)['flower']}workers?json=1"
+        login = ("admin", secrets.of(cluster.model).flower["admin"])
+        eventually(
+            lambda: node["name"] in httpx.get(url, auth=login, timeout=WAIT_TIMEOUT, trust_env=False).text,
+            what="Flower shows the replica",
+        )
+        assert node["name"] in cluster.make("cluster-status", "PROBE=1").stdout
+        assert "not in the inventory" not in cluster.make("cluster-doctor").stdout
+        assert cluster.plan(differs=False) == set()
+        assert cluster.up()["changes"] == 0
