@@ -120,7 +120,8 @@ def manifest(app: Celery, *, with_schedule: bool = True) -> dict[str, Any]:
 
 def _check(app: Celery) -> None:
     modules = {type(task).__module__ for name, task in app.tasks.items() if not name.startswith("celery.")}
-    if all(module.startswith(_KIT) for module in modules):
+    # A cluster of servers alone imports only Flower's app.
+    if all(module.startswith(_KIT) for module in modules) and not hasattr(app, "clusterkit_tool"):
         raise BadInputError(
             f"the app {app.main} has no task of its own",
             next_step="list its task modules with Celery(..., include=[...]) or autodiscover_tasks()",
