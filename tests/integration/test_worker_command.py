@@ -16,6 +16,7 @@ import psutil
 import pytest
 from celery import Celery
 from harness import ENVIRONMENT, WAIT_TIMEOUT, LocalCluster, eventually
+from relay import Relay
 from workers import Workers
 
 from clusterkit.ops.config.roles import scheduler, worker
@@ -31,8 +32,10 @@ SETTINGS = everypool.SETTINGS
 QUEUE = "default"
 #: Runs its arguments as PID 1, as a user without a passwd entry, who can write only to $0 and /dev/shm.
 CONTAINER = """
-mount --bind "$0" "$0" && mount --rbind /tmp /tmp
-mount -o remount,bind,ro /tmp && mount -o remount,bind,ro /
+mount --bind "$0" "$0"
+mount --rbind /tmp /tmp
+mount -o remount,bind,ro /tmp
+mount -o remount,bind,ro /
 exec unshare --map-user=54321 --map-group=54321 "$@"
 """
 
@@ -175,6 +178,27 @@ def test_a_node_without_its_servers_is_alive_but_not_ready(replicas: Replicas) -
     eventually(lambda: "Cannot connect to amqp" in replicas.log(name), what="the node tries to connect")
     assert (replicas.probe("alive"), replicas.probe("ready")) == ("", "the node is starting")
     assert "cannot check the cluster's version" in replicas.log(name)
+
+
+@pytest.mark.long
+def test_a_broker_outage_does_not_fail_liveness_but_a_hang_does(
+    cluster: LocalCluster, replicas: Replicas
+) -> None:
+    port = cluster.model.ports.amqp
+    with Relay(port) as relay:
+        url = replicas.file.broker_url.replace(f":{port}/", f":{relay.server_address[1]}/")
+        replicas.file = replace(replicas.file, broker_url=url)
+        name = replicas.start_from_folder(replicas.export(concurrency=1), CLUSTERKIT_WATCHDOG="15")
+        eventually(lambda: not replicas.probe("ready"), what="the node is ready")
+    cluster.evaluate('rabbit_networking:close_all_connections("test").')
+    eventually(lambda: "again in 10.00 seconds" in replicas.log(name), what="the outage has lasted 20 s")
+    assert (replicas.probe("alive"), replicas.probe("ready")) == ("", "the node is disconnected")
+    main = psutil.Process(replicas.nodes[name].pid)
+    main.suspend()
+    for one in psutil.process_iter(["cmdline"]):  # otherwise the watchdog would end the hang
+        if f"/watchdog.py {main.pid} " in " ".join(one.info["cmdline"] or ()):
+            one.kill()
+    eventually(lambda: "has been unresponsive" in replicas.probe("alive"), what="the node is not alive")
 
 
 def test_a_node_refuses_a_cluster_of_another_version(cluster: LocalCluster, replicas: Replicas) -> None:
