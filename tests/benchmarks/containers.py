@@ -25,7 +25,6 @@ from typing import Final
 
 from celery import Celery
 from harness import ROOT, LocalCluster
-from kombu import Queue
 
 from clusterkit.ops.build import images, release, wheels
 from clusterkit.ops.config.roles import worker
@@ -34,7 +33,7 @@ from clusterkit.runtime._config import node_file
 from clusterkit.runtime._config.cluster_file import ClusterFile
 
 IMAGE: Final = "clusterkit-bench-start"
-STOCK_QUEUE: Final = Queue("bench-stock", queue_arguments={"x-queue-type": "classic", "x-expires": 60_000})
+STOCK_QUEUE: Final = "bench-stock"
 DOCKERFILE: Final = """\
 FROM debian:trixie-slim
 RUN apt-get -qq update && apt-get -qq install --yes --no-install-recommends python3-venv
@@ -47,20 +46,17 @@ WORKDIR /srv
 RUN pip install --quiet *.whl
 USER 1000
 """
-APP: Final = f"""\
+APP: Final = """\
 import os
 from celery import Celery
-from kombu import Queue
 
 app = Celery("shop")
-if "CELERY_BROKER_URL" in os.environ:
-    app.conf.task_queues = [Queue({STOCK_QUEUE.name!r}, queue_arguments={STOCK_QUEUE.queue_arguments!r})]
 
 @app.task(name="first", ignore_result=True)
 def first():
     os.write(1, b"first task\\n")
 """
-STOCK: Final = ("celery", "--app", "shop", "worker", "--hostname", "stock@bench", "--concurrency", "2")
+STOCK: Final = ("celery", "--app", "shop", "worker", "-n", "stock@bench", "-c", "2", "-Q", STOCK_QUEUE)
 KIT: Final = "clusterkit-worker"
 WORKERS: Final = {
     KIT: (KIT,),
@@ -134,6 +130,9 @@ def main(inventory: str = "deploy/clusters/local", rounds: str = "5") -> None:
                 found[f"to the first task: {name}"].append(seconds)
                 if name in PROBES:
                     found[f"CPU time: {PROBES[name]}"].append(cpu_time(PROBES[name]))
+    with stock.connection() as connection:
+        connection.default_channel.queue_delete(STOCK_QUEUE)
+        connection.default_channel.exchange_delete(STOCK_QUEUE)
     for what, values in sorted(found.items()):
         print(f"{statistics.median(values):.3f} s ({min(values):.3f} to {max(values):.3f})  {what}")  # noqa: T201
 
