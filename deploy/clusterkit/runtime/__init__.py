@@ -16,9 +16,12 @@ The public API is this package and its modules `client`, `bulk`, `checkpoint`, `
 from __future__ import annotations
 
 import importlib
-from typing import TYPE_CHECKING, Any
 
+# Importing `typing` would add a fifth to the CPU time of `clusterkit-worker alive`.
+TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from typing import Any
+
     from clusterkit.runtime._setup import configure
     from clusterkit.runtime.bulk import arguments, submit_many
     from clusterkit.runtime.client import connect, wait

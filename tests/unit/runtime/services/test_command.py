@@ -172,9 +172,10 @@ def test_a_hung_main_process_is_not_alive(export: Export) -> None:
 
 
 def test_a_probe_imports_no_library() -> None:
-    code = "import sys, clusterkit.runtime.services.command; print(*sys.modules)"
+    code = "import sys; old = {*sys.modules}; import clusterkit.runtime.services.command"
+    code += "; print(*{*sys.modules} - old)"
     loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
-    assert not {"celery", "kombu", "redis", "json", "socket", "dataclasses"} & {*loaded}
+    assert not {"celery", "kombu", "redis", "json", "socket", "typing"} & {*loaded}
 
 
 def test_check_calls_app_setup_and_shows_overridden_settings(export: Export) -> None:

@@ -103,14 +103,12 @@ def main(node: str) -> None:
     for ignored in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):
         signal.signal(ignored, signal.SIG_IGN)
     lock = os.open(os.environ[_CONFIG], os.O_RDONLY)
-    while True:
+    os.set_inheritable(lock, True)  # noqa: FBT003 - positional-only
+    # Wait first, so that importing Celery does not take a core from the worker's first tasks.
+    while not select.select([0], [], [], _POLL_INTERVAL)[0]:
         with contextlib.suppress(BlockingIOError):
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            break
-        if select.select([0], [], [], _POLL_INTERVAL)[0]:
-            return
-    os.set_inheritable(lock, True)  # noqa: FBT003 - positional-only
-    os.execv(sys.executable, [sys.executable, "-P", "-m", _MODULE, node])  # noqa: S606 - no shell needed
+            os.execv(sys.executable, [sys.executable, "-P", "-m", _MODULE, node])  # noqa: S606 - no shell
 
 
 if __name__ == "__main__":
