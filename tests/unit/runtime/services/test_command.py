@@ -85,7 +85,7 @@ class Export:
         return output, errors
 
     def started(self, *arguments: str, **variables: str) -> Any:
-        return json.loads(self.run(*arguments, **variables)[0])
+        return json.loads(self.run(*arguments, code=0, **variables)[0])
 
 
 @pytest.fixture
