@@ -18,7 +18,7 @@ COMMANDS := \
   cluster-drain cluster-undrain cluster-upgrade cluster-move cluster-backup cluster-restore cluster-audit \
   cluster-import cluster-autoscale cluster-rotate cluster-takeover cluster-down cluster-destroy \
   broker-restart broker-upgrade broker-remove broker-replace \
-  failed-list failed-show failed-retry failed-drop \
+  task-show failed-list failed-show failed-retry failed-drop \
   dlq-list dlq-show dlq-replay dlq-drop queue-dump queue-load queue-remove secrets-list \
   queue-list queue-pause queue-resume schedule-list schedule-run \
   producer-list producer-export producer-rotate worker-export worker-rotate \

@@ -35,6 +35,7 @@ from clusterkit.runtime._config.failure_record import FAILED, HEADER, Failure
 from clusterkit.runtime._config.size_limits import LARGEST_MESSAGE
 from clusterkit.runtime._queues.dead_message import DEAD, FAILURES, DeadLetter, Selection, Source
 from clusterkit.runtime._setup import join
+from clusterkit.runtime._store import task_info
 from clusterkit.runtime._worker.execute.fast_path import STATS
 from clusterkit.runtime._worker.settle import failed_tasks
 from clusterkit.runtime.bulk import submit_many
@@ -86,6 +87,31 @@ def wait_for(cluster: LocalCluster, gate: str, number: int, source: Source = FAI
 def retry(cluster: LocalCluster, gate: str, source: Source = FAILURES) -> int:
     selection = Selection(tuple(one.name for one in kept(cluster, gate, source)), source=source)
     return dead_letters.replay(cluster.model, selection, report=print).number
+
+
+def test_every_pool_records_attempts_and_a_running_task(
+    cluster: LocalCluster, app: Celery, store: Any, gate: str
+) -> None:
+    file = ClusterFile.load(cluster.model.state_dir / "operator.json")
+
+    def recorded(result: AsyncResult, *states: str) -> Any:
+        def read() -> Any:
+            found = task_info.describe(store, file, result.id)["attempts"]
+            return tuple(one["state"] for one in found if one["release"]) == states and found
+
+        return eventually(read, what=f"the attempts are {states}", cluster=cluster)
+
+    for retried in [app.send_task("promises.app.again", [2], queue=queue) for queue in POOLS]:
+        *retries, last = recorded(retried, "RETRY", "RETRY", "SUCCESS")
+        assert all(one["due"] for one in retries)
+        assert last["wait"] is not None
+    held = [app.send_task("promises.app.hold", [gate], queue=queue) for queue in POOLS]
+    try:
+        assert [recorded(one, "STARTED")[0]["queue"] for one in held] == list(POOLS)
+    finally:
+        open_gate(store, gate)
+    for one in held:
+        recorded(one, "SUCCESS")
 
 
 def test_failures_on_every_pool_are_kept_and_a_retry_runs_each_once(

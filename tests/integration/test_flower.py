@@ -4,27 +4,32 @@ from __future__ import annotations
 
 import functools
 import json
+import re
 import statistics
 import time
+import timeit
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
+from urllib.parse import quote
 
 import browser
 import httpx
 import pytest
-from celery import Celery
+from celery import Celery, chord
 from harness import WAIT_TIMEOUT, LocalCluster, eventually
 from labcluster import MEASUREMENTS
 from playwright.sync_api import Error as PlaywrightError
 from playwright.sync_api import Locator, Page
 
+from clusterkit.ops.queues import dead_letters, transport
 from clusterkit.ops.remote import session
 from clusterkit.ops.state import secrets
 from clusterkit.runtime._builtin.drill import DRILL
 from clusterkit.runtime._builtin.probe import PROBE
 from clusterkit.runtime._config import pauses
 from clusterkit.runtime._config.node_name import logical
+from clusterkit.runtime._queues.dead_message import FAILURES, Selection
 from clusterkit.runtime.bulk import submit_many
 
 
@@ -167,7 +172,7 @@ def test_task_is_listed_and_its_page_shows_the_details(
     eventually(succeeded, what="the task's page shows its state", cluster=cluster, every=0.5)
     content = page.content()
     assert "tasks.probes.echo" in content
-    assert "default@localhost" in content
+    assert re.search(r"default(\.\w)?@localhost", content)
     assert "seen in Flower" in content
 
 
@@ -363,6 +368,118 @@ def test_measures_the_workers_rate_with_and_without_open_pages(
         MEASUREMENTS.append(f"/{path} with a backlog of 100,000: {took}")
 
 
+def shows(page: Page, task_id: str, text: str) -> None:
+    """Load a task's page until it contains ``text``."""
+
+    def is_shown() -> bool:
+        page.goto(f"/task/{task_id}")
+        return text in page.locator("main").inner_text()
+
+    eventually(is_shown, what=f"the page of {task_id} shows {text!r}", every=0.3)
+
+
+def test_the_page_of_a_chords_unsent_body_leads_to_its_one_failed_member(
+    page: Page, viewer: httpx.Client, cluster: LocalCluster, app: Celery
+) -> None:
+    failing, held, error = str(uuid.uuid4()), str(uuid.uuid4()), "<img id=injected>"
+    members = [app.signature("tasks.probes.echo", [number]) for number in range(98)]
+    members.insert(60, app.signature("tasks.probes.fail", [error], task_id=failing, argsrepr="(***)"))
+    members.append(app.signature("tasks.probes.sleep", [3_600], task_id=held, queue="io"))
+    body = chord(members, app.signature("tasks.probes.echo")).apply_async().id
+    try:
+        shows(page, body, "1 of 100 members failed. Waiting for 1 of 100 members.")
+        shows(page, body, "STARTED 1")
+        browser.check_layout(page, "task-chord")
+        assert not page.locator("#injected").count()
+        printed = json.loads(cluster.make("task-show", f"ID={body}", "JSON=1").stdout)
+        assert printed == viewer.get(f"task/{body}?format=json").json()["task"]
+        assert [one["id"] for one in printed["workflow"][0]["members"][:2]] == [failing, held]
+
+        page.get_by_role("list", name="Failed and unfinished members").get_by_role("link").first.click()
+        page.wait_for_url(f"**/task/{failing}")
+        assert error in page.get_by_role("table", name="Attempts").inner_text()
+        assert page.locator(".detail-row", has_text="Arguments").first.locator("dd").inner_text() == "(***)"
+        assert not page.locator("#injected").count()
+        browser.check_layout(page, "task-failed")
+
+        assert "<form" not in viewer.get(f"task/{failing}").text + viewer.get(f"task/{held}").text
+        browser.assert_refused(viewer, f"task/{held}", revoke="yes")
+        browser.assert_refused(viewer, f"failures?id={failing}", all="yes")
+
+        eventually(
+            lambda: "<summary" in viewer.get(f"failures?id={failing}").text, what="it is kept", every=0.5
+        )
+        page.get_by_role("button", name="Retry").click()
+        browser.confirm(page, "Retry")
+        shows(page, failing, "2 ✕ FAILURE")
+
+        shows(page, held, "Terminate")
+        page.get_by_role("button", name="Terminate").click()
+        browser.confirm(page, "Terminate")
+        shows(page, body, "ChordError")
+        shows(page, body, "2 of 100 members failed.")
+    finally:
+        session.operator_app(cluster.model).control.revoke(held, terminate=True)
+
+
+def test_the_task_page_revokes_a_task_that_it_has_no_record_of(page: Page, app: Celery) -> None:
+    task_id = f"<i>/?#{uuid.uuid4()}"
+    shows(page, quote(task_id, safe=""), "No worker has reported this task")
+    browser.check_layout(page, "task-unknown")
+    page.get_by_role("button", name="Revoke").click()
+    browser.confirm(page, "Revoke")
+    page.get_by_text("A revoke is stored").wait_for()
+    app.send_task("tasks.probes.echo", task_id=task_id, countdown=1)  # a delayed task is always checked
+    shows(page, quote(task_id, safe=""), "REVOKED")
+    assert task_id in page.locator("header code").inner_text()
+
+
+def test_the_command_draws_a_chain_that_stopped_at_a_dead_letter(
+    page: Page, cluster: LocalCluster, app: Celery
+) -> None:
+    first, dead = str(uuid.uuid4()), str(uuid.uuid4())
+    steps = app.signature("tasks.probes.echo", task_id=first) | app.signature("no.such.task", task_id=dead)
+    (steps | app.signature("tasks.probes.echo")).apply_async()
+    try:
+        shows(page, dead, "DEAD-LETTERED")
+        assert "source=dlq" in str(page.locator("header form").get_attribute("action"))
+        shows(page, first, "Stopped at no.such.task (FAILURE).")
+        browser.check_layout(page, "task-chain")
+        printed = " ".join(cluster.make("task-show", f"ID={first}").stdout.split())
+        assert f"✓ SUCCESS tasks.probes.echo {first} ← this task" in printed
+        assert f"✕ FAILURE no.such.task {dead}" in printed
+    finally:
+        cluster.make("dlq-drop", f"ID={dead}", "YES=1")
+
+
+@pytest.mark.long
+def test_the_task_page_summarises_10_000_failed_members_beside_a_backlog_of_100_000(
+    cluster: LocalCluster, app: Celery, login: tuple[str, str, str]
+) -> None:
+    """The peer is one read of the failed tasks, which each view of the Failures page used to make."""
+    members = [app.signature("tasks.probes.fail") for _ in range(10_000)]
+    body = chord(members, app.signature("tasks.probes.echo")).apply_async().id
+    web = httpx.Client(base_url=login[0], auth=login[1:], timeout=WAIT_TIMEOUT, trust_env=False)
+
+    def median(run: Callable[[], object]) -> str:
+        return f"{statistics.median(timeit.repeat(run, number=1, repeat=3)):.3f} s"
+
+    cluster.make("queue-pause", "QUEUE=cpu", "REASON=a backlog")
+    try:
+        submit_many("tasks.probes.echo", range(100_000), app=app, queue="cpu")
+        summary = "10,000 of 10,000 members failed"
+        eventually(lambda: summary in web.get(f"/task/{body}").text, what=summary, within=900, every=5)
+        page = median(lambda: web.get(f"/task/{body}").raise_for_status())
+        peer = median(lambda: list(dead_letters.read(cluster.model, Selection(source=FAILURES), print)))
+        MEASUREMENTS.append(f"Task page: {page}; reading the failed tasks: {peer}")
+    finally:
+        web.close()
+        with transport.connected(cluster.model) as connection, connection.channel() as channel:
+            for queue in ("cpu", FAILURES.queue):
+                channel.queue_purge(queue)
+        cluster.make("queue-resume", "QUEUE=cpu")
+
+
 def opens(page: Page, path: str) -> bool:
     """Return whether a page loads; it does not while Flower restarts."""
     try:
@@ -373,10 +490,11 @@ def opens(page: Page, path: str) -> bool:
 
 
 def test_flower_keeps_tasks_across_a_restart(page: Page, cluster: LocalCluster, app: Celery) -> None:
-    result = app.send_task("tasks.probes.echo", ["remembered"])
-    result.get(timeout=WAIT_TIMEOUT)
-    path = f"/task/{result.id}"
-    eventually(lambda: opens(page, path), what="Flower knows the task", cluster=cluster)
+    result = app.send_task("tasks.probes.echo", ["remembered"], ignore_result=True)  # only events have it
+
+    def is_shown() -> bool:
+        return opens(page, f"/task/{result.id}") and "remembered" in page.content()
+
+    eventually(is_shown, what="Flower knows the task", cluster=cluster, every=0.5)
     cluster.make("cluster-restart", "SERVICE=flower")
-    eventually(lambda: opens(page, path), what="it knows it still", cluster=cluster, every=0.5)
-    assert "remembered" in page.content()
+    eventually(is_shown, what="it knows it still", cluster=cluster, every=0.5)

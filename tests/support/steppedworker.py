@@ -100,6 +100,8 @@ class Worker(Node):
 
     def _call(self, name: str, task: str, action: str = "") -> Fuzzed:
         headers: dict[str, Any] = {"task": task, "id": name}
+        if name.startswith("member"):
+            headers |= {"group": "group", "group_index": 0}
         if action == "own limit":
             headers["timelimit"] = [50, None]
         return Fuzzed(headers, json.dumps([[str(self.folder), name, action], {}, {}]).encode())

@@ -42,6 +42,7 @@ from clusterkit.ops.cli import (
     secrets,
     status,
     takeover,
+    task,
     upgrade,
     worker,
 )
@@ -124,6 +125,7 @@ def _main(
 cluster_commands = command_group("Deploy, inspect, scale and stop a cluster.")
 app.add_typer(cluster_commands, name="cluster")
 app.add_typer(broker.commands, name="broker")
+app.add_typer(task.commands, name="task")
 app.add_typer(failed.commands, name="failed")
 app.add_typer(dlq.commands, name="dlq")
 app.add_typer(queue.commands, name="queue")

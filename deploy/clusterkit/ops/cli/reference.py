@@ -83,6 +83,7 @@ _UNLISTED = {"CLUSTER", "JSON"}
 _TITLES = {
     "cluster": "Clusters",
     "broker": "Brokers",
+    "task": "Task details",
     "failed": "Failed tasks",
     "dlq": "Dead letters",
     "queue": "Queues",

@@ -82,7 +82,8 @@ _ROLES: Final = (
         " +get +mget +exists +set +setex +del +expire +incrby"
         " +sadd +sismember +zadd +zcount +zrange +zmscore +zscan +zrem +zremrangebyscore"
         " +rpush +llen +lrange +lrem"
-        f" +eval +evalsha +script|load +script|exists {_VERSION}",
+        f" +eval +evalsha +script|load +script|exists {_VERSION}"
+        f" (~{store_keys.HISTORY}* +hset +hkeys +hdel +lpop)",
         _FIND_MASTER,
     ),
     ResultAcl(
@@ -96,10 +97,10 @@ _ROLES: Final = (
     ),
     ResultAcl(
         "flower",
-        "Reads results, metrics and the reasons of dead letters, revokes and aborts tasks",
+        "Reads results, task histories, metrics and the reasons of dead letters, revokes and aborts tasks",
         f"{_CLIENT} {_READER} +info {_REVOKER} ({_METRICS} +get +mget +exists +zrange)"
         f" ({_TIMETABLE} +get +exists)"
-        f" (~{store_keys.REJECTIONS}* +mget)",
+        f" (~{store_keys.REJECTIONS}* +mget) (~{store_keys.HISTORY}* +hgetall +zcount +zrange)",
         _FIND_MASTER,
     ),
     ResultAcl(

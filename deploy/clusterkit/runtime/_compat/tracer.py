@@ -68,7 +68,7 @@ def replace(  # noqa: PLR0913
             "after_return": handlers(task.after_return),
         }
         # Before Celery 5.7, the signal `worker_process_init` does not name the node.
-        node = hostname or (trace._localized[-1] if trace._localized else None)
+        node = hostname or node_name() or None
         if hasattr(trace, "get_actual_ignore_result"):
             _built[task] = _build(build, task, node, wrappers)
         else:  # Celery 5.5 reads `ignore_result` only while it builds a tracer
@@ -81,6 +81,11 @@ def replace(  # noqa: PLR0913
             setattr(task, name, handlers(handler))
             getattr(task, name).is_wrapped = True
     task.__trace__ = whole(_built[task])
+
+
+def node_name() -> str:
+    """Return the name of the worker node that this pool process belongs to, or "" in another process."""
+    return str(trace._localized[-1] or "") if trace._localized else ""
 
 
 def _build(build: Callable[..., Any], task: Any, hostname: str | None, replacements: dict[str, Any]) -> Any:

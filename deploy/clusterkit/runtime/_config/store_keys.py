@@ -21,3 +21,5 @@ REJECTIONS: Final = "clusterkit:executions:rejected:"
 SETTLED: Final = "clusterkit:executions:deaths:"
 #: Followed by a queue's name. The value changes whenever a command is about to read that queue.
 READERS: Final = "clusterkit:readers:"
+#: Prefix of the records of attempts and workflows (`_store.history`).
+HISTORY: Final = "clusterkit:executions:history:"

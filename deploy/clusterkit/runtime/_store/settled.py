@@ -73,7 +73,7 @@ def store_outcome(store: redis.Redis, death: Death, value: Any, expires: int | N
     key, number = _key(death.task_id), death.number
     while True:
         found: Any = store.get(key) or b""
-        if found and _is_final(found, number) and not publish_ids.supersedes(_meta(value), _meta(found)):
+        if found and _is_final(found, number) and not publish_ids.supersedes(decode(value), decode(found)):
             return _death_number(found) == number
         reply = store.eval(
             _STORE_OUTCOME, 2, key, PREFIX + death.identity, found, value, number, expires or 0
@@ -90,7 +90,7 @@ def result(store: redis.Redis, task_id: str) -> bytes | None:
 
 def has_succeeded(headers: dict[str, Any], value: bytes | None) -> bool:
     """Return whether the stored result ``value`` shows that the message with these ``headers`` succeeded."""
-    return bool(value and publish_ids.succeeded(headers, _meta(value)))
+    return bool(value and publish_ids.succeeded(headers, decode(value)))
 
 
 def replayed(store: redis.Redis, death: Death, before: bytes | None = None) -> None:
@@ -101,7 +101,7 @@ def replayed(store: redis.Redis, death: Death, before: bytes | None = None) -> N
     """
     found = result(store, death.task_id) or b""
     is_stale = _death_number(found) or (
-        found == before and _meta(found).get("status") in states.EXCEPTION_STATES
+        found == before and decode(found).get("status") in states.EXCEPTION_STATES
     )
     old = found if found and is_stale else b""
     store.eval(_REPLAYED, 2, _key(death.task_id), PREFIX + death.identity, death.number, KEEP, old)
@@ -112,7 +112,7 @@ def _key(task_id: str) -> str:
     return prefix + task_id
 
 
-def _meta(value: bytes) -> dict[str, Any]:
+def decode(value: bytes) -> dict[str, Any]:
     """Decode a stored result into Celery's result dict. For non-JSON data, return only status SUCCESS."""
     try:
         found: dict[str, Any] = json.loads(internals.decompress_result(value))
@@ -122,9 +122,9 @@ def _meta(value: bytes) -> dict[str, Any]:
 
 
 def _is_final(value: bytes, number: int) -> bool:
-    return _meta(value).get("status") in states.READY_STATES and not 0 < _death_number(value) < number
+    return decode(value).get("status") in states.READY_STATES and not 0 < _death_number(value) < number
 
 
 def _death_number(value: bytes) -> int:
-    number = _meta(value).get(MARK) if value else 0
+    number = decode(value).get(MARK) if value else 0
     return number if isinstance(number, int) else 0

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import functools
 import time
+from datetime import datetime
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import TYPE_CHECKING, Any, Final
 from zlib import crc32
@@ -22,8 +23,9 @@ from celery import bootsteps, current_app, signals
 from celery.app.task import Context
 from celery.app.trace import trace_ok_t
 from celery.concurrency import solo
-from celery.exceptions import NotRegistered, Reject, SoftTimeLimitExceeded
+from celery.exceptions import Ignore, NotRegistered, Reject, Retry, SoftTimeLimitExceeded
 from celery.utils.log import get_logger
+from celery.utils.time import maybe_make_aware
 from celery.worker import state
 from kombu.utils.encoding import safe_repr
 from redis.exceptions import RedisError
@@ -33,12 +35,12 @@ from clusterkit.runtime._compat.consumer import BaseConsumer
 from clusterkit.runtime._compat.events import FLUSH_DELAY
 from clusterkit.runtime._compat.ignored_results import Handover
 from clusterkit.runtime._compat.internals import exception_of
-from clusterkit.runtime._compat.request import was_revoked
+from clusterkit.runtime._compat.request import decoded_body, was_revoked
 from clusterkit.runtime._config import size_limits
 from clusterkit.runtime._config.counters import SENT, counters
 from clusterkit.runtime._config.failure_record import without_arguments
 from clusterkit.runtime._config.pauses import REDELIVERED
-from clusterkit.runtime._store import checkpoints, rejections
+from clusterkit.runtime._store import checkpoints, history, rejections
 from clusterkit.runtime._worker.admit import unique
 from clusterkit.runtime._worker.execute import revokes
 from clusterkit.runtime._worker.receive import duplicates, redelivery, validation
@@ -62,6 +64,14 @@ logger = get_logger(__name__)
 
 #: The types returned by a call that has not run the function's body.
 _LAZY: Final = frozenset({CoroutineType, GeneratorType, AsyncGeneratorType})
+#: Task event -> the state in the task's history.
+_STATES: Final = {
+    "task-started": "STARTED",
+    "task-succeeded": "SUCCESS",
+    "task-failed": "FAILURE",
+    "task-retried": "RETRY",
+    "task-revoked": "REVOKED",
+}
 
 
 class Lifecycle(BaseConsumer):
@@ -274,6 +284,7 @@ class Lifecycle(BaseConsumer):
                     request.is_revoked = True
                     return request.revoked()
                 if outcome[0] and isinstance(handover := exception_of(outcome[1]), Handover):
+                    request.record_history("REQUEUED", "interrupted at a checkpoint")
                     return interruptions.hand_over(request, handover, self.pauses.queue_of(request))
                 if not outcome[0] and outcome[2] is not None:  # None: a duplicate, which did not run
                     counters.succeeded(request.type, outcome[2])
@@ -299,6 +310,7 @@ class Lifecycle(BaseConsumer):
         state.total_count.update(totals.names)
         for task, (waited, ran) in totals.durations.items():
             counters.ran_once(task, waited, ran)
+        history.pending.extend(totals.records)
         if totals.events and self.event_dispatcher:
             self.event_dispatcher.task_events.append(totals.events)
             self.on_send_event_buffered()
@@ -361,6 +373,8 @@ class Request(KeptRequest):
     #: Whether the admission step has yet to decide on this task, which therefore cannot join a batch.
     awaits_admission: bool = False
     _counted: bool = False
+    #: Set once the task's history has a record of this run.
+    history_attempt: history.Attempt | None = None
 
     def __init__(self, message: Message, *args: Any, **options: Any) -> None:
         super().__init__(message, *args, **options)
@@ -369,6 +383,8 @@ class Request(KeptRequest):
 
     def acknowledge(self) -> None:
         """Acknowledge the message. If possible, buffer the ack, so that several share one socket write."""
+        if self.history_attempt and isinstance(self.current_failure, Ignore):
+            self.record_history("IGNORED")
         if not self.acknowledged and self.defer_ack(self.message):
             self.acknowledged = True
         else:
@@ -379,7 +395,9 @@ class Request(KeptRequest):
         if not requeue and not self.acknowledged and self.current_failure:
             rejections.recorder(self.app, self.hostname).write(self.message, self.current_failure, ran=True)
         elif requeue and not self.acknowledged and (self._counted or self.current_failure):
-            self._count("requeued", safe_repr(self.current_failure) if self.current_failure else "")
+            error = safe_repr(self.current_failure) if self.current_failure else ""
+            self._count("requeued", error)
+            self.record_history("REQUEUED", error)
         super().reject(requeue)
 
     def revoked(self) -> bool:
@@ -403,7 +421,27 @@ class Request(KeptRequest):
             self._count("retried", fields.get("traceback"))
         if "traceback" in fields:  # Flower keeps these in memory
             fields |= {name: size_limits.shortened(str(fields[name])) for name in ("exception", "traceback")}
+        if type in _STATES and (self.history_attempt or "exception" in fields or self._is_notable()):
+            self.record_history(_STATES[type], fields.get("exception", ""))
         super().send_event(type, **fields)
+
+    def _is_notable(self) -> bool:
+        """Return whether the task is in a workflow, or has run before, as `fast_path.execute` does."""
+        get, embed = self.request_dict.get, decoded_body(self)[2] or {}
+        is_repeated = get("retries") or self.delivery_info["redelivered"]
+        return bool(get("group") or is_repeated or embed.get("chain") is not None)
+
+    def record_history(self, state: str, error: str = "") -> None:
+        """Add the ``state`` of this run to the task's history."""
+        request = self.request_dict | (decoded_body(self)[2] or {}) | {"id": self.id, "task": self.type}
+        self.history_attempt = self.history_attempt or history.Attempt(
+            request, self.hostname, self.time_start
+        )
+        when = self.current_failure.when if isinstance(self.current_failure, Retry) else None
+        due = time.time() + when if isinstance(when, int | float) else None
+        if isinstance(when, datetime):
+            due = maybe_make_aware(when, self.app.timezone).timestamp()
+        history.pending.append(self.history_attempt.record(state, "" if error == "None" else error, due))
 
     def _count(self, outcome: str, error: object) -> None:
         counters.went_wrong(self.type, outcome, size_limits.shortened(without_arguments(str(error or ""))))

@@ -38,7 +38,7 @@ from clusterkit.runtime._compat.events import without_confirms
 from clusterkit.runtime._config import counters, publish_ids, x_death
 from clusterkit.runtime._config.node_name import logical
 from clusterkit.runtime._store import backend as results
-from clusterkit.runtime._store import rejections, settled
+from clusterkit.runtime._store import history, rejections, settled
 from clusterkit.runtime._worker.receive import validation
 from clusterkit.runtime.app import app
 from clusterkit.runtime.errors import DeadLetterError, NotAllowedError
@@ -314,6 +314,8 @@ class Notifier:
             logger.info("task %s[%s]: %s", request.task, request.id, error)
         with _bookkeeping():
             settled.settle(backend.client, notification.death)
+            record = history.Attempt(vars(request), "", None).record(history.DEAD, str(error))
+            history.write(backend.client, [record], backend.cluster.result_expires)
 
     def _send_event(self, notification: Notification, error: Exception) -> None:
         request = notification.request

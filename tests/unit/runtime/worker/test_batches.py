@@ -19,7 +19,7 @@ from steppedworker import TASKS, Start, Worker
 
 from clusterkit.runtime._compat import prefork
 from clusterkit.runtime._config.profiles import WAIT_VARIABLE
-from clusterkit.runtime._store import rejections
+from clusterkit.runtime._store import history, rejections
 from clusterkit.runtime._worker.execute import batches, revokes
 from clusterkit.runtime._worker.execute.batches import Progress
 
@@ -384,6 +384,19 @@ def test_a_message_on_the_fast_path_crosses_only_one_more_module(
             batches.run(None, jobs[0][1], jobs[0][2])  # what the pool process did
     assert len(json.loads(f"[{','.join(consumer.event_dispatcher.task_events)}]")) == 4 * 3
     assert crossed == MESSAGE_PATH | {"fast_path"}
+
+
+def test_the_fast_path_records_the_history_of_a_group_member_and_not_of_a_plain_task(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(batches, "FAST_PATH_INTERVAL", 100.0)
+    worker = start()
+    history.pending.clear()
+    with worker.fast_path() as deliver:
+        deliver("a member1 b member2 c")
+        worker.until(lambda: worker.consumer.fast_path_count == 5)
+    assert [record[0][0] for record in history.pending] == ["task:member1", "task:member2"]
+    assert ("members:group:group", "member2", history.SUCCEEDED) in history.pending[1]
 
 
 def test_an_outcome_that_is_too_large_to_record_stops_the_batch() -> None:

@@ -23,9 +23,10 @@ from celery.utils.log import get_logger
 from celery.worker import state, strategy
 from kombu.serialization import loads
 
-from clusterkit.runtime._compat import custom_properties, prefork, task_log, wire
+from clusterkit.runtime._compat import custom_properties, prefork, task_log, tracer, wire
 from clusterkit.runtime._compat.events import BufferedDispatcher
 from clusterkit.runtime._config.counters import SENT, Histogram
+from clusterkit.runtime._store import history
 from clusterkit.runtime._worker.protocols import Connected, PoolOwner
 from clusterkit.runtime._worker.receive import validation
 
@@ -43,8 +44,8 @@ _resolved: Final = functools.cache(symbol_by_name)
 _EVENTS: Final = 3
 
 #: A success on the fast path: the task's name and display name, its seconds from publish to start (if known),
-#: its run time in seconds, and its events as JSON.
-Summary = tuple[str, str, float | None, float, str]
+#: its run time in seconds, its events as JSON, and its history if it has one.
+Summary = tuple[str, str, float | None, float, str, history.Record | None]
 
 
 class _Consumer(Connected, PoolOwner, Protocol):
@@ -259,6 +260,9 @@ def execute(call: Call) -> tuple[Any, Summary | None]:
     if custom_properties.HEADER in headers:
         custom_properties.unpack(request, headers)
     name, sent, started = headers.get("shadow") or headers["task"], headers.get(SENT), time.time()
+    embed, attempt = call.payload[2] or {}, None
+    if headers.get("group") or headers.get("retries") or embed.get("chain") is not None:
+        attempt = history.Attempt(request | embed, tracer.node_name(), started)
     result = fast_trace_task(headers["task"], headers["id"], request, call.payload, None, None)
     failed, text, seconds = result
     if failed or seconds is None:
@@ -276,6 +280,7 @@ def execute(call: Call) -> tuple[Any, Summary | None]:
         None if sent is None else max(started - sent, 0.0),
         seconds,
         events,
+        attempt and attempt.record("SUCCESS"),
     )
 
 
@@ -288,19 +293,21 @@ class Totals(NamedTuple):
     """The waits and the run times by task name."""
     events: str
     """The events of all tasks, as JSON objects with commas between them."""
+    records: list[history.Record]
 
 
 def total(summaries: list[Summary]) -> Totals:
     """Combine the counts, durations and events of a batch's successful tasks, one `Summary` per task."""
     names: dict[str, int] = {}
     durations: dict[str, tuple[Histogram, Histogram]] = {}
-    for task, name, waited, seconds, _ in summaries:
+    for task, name, waited, seconds, _, _ in summaries:
         names[name] = names.get(name, 0) + 1
         waits, runs = durations.get(task) or durations.setdefault(task, (Histogram(), Histogram()))
         runs.add(seconds)
         if waited is not None:
             waits.add(waited)
-    return Totals(names, durations, ",".join([events for *_, events in summaries if events]))
+    events = ",".join([one[4] for one in summaries if one[4]])
+    return Totals(names, durations, events, [one[5] for one in summaries if one[5]])
 
 
 def check_immediate(message: Any, name: str) -> None:

@@ -101,6 +101,7 @@ class Drain:
             for request in running:
                 problem = republish.to_queue(request, consumer.pauses.queue_of(request), started=True)
                 logger.warning("stop timeout: task %s[%s] is requeued %s", request.name, request.id, problem)
+                request.record_history("REQUEUED", "the node's stop timeout expired")
                 if not problem:  # otherwise the broker requeues it
                     request.message.ack_log_error(logger, consumer.connection_errors)
             consumer.keys.close()

@@ -1,4 +1,4 @@
-"""Writes a worker's task counters and pool usage to the result store (see `_config.counters`)."""
+"""Writes a worker's task counters and pool usage (`_config.counters`) and task histories to the store."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from clusterkit.runtime._config import counters as counts
 from clusterkit.runtime._config.counters import Report, counters
 from clusterkit.runtime._config.node_name import logical, pool_of
 from clusterkit.runtime._config.queues import named
-from clusterkit.runtime._store import checkpoints
+from clusterkit.runtime._store import checkpoints, history
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util import host_capacity
 from clusterkit.runtime._util.backoff import Backoff
@@ -54,15 +54,28 @@ class Reporter:
             threading.Thread(target=self._run, name="reporter", daemon=True).start()
         elif consumer.timer is not None:  # an empty timer is falsy
             consumer.timer.call_repeatedly(counts.INTERVAL, self.report)
+            consumer.timer.call_repeatedly(history.INTERVAL, self._write_history)
 
     def _run(self) -> None:
         while True:
-            time.sleep(counts.INTERVAL)
+            for _ in range(int(counts.INTERVAL / history.INTERVAL)):
+                time.sleep(history.INTERVAL)
+                self._write_history()
             self.report()
+
+    def _write_history(self) -> None:
+        long_ago = time.time() - history.LONG
+        for request in snapshot(active_requests):
+            # In degraded mode, requests are Celery's own, and have no history.
+            if not getattr(request, "history_attempt", True) and (request.time_start or long_ago) < long_ago:
+                request.record_history("STARTED")
+        history.flush(self._store, self._consumer.app.conf.clusterkit_cluster_file.result_expires)
 
     def report(self, *, final: bool = False) -> None:
         """Write the worker's metrics, unless they were just written. ``final`` marks the last write."""
         now = time.monotonic()
+        if self._store is not None:
+            self._write_history()
         if self._store is None or (not final and now - self._reported_at < counts.INTERVAL / 2):
             return
         if not self._backoff.is_over():

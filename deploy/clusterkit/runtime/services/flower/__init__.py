@@ -17,11 +17,12 @@ from clusterkit.runtime.services.flower.failures import FailuresPage
 from clusterkit.runtime.services.flower.queues import BrokerPage, QueuesPage
 from clusterkit.runtime.services.flower.schedule import SchedulePage
 from clusterkit.runtime.services.flower.site import Site
+from clusterkit.runtime.services.flower.task import TaskPage
 
 if TYPE_CHECKING:
     from clusterkit.runtime.services.flower.page import Page
 
-_PAGES: Final[tuple[type[Page], ...]] = (QueuesPage, SchedulePage, FailuresPage)
+_PAGES: Final[tuple[type[Page], ...]] = (QueuesPage, SchedulePage, FailuresPage, TaskPage)
 _LINK: Final = """<li class="nav-item"><a href="{{ reverse_url('NAME') }}" {% if active_tab == 'NAME' %}
   class="nav-link active" aria-current="page" {% else %} class="nav-link" {% end %}>TAB</a></li>"""
 
@@ -41,8 +42,9 @@ def install(*, retry_file: str = "", broker_api: str = "", admin: tuple[str, str
     templates["base.html"] = templates["base.html"].replace("</head>", "{% block head %}{% end %}</head>")
     settings["template_loader"] = template.DictLoader(templates)
     options = {"site": Site(retry_file, broker_api) if retry_file else None, "admin": admin}
-    flower.urls.handlers[:0] = [
+    flower.urls.handlers[:] = [
         web.url("/kit/(.*)", web.StaticFileHandler, {"path": here / "static"}, name="kit"),
         web.url("/broker", BrokerPage),
         *(web.url(page.path, page, options, name=page.name) for page in _PAGES),
+        *(one for one in flower.urls.handlers if getattr(one, "name", "") != TaskPage.name),
     ]

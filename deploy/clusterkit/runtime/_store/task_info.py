@@ -1,0 +1,298 @@
+"""Describes a task and its workflow, for the Task page and `clusterkit task show`.
+
+It reads keys by name, and a bounded number of them. It never scans the result store or reads a queue.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections import Counter
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, Final
+
+from celery import states
+
+from clusterkit.runtime._config import pauses
+from clusterkit.runtime._config.counters import SENT
+from clusterkit.runtime._config.store_keys import HISTORY
+from clusterkit.runtime._store import history, revokes, settled
+from clusterkit.runtime._store.history import FAILURES, MAX_STEPS, SPAN
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from clusterkit.runtime._config.cluster_file import ClusterFile
+
+Json = dict[str, Any]
+#: The members shown of a group, and the characters shown of a value.
+SHOWN, _LONGEST = 100, 2_000
+#: State -> its sign, for readers who cannot tell colours apart, and its colour. Other states are running.
+_SIGNS: Final = {
+    **dict.fromkeys(FAILURES, ("✕", "red")),
+    **dict.fromkeys((states.RETRY, "REQUEUED"), ("↻", "yellow")),
+    **dict.fromkeys((states.PENDING, states.RECEIVED, states.IGNORED, "UNFINISHED", "UNKNOWN"), ("○", "dim")),
+    states.SUCCESS: ("✓", "green"),
+}
+#: The state of the members that are counted but not read, by their score.
+_RANKS: Final = {
+    history.FAILED: states.FAILURE,
+    history.UNFINISHED: "UNFINISHED",
+    history.SUCCEEDED: "SUCCESS",
+}
+
+
+def sign(state: str) -> tuple[str, str]:
+    """Return the symbol and the colour (red, yellow, green, blue or dim) of ``state``."""
+    return _SIGNS.get(state, ("▸", "blue"))
+
+
+def describe(
+    store: Any, file: ClusterFile, task_id: str, events: Callable[[str], Json] = lambda _: {}
+) -> Json:
+    """Return what is known about a task, as JSON values (docs/howto/pages.md lists them).
+
+    ``events`` returns the fields that Flower has collected from the events of a task id.
+
+    Raises:
+        redis.exceptions.RedisError: the result store does not answer.
+    """
+    (task,) = _tasks(store, [task_id], events, with_results=True)
+    links, result, event = task.pop("links"), task.pop("stored"), events(task_id)
+    steps = _workflow(store, task_id, links, events)
+    last, value = (task["attempts"] or [{}])[-1], result.get("result")
+    is_error = result.get("status") in states.EXCEPTION_STATES
+    progress = _progress(value) if result.get("status") == "PROGRESS" else None
+    task |= {
+        "queue": last.get("queue") or result.get("queue") or event.get("routing_key"),
+        **{name: _text(result.get(name, event.get(name))) for name in ("args", "kwargs")},
+        "result": None if is_error or progress else _text(value) if result else event.get("result"),
+        "traceback": result.get("traceback") if result else task["error"] and event.get("traceback"),
+        "progress": progress,
+        "next_retry": last.get("due") if task["state"] == states.RETRY else None,
+        "parent": result.get("parent_id") or event.get("parent_id"),
+        "children": _sent_ids(result.get("children") or [])[:10],
+        "action": _action(task["state"], last),
+        "workflow": steps,
+        "waiting": _waiting(steps),
+    }
+    paused = task["queue"] and not result.get("date_done") and pauses.read(store, [task["queue"]])
+    is_known = bool(result or event or task["attempts"])
+    kept = f"{file.result_expires / 3_600:g} h"
+    notes = {
+        "No worker has reported this task. It may be waiting in a queue, for its ETA or for an earlier step."
+        f" Or the ID is wrong, or its records have expired: results are kept for {kept}. A workflow is"
+        " recorded once its first task starts.": not is_known and not steps,
+        "This task has not started, or its start was not recorded.": not is_known and steps,
+        "The app has its own result backend, so results and progress are not shown.": file.app_backend,
+        "The result store has no result: the task ignores its result, or the result was forgotten, was"
+        f" deleted for a retry, or has expired after {kept}.": task["state"] in states.READY_STATES
+        and not (result or file.app_backend),
+        f"Workers do not record the start of a plain task that succeeds within {history.LONG:g} s. Only"
+        " Flower shows it, for its last 10,000 tasks, unless task_events is off or Flower was down.": last
+        and not last["started"]
+        and last["state"] == states.SUCCESS,
+        "The wait is unknown: the producer does not use clusterkit, or no result has the time of"
+        " sending.": last.get("started") and last["wait"] is None,
+        f"Earlier attempts are missing: at most {history.MAX_ATTEMPTS} are kept, for up to {kept}.": (
+            (result.get("retries") or event.get("retries") or 0) >= max(len(task["attempts"]), 1)
+        ),
+        "Its group or chord was not recorded, or the record has expired.": result.get("group_id")
+        and not steps,
+        f"At most {MAX_STEPS} steps on each side of this task are shown.": len(steps) > MAX_STEPS,
+        "A revoke is stored. Workers discard this task instead of starting it.": task.pop("is_revoked"),
+        **{f"Its {pause}.": True for pause in (paused or {}).values()},
+    }
+    return task | {"notes": [note for note, applies in notes.items() if applies]}
+
+
+def _tasks(store: Any, ids: list[str], events: Callable[[str], Json], *, with_results: bool) -> list[Json]:
+    with store.pipeline(transaction=False) as pipe:
+        for one in ids:
+            pipe.hgetall(f"{HISTORY}task:{one[: history.LONGEST]}").zmscore(
+                revokes.KEY, revokes.members_of(one)
+            )
+            settled.result(pipe, one if with_results else "")
+        found = iter(pipe.execute())
+    return [_task(one, _decoded(next(found)), next(found), next(found), events(one)) for one in ids]
+
+
+def _task(task_id: str, links: Json, marks: list[float | None], stored: bytes | None, event: Json) -> Json:
+    """Combine a task's history, revoke marks, stored result and events. The newest information wins."""
+    result = settled.decode(stored) if stored else {}
+    status, done = result.get("status", states.PENDING), _seconds(result.get("date_done"))
+    error = _error(result.get("result")) if status in states.EXCEPTION_STATES else ""
+    attempts = [json.loads(links[field]) for field in sorted(links) if field.startswith("@")]
+    unrecorded = {
+        "state": status if done else event.get("state"),
+        "started": event.get("started"),
+        "ended": done or event.get("succeeded") or event.get("failed"),
+        "sent": result.get(SENT) or event.get("sent"),
+        "eta": event.get("eta"),
+        "node": result.get("worker") or event.get("hostname"),
+        "error": error if done else event.get("exception"),
+    }
+    last, began = attempts[-1] if attempts else {}, unrecorded["started"] or (result.get("worker") and done)
+    if began and (not last or (began > last.get("ended", began) and unrecorded["state"] != last["state"])):
+        attempts.append(last := unrecorded)
+    state = status
+    if last and done:
+        state = last["state"] if (last.get("started") or 0) > done else status
+    elif last and (last.get("ended") or status in states.ALL_STATES):
+        state = last["state"]
+    elif not result:
+        state = event.get("state", status)
+    state = revokes.outcome(task_id, state, marks).get("status", state)
+    if state != states.SUCCESS:
+        error = (error if state == status else "") or last.get("error") or event.get("exception") or ""
+    return {
+        "id": task_id,
+        "name": links.get("name") or event.get("name") or result.get("name") or "",
+        "state": str(state),
+        "error": error[:_LONGEST] if state != states.SUCCESS else "",
+        "attempts": [_attempt(one, is_last=one is last) for one in attempts],
+        "is_revoked": any(marks[:2]) and state not in states.READY_STATES,
+        "links": links,
+        "stored": result,
+    }
+
+
+def _attempt(fields: Json, *, is_last: bool) -> Json:
+    started, ended, sent = (fields.get(name) for name in ("started", "ended", "sent"))
+    due = max(sent or 0, _seconds(fields.get("eta")) or 0)
+    return {
+        "state": fields["state"] if ended or is_last else "UNKNOWN",  # its node was killed or cut off
+        **{name: _time(fields.get(name)) for name in ("started", "ended", "due")},
+        "wait": round(max(started - due, 0), 3) if started and due else None,
+        "seconds": round(max(ended - started, 0), 3) if started and ended else None,
+        **{name: fields.get(name) or "" for name in ("queue", "node", "release", "error")},
+    }
+
+
+def _workflow(store: Any, task_id: str, links: Json, events: Callable[[str], Json]) -> list[Json]:
+    """Return the steps around a task, in order. Each is a task or a group."""
+    keys = {f"task:{task_id}": links}
+    if "group" in links and "before" not in links:  # it is drawn inside its group
+        keys = {links["group"]: _decoded(store.hgetall(HISTORY + links["group"]))}
+    elif not links.keys() & {"before", "after"}:
+        return []
+    for _ in range(MAX_STEPS):
+        first, *_ = keys.values()
+        *_, last = keys.values()
+        if (key := first.get("before")) and key not in keys:
+            keys = {key: _decoded(store.hgetall(HISTORY + key)), **keys}
+        if (key := last.get("group") or last.get("after")) and key not in keys:
+            keys[key] = _decoded(store.hgetall(HISTORY + key))
+    steps = []
+    for key, fields in keys.items():
+        kind, _, name = key.partition(":")
+        if kind == "task":
+            step = _brief(*_tasks(store, [name], events, with_results=True))
+        else:
+            step = _group(store, kind, name, fields, events)
+        steps.append(step | {"kind": kind, "has_task": key in {f"task:{task_id}", links.get("group")}})
+    return steps
+
+
+def _group(store: Any, kind: str, name: str, links: Json, events: Callable[[str], Json]) -> Json:
+    """Count a group's members by state, and describe the first: failed, then unfinished, then succeeded."""
+    key, members, counts = f"{HISTORY}members:{kind}:{name}", list[Json](), Counter[str]()
+    for rank, state in _RANKS.items():
+        scores = rank, rank + SPAN - 1
+        ids = [one.decode() for one in store.zrange(key, *scores, byscore=True, offset=0, num=SHOWN)]
+        if rank == history.SUCCEEDED:  # their results may be large
+            tasks = _tasks(store, ids, events, with_results=False)
+            members += [_brief(one) | {"state": state, "error": ""} for one in tasks]
+        else:
+            members += map(_brief, _tasks(store, ids, events, with_results=True))
+        counts[state] += store.zcount(key, *scores) - len(ids)
+    members.sort(key=lambda one: (one["state"] not in FAILURES, one["state"] == states.SUCCESS))
+    counts = Counter(one["state"] for one in members) + counts
+    # Celery deletes a chord's size when the last member has finished.
+    sizes = store.mget([f"celery-taskset-meta-{name}{suffix}" for suffix in (".s", ".t")])
+    size = max(
+        sum(int(one or 0) for one in sizes) if kind == "chord" and sizes[0] else 0, int(links.get("size", 0))
+    )
+    counts += Counter({states.PENDING: size - counts.total()})
+    state = next(iter(counts), states.PENDING) if len(counts) <= 1 else states.STARTED
+    return {
+        "id": name,
+        "name": ", ".join(list(dict.fromkeys(one["name"] for one in members if one["name"]))[:3]),
+        "state": states.FAILURE if counts.keys() & FAILURES else state,
+        "size": counts.total(),
+        # Nothing records the size of a plain group that a producer sends.
+        "label": f"{kind} of {'' if size or kind == 'chord' else 'at least '}{counts.total():,}",
+        "counts": dict(counts),
+        "members": members[:SHOWN],
+    }
+
+
+def _waiting(steps: list[Json]) -> str:
+    """Return a sentence about the first failed step, or else about the step that the workflow has reached."""
+    reached = max((number for number, one in enumerate(steps) if one["state"] != states.PENDING), default=0)
+    failed = [one for one in steps if one["state"] in FAILURES]
+    for step in (*failed, *(one for one in steps[reached:] if one["state"] != states.SUCCESS)):
+        if step["kind"] == "task":
+            return f"{'Stopped at' if failed else 'Waiting for'} {step['name']} ({step['state']})."
+        lost = sum(count for state, count in step["counts"].items() if state in FAILURES)
+        left, total = step["size"] - lost - step["counts"].get(states.SUCCESS, 0), f"{step['size']:,} members"
+        return (
+            f"{lost:,} of {total} failed. " * bool(lost) + f"Waiting for {left:,} of {total}." * bool(left)
+        ).strip()
+    return "Every recorded step has succeeded." if steps else ""
+
+
+def _action(state: str, last: Json) -> str:
+    """Return "retry", "terminate", "revoke" or "". A task that failed without running has no message."""
+    if state in {states.FAILURE, history.DEAD}:
+        return "retry" if last else ""
+    if state in {states.SUCCESS, states.REVOKED}:
+        return ""
+    return "terminate" if last.get("state") == states.STARTED else "revoke"
+
+
+def _sent_ids(children: list[Any]) -> list[str]:
+    """Return the task ids in ``children``, which are in the form of Celery's ``as_tuple``."""
+    return [one for (name, _), members in children for one in (_sent_ids(members) if members else [name])]
+
+
+def _brief(task: Json) -> Json:
+    return {name: task[name] for name in ("id", "name", "state", "error")}
+
+
+def _progress(value: Any) -> Json | None:
+    """Return celery-progress's fields, or None if the app stores something else. A total of 0 is unknown."""
+    with contextlib.suppress(TypeError, KeyError, ValueError, OverflowError):
+        return {name: int(value[name]) for name in ("current", "total")} | {
+            "step": _text(value.get("description"))
+        }
+    return None
+
+
+def _error(value: Any) -> str:
+    if not isinstance(value, dict) or "exc_type" not in value:
+        return _text(value) or ""
+    message = value.get("exc_message")
+    return f"{value['exc_type']}({', '.join(map(repr, message if isinstance(message, list) else [message]))})"
+
+
+def _text(value: Any) -> str | None:
+    text = value if value is None or isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+    return text and text[:_LONGEST] + "…" * (len(text) > _LONGEST)
+
+
+def _decoded(fields: dict[bytes, bytes]) -> Json:
+    return {name.decode(): value.decode() for name, value in fields.items()}
+
+
+def _seconds(text: Any) -> float | None:
+    with contextlib.suppress(TypeError, ValueError):
+        moment = datetime.fromisoformat(text)
+        return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()
+    return None
+
+
+def _time(seconds: float | None) -> str | None:
+    with contextlib.suppress(OverflowError, ValueError, OSError):  # a retry may be due at any time
+        return datetime.fromtimestamp(seconds, UTC).isoformat(timespec="seconds") if seconds else None
+    return None

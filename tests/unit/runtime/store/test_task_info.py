@@ -1,0 +1,246 @@
+"""Task histories and their description, with a real store, its ACLs, and the canvases that Celery sends."""
+
+from __future__ import annotations
+
+import threading
+import time
+import uuid
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from typing import Any
+
+import pytest
+import redis.exceptions
+from celery import Celery, chord, group, signals
+from celery.app.task import Context
+from celery.contrib.testing.worker import start_worker
+from resultstore import Store, running, unwritable, wait_until
+
+from clusterkit.runtime._config.store_keys import HISTORY
+from clusterkit.runtime._store import history, task_info
+from clusterkit.runtime._store.connection import store_client
+from clusterkit.runtime._util.backoff import Backoff
+
+Json = dict[str, Any]
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
+    with running(tmp_path_factory.mktemp("store"), replicated=False) as one:
+        yield one
+
+
+@pytest.fixture(scope="module")
+def worker(store: Store) -> Any:
+    return store_client(store.file("worker"), retry_for=0)
+
+
+def describe(store: Store, task_id: str, event: Json | None = None, **settings: Any) -> Json:
+    file = replace(store.file("flower"), **settings)
+    with store_client(file, retry_for=0) as client:
+        return task_info.describe(client, file, task_id, lambda one: (one == task_id and event) or {})
+
+
+def record(task_id: str, state: str, started: float = 1.0, error: str = "", **request: Any) -> history.Record:
+    return history.Attempt({"id": task_id, "task": "add", **request}, "node", started).record(state, error)
+
+
+def member(name: str, index: int, state: str) -> history.Record:
+    body = {"task": "total", "options": {"task_id": f"{name}-body"}}
+    return record(f"{name}-{index}", state, group=name, group_index=index, chord=body)
+
+
+#: Holds the task `hold`.
+go = threading.Event()
+
+
+@pytest.fixture(scope="module")
+def busy_store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
+    """Return a second store, for the worker, which may still be writing during later tests."""
+    with running(tmp_path_factory.mktemp("busy"), replicated=False) as one:
+        yield one
+
+
+@pytest.fixture(scope="module")
+def app(busy_store: Store) -> Iterator[Celery]:
+    """Return an app whose worker records each task's request, as a node's main process does."""
+    app, attempts = busy_store.app("worker"), {}
+    worker = store_client(busy_store.file("worker"), retry_for=0)
+
+    def run(task: Any, *_: Any) -> None:
+        assert task.name != "bad"
+        assert task.name != "hold" or go.wait(120)
+
+    def start(task: Any, task_id: str, **_: Any) -> None:
+        attempts[task_id] = history.Attempt(vars(task.request) | {"task": task.name}, "node", time.time())
+        history.write(worker, [attempts[task_id].record("STARTED")], 600)
+
+    def end(task_id: str, state: str, **_: Any) -> None:
+        history.write(worker, [attempts[task_id].record(state)], 600)
+
+    for name in (*"abcde", "bad", "hold"):
+        app.task(name=name, bind=True, shared=False)(run)
+    signals.task_prerun.connect(start)
+    signals.task_postrun.connect(end)
+    with start_worker(app, perform_ping_check=False, shutdown_timeout=120):
+        yield app
+    signals.task_prerun.disconnect(start)
+    signals.task_postrun.disconnect(end)
+
+
+def drawn(task: Json) -> str:
+    """Return the workflow as in `a✓ [b✓ c✕] d○`."""
+
+    def one(step: Json) -> str:
+        if "members" in step:
+            return f"[{' '.join(map(one, step['members']))}{' ?' * (step['size'] - len(step['members']))}]"
+        return step["name"] + task_info.sign(step["state"])[0]  # type: ignore[no-any-return]
+
+    return " ".join(map(one, task["workflow"]))
+
+
+#: In each canvas, `t` is the task `e`, whose page is shown.
+CANVASES: dict[str, Callable[..., Any]] = {
+    "a✓ b✓ e✓": lambda s, t: s("a") | s("b") | t,
+    "a✓ bad✕ e✕": lambda s, t: s("a") | s("bad") | t,
+    "[a✓ e✓]": lambda s, t: group(s("a"), t),
+    "[bad✕ a✓] e✕": lambda s, t: chord([s("a"), s("bad")], t),
+    "a✓ [b✓ e✓] c✓ d✓": lambda s, t: s("a") | group(s("b"), t) | s("c") | s("d"),
+    "e✓ [a✓ b✓]": lambda s, t: t | group(s("a"), s("b")),
+    "[b✕ c✓] e✕": lambda s, t: chord([s("bad") | s("b"), s("c")], t),
+    "e✓ b✓ [b✓ c✓] d✓": lambda s, t: chord([t | s("b"), s("c")], s("d")),
+    "[a✓ b✓] e✓ [e✓ c✓] d✓": lambda s, t: chord([chord([s("a"), s("b")], t), s("c")], s("d")),
+    "[a✓ e✓] [b✓ c✓]": lambda s, t: chord([s("a"), t], group(s("b"), s("c"))),
+    "[a✓ b✓] [c✓ d✓] e✓": lambda s, t: group(s("a"), s("b")) | chord([s("c"), s("d")], t),
+    "a✓ hold▸ [ ? ?] e○": lambda s, t: s("a") | s("hold") | group(s("b"), s("c")) | t,
+}
+
+
+@pytest.mark.parametrize("picture", CANVASES)
+def test_draws_the_workflow_around_a_task(busy_store: Store, app: Celery, picture: str) -> None:
+    task_id, seen = str(uuid.uuid4()), set()
+    go.clear()
+    CANVASES[picture](app.signature, app.signature("e", task_id=task_id)).apply_async()
+
+    def is_drawn() -> bool:
+        if (found := drawn(describe(busy_store, task_id))) not in seen:
+            print(found)  # noqa: T201 - pytest shows it for a failure
+        seen.add(found)
+        return found == picture
+
+    try:
+        wait_until(picture, is_drawn)
+    finally:
+        go.set()
+
+
+def test_a_chord_of_10_000_is_summarised_with_a_bounded_number_of_reads(store: Store, worker: Any) -> None:
+    states = {9_000: "FAILURE", 9_001: "STARTED"}
+    history.write(worker, [member("big", one, states.get(one, "SUCCESS")) for one in range(9_990)], 600)
+    worker.set("celery-taskset-meta-big.s", 10_000)
+    admin = store.admin("127.0.0.1")
+    admin.config_resetstat()
+    task = describe(store, "big-body")
+    assert sum(one["calls"] for one in admin.info("commandstats").values()) < 400
+    members, body = task["workflow"]
+    assert members["counts"] == {"FAILURE": 1, "STARTED": 1, "SUCCESS": 9_988, "PENDING": 10}
+    assert [one["id"] for one in members["members"][:3]] == ["big-9000", "big-9001", "big-0"]
+    assert (members["label"], body["name"], body["state"]) == ("chord of 10,000", "total", "PENDING")
+    assert task["waiting"] == "1 of 10,000 members failed. Waiting for 11 of 10,000 members."
+
+
+def test_a_late_record_does_not_undo_a_members_success(store: Store, worker: Any) -> None:
+    for state in ("SUCCESS", "RETRY"):
+        history.write(worker, [member("late", 0, state)], 600)
+    assert describe(store, "late-body")["workflow"][0]["counts"] == {"SUCCESS": 1}
+
+
+def test_keeps_the_latest_attempts_and_marks_one_without_an_outcome(store: Store, worker: Any) -> None:
+    for number in range(30):
+        state = "STARTED" if number >= 28 else "RETRY"
+        history.write(worker, [record("again", state, 1e9 + number, f"error {number}")], 600)
+    attempts = describe(store, "again")["attempts"]
+    assert [one["error"] for one in attempts] == [f"error {number}" for number in range(10, 30)]
+    assert [one["state"] for one in attempts[-3:]] == ["RETRY", "UNKNOWN", "STARTED"]
+
+
+def test_the_oldest_records_are_deleted_and_all_expire(
+    store: Store, worker: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(history, "MAX_RECORDS", 10)
+    history.write(worker, [], 600)
+    for number in range(30):
+        history.write(worker, [member(f"many{number}", 0, "SUCCESS")], 600)
+    admin = store.admin("127.0.0.1")
+    keys = admin.keys(f"{HISTORY}*")
+    assert len(keys) == 10 + 1  # and the index
+    assert f"{HISTORY}task:many29-0" in keys
+    assert all(0 < admin.ttl(key) <= 600 for key in keys)
+
+
+def test_records_wait_while_the_store_fails(
+    store: Store, worker: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    history.pending.clear()
+    history.pending.append(record("kept\udc80", "FAILURE", error="\udc80\0", chain=[{"task": 1}]))
+    monkeypatch.setattr(history, "_backoff", Backoff())
+    with unwritable(store.admin("127.0.0.1")):
+        history.flush(worker, 600)
+    assert len(history.pending) == 1
+    wait_until("it is written", lambda: history.flush(worker, 600) or not history.pending)  # type: ignore[func-returns-value]
+    assert describe(store, "kept?")["state"] == "FAILURE"
+
+
+@pytest.mark.parametrize(
+    ("role", "command"), [("flower", "DEL"), ("producer", "HGETALL"), ("worker", "HGETALL")]
+)
+def test_only_flower_reads_histories_and_it_cannot_change_them(store: Store, role: str, command: str) -> None:
+    with pytest.raises(redis.exceptions.NoPermissionError):
+        store.admin("127.0.0.1", user=role).execute_command(command, f"{HISTORY}task:x")
+
+
+@pytest.mark.parametrize(
+    ("event", "settings", "state", "note"),
+    [
+        ({}, {}, "PENDING", "No worker has reported this task"),
+        ({"state": "SUCCESS", "started": 1.0, "succeeded": 2.0}, {}, "SUCCESS", "ignores its result"),
+        ({"state": "STARTED", "started": 1.0}, {}, "STARTED", "The wait is unknown"),
+        ({"state": "RECEIVED"}, {"app_backend": True}, "RECEIVED", "its own result backend"),
+        ({"state": "STARTED", "started": 1.0, "retries": 2}, {}, "STARTED", "Earlier attempts are missing"),
+    ],
+)
+def test_says_what_is_missing(store: Store, event: Json, settings: Json, state: str, note: str) -> None:
+    task = describe(store, "missing", event, **settings)
+    assert task["state"] == state
+    assert any(note in one for one in task["notes"]), task["notes"]
+
+
+def test_a_result_is_newer_than_a_recorded_failure_and_has_no_start(store: Store, worker: Any) -> None:
+    """A failed task that is sent again may succeed on the fast path, which records nothing."""
+    history.write(worker, [record("replayed", "FAILURE", error="OSError()")], 600)
+    backend = store.app("worker").backend
+    backend.store_result("replayed", 3, "SUCCESS", request=Context(task="add", hostname="other"))
+    task = describe(store, "replayed")
+    assert (task["state"], task["result"], task["error"]) == ("SUCCESS", "3", "")
+    assert [(one["state"], one["node"]) for one in task["attempts"]] == [
+        ("FAILURE", "node"),
+        ("SUCCESS", "other"),
+    ]
+    assert any("task_events" in one for one in task["notes"])
+
+
+@pytest.mark.parametrize(
+    ("value", "progress"),
+    [
+        ({"current": 3, "total": 10, "description": "load"}, {"current": 3, "total": 10, "step": "load"}),
+        ({"current": "many"}, None),
+        (["anything"], None),
+    ],
+)
+def test_shows_progress_in_the_form_of_celery_progress(
+    store: Store, worker: Any, value: Any, progress: Json | None
+) -> None:
+    history.write(worker, [record("slow", "STARTED")], 600)
+    store.app("worker").backend.store_result("slow", value, "PROGRESS")
+    task = describe(store, "slow")
+    assert (task["state"], task["progress"]) == ("PROGRESS", progress)
