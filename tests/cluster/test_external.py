@@ -144,11 +144,10 @@ def test_no_task_is_lost_while_containers_come_and_go_and_a_broker_fails(
     assert {one.version for one in load.executions()} == {"image"}
 
     running = set(fleet.running)
-    for what, view in {
-        "the control queues": lambda: listeners(model),
-        "the status": lambda: cluster.healthy()["nodes"],
-    }.items():
-        eventually(lambda: hosts_in(view()) == running, what=f"{what} show {running}", every=1)  # noqa: B023
+    eventually(lambda: hosts_in(listeners(model)) == running, what=f"the control queues: {running}", every=1)
+    eventually(
+        lambda: hosts_in(cluster.healthy()["nodes"]) == running, what=f"the status: {running}", every=1
+    )
     eventually(lambda: flower_workers(cluster) >= running, what="Flower shows the replicas", every=1)
     assert hosts_in(checks.check(model, WAIT_TIMEOUT).answers["box"]) == running
     try:

@@ -123,7 +123,7 @@ def _task(task_id: str, links: Json, marks: list[float | None], stored: bytes | 
     status, done = result.get("status", states.PENDING), _seconds(result.get("date_done"))
     error = _error(result.get("result")) if status in states.EXCEPTION_STATES else ""
     attempts = [json.loads(links[field]) for field in sorted(links) if field.startswith("@")]
-    unrecorded = {
+    unrecorded: dict[str, Any] = {
         "state": status if done else event.get("state"),
         "started": event.get("started"),
         "ended": done or event.get("succeeded") or event.get("failed"),

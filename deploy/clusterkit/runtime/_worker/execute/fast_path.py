@@ -280,7 +280,7 @@ def execute(call: Call) -> tuple[Any, Summary | None]:
         None if sent is None else max(started - sent, 0.0),
         seconds,
         events,
-        attempt and attempt.record("SUCCESS"),
+        attempt.record("SUCCESS") if attempt else None,
     )
 
 
