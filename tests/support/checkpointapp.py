@@ -32,7 +32,7 @@ def is_held() -> bool:
     return not Path(f"go-{current_task.request.id}").exists()
 
 
-class Recording(Task):  # type: ignore[misc]
+class Recording(Task):
     """Records the calls of its handlers."""
 
     def after_return(self, status: str, *_: Any) -> None:
@@ -42,16 +42,21 @@ class Recording(Task):  # type: ignore[misc]
         record("RETRY")
 
 
+def first() -> str:
+    record("first")
+    return "kept"
+
+
 def count(*_: Any) -> str:
     record("run")
-    first = checkpoint.once("first", lambda: record("first") or "kept")
+    result = checkpoint.once("first", first)
     try:
         for number in checkpoint.iterate("numbers", range(ITEMS)):
             record(number)
             time.sleep(PAUSE * is_held())
     except Exception:  # noqa: BLE001 - must not see an interruption
         record("swallowed")
-    return first
+    return result
 
 
 app.task(count, name="count", base=Recording, autoretry_for=(Exception,))
@@ -65,9 +70,8 @@ async def after(cursor: int) -> AsyncIterator[int]:
 
 @app.task(name="count_async", base=Recording)  # type: ignore[untyped-decorator]
 async def count_async() -> str:
-    async def first() -> str:
-        record("first")
-        return "kept"
+    async def begin() -> str:
+        return first()
 
     async def loop() -> None:
         async for number in checkpoint.iterate("numbers", after, start=-1, cursor=int, total=ITEMS):
@@ -75,7 +79,7 @@ async def count_async() -> str:
             await asyncio.sleep(PAUSE * is_held())
 
     record("run")
-    result = await checkpoint.aonce("first", first)
+    result = await checkpoint.aonce("first", begin)
     async with asyncio.TaskGroup() as group:  # wraps the interruption in an exception group
         group.create_task(loop())
     return result

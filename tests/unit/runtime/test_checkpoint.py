@@ -112,7 +112,8 @@ def test_the_plugin_interrupts_def_and_async_def_tasks_at_every_checkpoint(
         runs.append(None)
         async for one in checkpoint.iterate("ids", ids):
             done.append(one)  # noqa: PERF401
-        return await checkpoint.astep("add", add, start=0), await checkpoint.aonce("nap", asyncio.sleep, 0, 7)
+        await checkpoint.aonce("nap", asyncio.sleep, 0)
+        return await checkpoint.astep("add", add, start=0)
 
     for task, resumed_runs in ((plain, 5), (awaiting, 8)):
         done.clear()
@@ -259,7 +260,7 @@ def test_progress_goes_to_the_apps_own_backend_and_on_request_to_the_store(
 ) -> None:
     own, seen = Celery(backend=f"file://{tmp_path}", set_as_current=False).backend, []
 
-    def look() -> None:
+    def look() -> Any:
         seen.append((own.get_state(runs.id), runs.progress()[0]))
         own.mark_as_done(runs.id, None)
 
@@ -347,7 +348,11 @@ def test_measures_a_checkpoint_against_update_state(runs: Runs, monkeypatch: pyt
             runs.app.current_task.update_state(state="PROGRESS", meta={"current": number, "total": count})
 
     def by_hand(count: int) -> None:
-        checkpoint.step("hand", lambda step: any(step.save([one, "text"]) for one in range(count)))
+        def save_all(step: checkpoint.Step) -> None:
+            for number in range(count):
+                step.save([number, "text"])
+
+        checkpoint.step("hand", save_all)
 
     loops = {
         "update_state": (update, 4_000),

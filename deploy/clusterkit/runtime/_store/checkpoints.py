@@ -370,4 +370,4 @@ def current() -> Run:
 
 def latest() -> Run | None:
     """Return the run of the task that the worker last started in this context, if it has used a step."""
-    return attempt.get((None, None))[1]  # type: ignore[no-any-return]
+    return attempt.get((None, None))[1]

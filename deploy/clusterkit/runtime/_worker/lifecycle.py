@@ -247,7 +247,8 @@ class Lifecycle(BaseConsumer):
     def _wrap_body(body: Callable[..., Any]) -> Callable[..., Any]:
 
         def call(*args: Any, **kwargs: Any) -> Any:
-            checkpoints.attempt.set(attempt := [time.monotonic(), None])
+            attempt: list[Any] = [time.monotonic(), None]
+            checkpoints.attempt.set(attempt)
             try:
                 result = body(*args, **kwargs)
             except BaseException as error:
