@@ -8,6 +8,7 @@ import re
 import shutil
 import signal
 import subprocess
+import uuid
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,9 @@ import pytest
 from harness import ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
 from labcluster import MEASUREMENTS
 from load import SOURCE, Load, bad_version, has_started, new_version, repair
+
+from clusterkit.ops.drills.long_tasks import LongTask
+from clusterkit.ops.remote.session import operator_app
 
 APP: dict[str, Any] = {
     "celery_app": "ledger.app:app",
@@ -72,10 +76,17 @@ def monitoring(cluster: LocalCluster) -> tuple[int, int]:
 def test_a_release_under_load_loses_no_task_and_runs_none_twice(cluster: LocalCluster, source: Path) -> None:
     new_version(source, "two")
     before = monitoring(cluster)
+    resumable = LongTask(operator_app(cluster.model), uuid.uuid4().hex, "default", items=3_000)
+    result = resumable.signature.delay()
     with Load(cluster, long=(LONG,)) as load:
         eventually(lambda: has_started(load, 20), what="tasks run", cluster=cluster)
+        first = resumable.next_item()
         rolled = release(cluster)
         after = load.sent
+        eventually(lambda: resumable.next_item()["node"] != first["node"], what="it resumes on the new node")
+        resumable.hurry()
+        assert result.get(timeout=WAIT_TIMEOUT) == 3_000
+        assert set(resumable.repeats().values()) == {0}
         eventually(lambda: has_started(load, after + 20), what="tasks run on", cluster=cluster)
     eventually(load.done, what=f"all end, but {load.lost()}", cluster=cluster)
     assert (load.lost(), load.twice()) == ([], [])
