@@ -18,8 +18,10 @@ Outside a cluster's worker, in eager mode and in a task that is called directly,
 from __future__ import annotations
 
 import asyncio
+import zlib
 from collections.abc import AsyncIterable, Sequence
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from uuid import UUID
 
 from clusterkit.runtime._store import checkpoints
 from clusterkit.runtime._store.checkpoints import CheckpointError, Interrupted
@@ -30,6 +32,8 @@ if TYPE_CHECKING:
 __all__ = ["CheckpointError", "Interrupted", "Items", "Step", "aonce", "astep", "iterate", "once", "step"]
 
 _T = TypeVar("_T")
+#: Begins the stored value of a step that iterates over a list. No JSON value begins like this.
+_LIST: Final = "a list of"
 
 
 class Step:
@@ -71,19 +75,22 @@ class Items(Generic[_T]):
 
     def __init__(self, name: str, after: Any, start: Any, cursor: Any, total: int | None) -> None:
         self._name, self._after, self._start, self._cursor, self._total = name, after, start, cursor, total
+        self._list = "" if cursor else _describe(after)
 
     def _remaining(self, run: checkpoints.Run, position: checkpoints.Position) -> Any:
+        had, has = (one if one.startswith(_LIST) else "a cursor" for one in (position.value, self._list))
+        if position.done and had != has:  # so the position means another item
+            run.refuse(
+                f"cannot resume: the step {self._name!r} had {had}, but now has {has}. A list must have the"
+                " same items in the same order in every run. To start afresh, submit the task again"
+            )
         if self._cursor:
             return self._after(position.decoded(self._start))
-        if position.done and position.value != str(self._total):  # so positions mean other items
-            run.refuse(
-                f"the list of step {self._name!r} had {position.value} items, but now has {self._total}"
-            )
         return map(self._after.__getitem__, range(position.done, len(self._after)))
 
     def _value(self, item: _T) -> str:
         # Before the loop's body, which may change the item: Django's `delete()` clears its primary key.
-        return checkpoints.encode(self._cursor(item) if self._cursor else self._total)
+        return checkpoints.encode(self._cursor(item)) if self._cursor else self._list
 
     def __iter__(self) -> Iterator[_T]:
         run = checkpoints.current()
@@ -111,6 +118,13 @@ class Items(Generic[_T]):
         await asyncio.to_thread(run.finish, position, None)
 
 
+def _describe(items: Sequence[Any]) -> str:
+    """Return the length of ``items``, and a checksum of up to 1,000 whose text is the same in every run."""
+    sample = items[:: len(items) // 1_000 + 1] if isinstance(items, list | tuple | range) else ()
+    checksum = zlib.crc32(repr([one for one in sample if type(one) in {str, int, UUID}]).encode())
+    return f"{_LIST} {len(items):,} items (checksum {checksum:08x})"
+
+
 async def _asynchronous(items: Iterable[_T]) -> AsyncIterator[_T]:
     for item in items:
         yield item
@@ -134,7 +148,7 @@ def iterate(
         items: A list, tuple or range that is the same in every run. Or a function that takes a cursor, and
             returns the items after that cursor in a fixed order, as an iterable or an async iterable.
         start: The function's cursor until the first item is complete.
-        cursor: Returns the cursor of an item. Required if ``items`` is a function.
+        cursor: Returns the cursor of an item, which no other item has. Required if ``items`` is a function.
         total: The number of items in the whole step, if ``items`` is a function and the number is known.
 
     Raises:

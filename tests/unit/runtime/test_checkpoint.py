@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import subprocess
 import sys
 import time
@@ -17,6 +18,7 @@ import pytest
 import resultstore
 from celery import Celery, states
 from celery.app.trace import build_tracer
+from celery.exceptions import Retry
 from labcluster import MEASUREMENTS
 
 from clusterkit.ops.common.progress import task_bar
@@ -25,6 +27,7 @@ from clusterkit.runtime._compat import result_consumer
 from clusterkit.runtime._compat.ignored_results import Handover
 from clusterkit.runtime._config import app_choices, stops, task_keys
 from clusterkit.runtime._config.counters import SENT
+from clusterkit.runtime._publish import producer
 from clusterkit.runtime._store import backend, checkpoints
 from clusterkit.runtime._worker.admit import unique
 from clusterkit.runtime._worker.lifecycle import Lifecycle
@@ -142,6 +145,19 @@ def test_a_retry_in_the_plugin_resumes(app: Celery, queue: TaskQueue) -> None:
 
     queue.run(flaky.s())
     assert done == [0, 1, 2]
+
+
+def test_a_retry_with_other_arguments_starts_afresh_in_the_plugin(app: Celery, queue: TaskQueue) -> None:
+    done = []
+
+    @app.task(bind=True, shared=False)
+    def again(task: Any, names: list[str]) -> None:
+        done.extend(checkpoint.iterate("names", names))
+        if not task.request.retries:
+            raise task.retry(args=[["b"]])
+
+    queue.run(again.s(["a", "b"]))
+    assert done == ["a", "b", "b"]
 
 
 class Runs:
@@ -293,8 +309,64 @@ def test_refuses_to_resume_with_fewer_steps_or_another_list(runs: Runs) -> None:
     runs.run(lambda: (checkpoint.once("first", int), numbers(2, fail)))
     assert "has returned where an earlier run had" in str(runs.run(lambda: checkpoint.once("first", fail)))
     longer = runs.run(lambda: (checkpoint.once("first", fail), numbers(count=6)))
-    assert "had 5 items, but now has 6" in str(longer)
+    assert re.search("had a list of 5 items .*, but now has a list of 6 items", str(longer))
     assert runs.run(lambda: (checkpoint.once("first", fail), numbers())) == (0, [2, 3, 4])
+
+
+@pytest.mark.parametrize(
+    ("items", "options"), [(["c", "b", "a"], {}), (range(3), {}), (lambda last: [last], {"cursor": str})]
+)
+def test_refuses_to_resume_in_a_list_that_was_reordered_or_replaced(
+    runs: Runs, items: Any, options: dict[str, Any]
+) -> None:
+    runs.run(lambda: [one == "b" and fail() for one in checkpoint.iterate("names", ["a", "b", "c"])])
+    assert isinstance(runs.run(lambda: list(checkpoint.iterate("names", items, **options))), CheckpointError)
+    assert runs.run(lambda: list(checkpoint.iterate("names", ("a", "b", "c")))) == ["b", "c"]
+
+
+@pytest.mark.parametrize("protocol", [1, 2])
+@pytest.mark.parametrize(("args", "expected"), [(None, []), (["other"], [0, 1])])
+def test_a_retry_resumes_unless_it_has_other_arguments(
+    runs: Runs, protocol: int, args: list[str] | None, expected: list[int]
+) -> None:
+    runs.app.conf.update(task_protocol=protocol, task_default_queue=runs.id)
+    runs.app.amqp = producer.AMQP(runs.app)
+    outcome = runs.run(
+        lambda: (numbers(count=2), runs.app.current_task.retry(args, countdown=0, queue=runs.id)),
+        typing=False,
+    )
+    assert isinstance(outcome, Retry)
+    with runs.app.connection() as connection:
+        headers = connection.default_channel.basic_get(runs.id, no_ack=True).headers
+    assert runs.run(lambda: numbers(count=2), headers) == expected
+
+
+def test_logs_an_error_of_the_cleanup_after_an_interruption(
+    runs: Runs, caplog: pytest.LogCaptureFixture
+) -> None:
+    def untidy() -> None:
+        try:
+            numbers(1, stops.stop_all)
+        finally:
+            fail()
+
+    assert isinstance(runs.run(untidy), Handover)
+    assert "LookupError" in caplog.text
+
+
+@pytest.mark.parametrize("is_chained", [False, True])
+def test_a_checkpoint_keeps_the_enclosing_chords_from_expiring(
+    runs: Runs, store: resultstore.Store, *, is_chained: bool
+) -> None:
+    admin, inner, outer = store.admin(store.addresses[0]), uuid.uuid4().hex, uuid.uuid4().hex
+    keys = [f"celery-taskset-meta-{name}{suffix}" for name in (inner, outer) for suffix in (".s", ".j")]
+    for key in keys:
+        admin.set(key, 2, ex=1_000)
+    body = runs.app.signature("body", group_id=outer, group_index=0, chord=runs.app.signature("last"))
+    member = {"group_index": 0, "chord": body}
+    chained = {"chain": [runs.app.signature("next", group_id=inner, **member)]}
+    runs.run(lambda: numbers(1, stops.stop_all), chained if is_chained else {"group": inner, **member})
+    assert min(map(admin.ttl, keys)) > 1_000
 
 
 def test_a_message_without_a_publish_time_resumes_only_if_it_is_redelivered(runs: Runs) -> None:

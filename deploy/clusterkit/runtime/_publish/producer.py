@@ -233,7 +233,7 @@ class AMQP(CapturableAMQP, BaseAMQP):
             if SENT in carried:
                 headers[publish_ids.FIRST_SENT] = publish_ids.called_at(carried)
             if publish_ids.ORIGIN in carried and (run := checkpoints.latest()):
-                headers[checkpoints.HEADER] = run.dump()  # the retry may start before this run has ended
+                headers |= run.retry_headers(message.body)
             delays.round_up(self.app, message, options)
             try:
                 with tracing.sending(name, message.headers.get("id", ""), headers):

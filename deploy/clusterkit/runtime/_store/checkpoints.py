@@ -26,7 +26,7 @@ from clusterkit.runtime._config import app_choices, publish_ids, stops
 from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._config.publish_ids import ORIGIN
 from clusterkit.runtime._config.queues import named
-from clusterkit.runtime._store import backend
+from clusterkit.runtime._store import backend, history
 from clusterkit.runtime._store.connection import RETRY_INTERVAL, store_client
 
 if TYPE_CHECKING:
@@ -196,6 +196,10 @@ class Run:
             " restore them and retry the failed task, or submit the task again to start from the beginning"
         )
 
+    def retry_headers(self, _body: Any) -> dict[str, Any]:
+        """Return the headers for a retry's message."""
+        return {}
+
     def refuse_transaction(self) -> None:
         """Raise `CheckpointError` if a rollback could undo the work before this checkpoint."""
 
@@ -223,6 +227,7 @@ class StoredRun(Run):
         self._fields = {**(self.request.headers or {}), **vars(self.request)}
         self._key, self._queue = key_of(self._fields), stops.slot_of(named(self.request.delivery_info or {}))
         self._deadline = started + stops.time_allowed(task, self.request)
+        self._chords = history.chords_of(self._fields)
         self._number = 0
         self._is_superseded = self._is_over = False
         self._last, self._longest = time.monotonic(), 0.0
@@ -258,6 +263,12 @@ class StoredRun(Run):
             if redelivered and stored["moved"] and self.task.acks_late:
                 self.interrupt("it had made progress before its redelivery")  # a copy has no deliveries
         self._last = time.monotonic()
+
+    def retry_headers(self, body: Any) -> dict[str, Any]:
+        """Pass on the position, because the retry may start before this run has ended, or start afresh."""
+        call = (body["args"], body["kwargs"]) if isinstance(body, dict) else body[:2]  # protocol 1 or 2
+        resumes = is_same_call(vars(self.request), *call)
+        return {HEADER: self.dump()} if resumes else {ORIGIN: time.time()}
 
     def refuse_transaction(self) -> None:
         """Raise `CheckpointError` inside Django's ``atomic()``."""
@@ -309,6 +320,8 @@ class StoredRun(Run):
     def _save(self, seconds: int) -> bool:
         try:
             self._is_superseded = not self.store.eval(_SAVE, 1, self._key, self._number, self.dump(), seconds)
+            if self._chords and (results := backend.store_of(self.task.app)):
+                results.renew_chords(self.store, self._chords)
         except (RedisError, OSError) as error:
             self._warn("cannot store its checkpoint, so a crash would repeat more work", error)
             return False
@@ -326,6 +339,14 @@ class StoredRun(Run):
         if time.monotonic() >= self._warn_at:
             self._warn_at = time.monotonic() + 10
             logger.warning("Task %s[%s] %s: %r", self.task.name, self.request.id, what, error)
+
+
+def is_same_call(request: Mapping[str, Any], args: Any, kwargs: Any) -> bool:
+    """Return whether a retry has the arguments of ``request``. With others, its steps have other items."""
+    try:
+        return (list(args), kwargs) == (list(request["args"]), request["kwargs"])
+    except (TypeError, ValueError):  # as from comparing NumPy arrays
+        return False
 
 
 def key_of(fields: Mapping[str, Any]) -> str:

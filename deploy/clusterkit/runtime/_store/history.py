@@ -110,6 +110,15 @@ class Attempt:
         return record
 
 
+def chords_of(request: Mapping[str, Any]) -> set[str]:
+    """Return the group ids of the chords that wait for the task of ``request``, directly or not."""
+    with contextlib.suppress(Exception):  # a malformed signature fails when it is sent, not here
+        steps = _steps({"options": {**request, "group_id": request.get("group")}})
+        members = [one["options"] for kind, one in steps if kind == "member"]
+        return {one["group_id"] for one in members if one.get("chord")}
+    return set()
+
+
 def _link(links: Record, signature: Mapping[str, Any]) -> None:
     """Add the task ``signature``, the steps after it, and the groups and chords that enclose them."""
     previous = ""

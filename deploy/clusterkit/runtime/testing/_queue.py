@@ -295,7 +295,8 @@ def _trace(
     tracer = trace.build_tracer(task.name, task, hostname=_NODE, app=task.app)
     with denied_join_result():  # a prefork worker refuses get() inside a task
         value, problem, *_ = tracer(request["id"], request["args"], request["kwargs"], request)
-    if problem and problem.state == states.RETRY:
+    retry = problem and problem.state == states.RETRY and problem.retval.sig
+    if retry and checkpoints.is_same_call(request, retry.args, retry.kwargs):
         positions[request["id"]] = run.dump()
     if problem is None:
         run.check_complete()

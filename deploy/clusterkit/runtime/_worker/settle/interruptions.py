@@ -50,6 +50,9 @@ def conclude(run: Run, error: BaseException | None) -> None:
     if isinstance(run, checkpoints.StoredRun) and isinstance(run.error, checkpoints.Interrupted):
         if isinstance(error, Retry):  # the retry's message has the position
             return
+        if isinstance(error, Exception):  # from a `finally` block, for example
+            task = f"{run.task.name}[{run.request.id}]"
+            logger.error("Task %s raised an error while it was interrupted; it resumes", task, exc_info=error)
         if str(run.error) != checkpoints.SUPERSEDED:
             _keep_keys(run)
         raise Handover(str(run.error), run.dump()) from None
