@@ -195,7 +195,6 @@ def test_scaler_reads_the_length_of_a_queue_and_nothing_more(cluster: LabCluster
         ).is_client_error
 
 
-@pytest.mark.long
 def test_rotation_closes_the_connections_of_the_node_and_of_nobody_else(
     cluster: LabCluster, fleet: Replicas, export: Path
 ) -> None:

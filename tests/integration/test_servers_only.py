@@ -19,8 +19,6 @@ from clusterkit.ops.config import urls
 from clusterkit.ops.state import secrets
 from clusterkit.runtime import client
 
-pytestmark = pytest.mark.long
-
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
