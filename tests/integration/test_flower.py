@@ -332,6 +332,18 @@ def test_schedule_page_runs_a_periodic_task(page: Page, cluster: LocalCluster, a
     )
 
 
+def test_pages_name_a_missing_scheduler_and_refuse_to_run_its_task(page: Page, cluster: LocalCluster) -> None:
+    page.goto("/schedule")
+    button = page.get_by_role("button", name="Run now: echo-every-minute")
+    reload_until(page, button, cluster)
+    with cluster.without("scheduler"):
+        reload_until(page, page.get_by_label("Problems").get_by_text("no scheduler is active"), cluster)
+        button.click()
+        browser.confirm(page, "Run now")
+        page.get_by_role("alert").get_by_text("'echo-every-minute' was not sent").wait_for()
+    cluster.healthy()
+
+
 def test_viewer_cannot_pause_a_queue_or_run_a_periodic_task(viewer: httpx.Client) -> None:
     eventually(lambda: 'aria-label="Queues"' in viewer.get("queues").text, what="the page lists the queues")
     assert "<form" not in viewer.get("queues").text
