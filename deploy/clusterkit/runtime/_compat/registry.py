@@ -26,6 +26,7 @@ class Role(enum.Flag):
     GEVENT_WORKER = enum.auto()
     ASYNC_TASKS = enum.auto()  # a worker or a test that runs an `async def` task
     DEAD_LETTER_READER = enum.auto()
+    FLOWER = enum.auto()
     APP_LAUNCHER = enum.auto()  # a service's entry point, a release hook, or a pytest fixture
 
 
@@ -145,6 +146,15 @@ PATCHES: Final = (
             "amqp.serialization:_read_item(buf, offset)",
         ),
         test="test_invalid_utf8_is_escaped_and_other_properties_are_kept",
+    ),
+    Patch(
+        "flower_events:patch_event_backlog",
+        fixes="While task events arrive faster than Flower applies them, each page waits for the whole"
+        " backlog of events, several times over.",
+        versions="Flower 2.2",
+        roles=Role.FLOWER,
+        requires=("flower.events:Events.on_event(self, event)",),
+        test="test_flower_serves_a_request_during_a_backlog_of_events",
     ),
     Patch(
         "tracer:patch_tracer_builder",

@@ -33,7 +33,7 @@ def install(*, retry_file: str = "", broker_api: str = "", admin: tuple[str, str
     The administrator's Flower passes ``retry_file``, the path of its credentials for actions, and the URL
     ``broker_api``. The read-only Flower passes ``admin``: the other's URL and login (`user:password`).
     """
-    registry.apply(registry.Role.DEAD_LETTER_READER)
+    registry.apply(registry.Role.DEAD_LETTER_READER | registry.Role.FLOWER)
     here, settings = Path(__file__).parent, flower.urls.settings
     paths = [*Path(settings["template_path"]).glob("*.html"), *here.glob("templates/*.html")]
     templates = {path.name: path.read_text(encoding="utf-8") for path in paths}

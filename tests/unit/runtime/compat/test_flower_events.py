@@ -1,0 +1,37 @@
+"""Flower's event loop stays available during a backlog of task events."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from flower.events import Events
+from tornado.ioloop import IOLoop
+
+from clusterkit.runtime._compat import flower_events
+
+
+def test_flower_serves_a_request_during_a_backlog_of_events(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Events, "on_event", Events.on_event)  # restored after the test
+    monkeypatch.setattr(flower_events, "time", SimpleNamespace(monotonic=itertools.count(0, 0.001).__next__))
+    flower_events.patch_event_backlog()
+    ids = [str(number) for number in range(300)]
+
+    async def main() -> tuple[int, list[str]]:
+        events = Events(None, IOLoop.current(), max_tasks_in_memory=1_000)
+        common: dict[str, Any] = {"type": "task-received", "hostname": "io@h1", "name": "add", "clock": 1}
+        events.on_event({})  # an invalid event must not stop the others
+        for task_id in ids:
+            events.on_event({"uuid": task_id, "timestamp": 1.0, "local_received": 1.0, **common})
+        await asyncio.sleep(0)  # one step of a request
+        applied = len(events.state.tasks)
+        for _ in ids:
+            await asyncio.sleep(0)
+        return applied, list(events.state.tasks)
+
+    applied, order = asyncio.run(main())
+    assert applied < len(ids)
+    assert order == ids
