@@ -44,13 +44,13 @@ def surroundings():
 """
 
 
-def build(lab: LabCluster, export: Path, context: Path) -> str:
+def build(lab: LabCluster, export: Path, context: Path, *more: str) -> str:
     """Build the app's image in the folder ``context``, add the runtime of ``export``, and return the tag."""
     target = wheels.Target("3.13", platform.machine())
     offered = wheels.kit_wheels(ROOT / "requirements/worker.txt", ROOT / ".cluster/wheels", target)
     shutil.copytree(offered, context / "wheels")  # containers cannot verify a package cache's certificate
     shutil.copytree(load.SOURCE / "ledger", context / "ledger", ignore=shutil.ignore_patterns("__pycache__"))
-    load.new_version(context, "image", _TASK)
+    load.new_version(context, "image", _TASK, *more)
     (context / "Dockerfile").write_text(_DOCKERFILE.format(base=labimage.ensure(images.RELEASES[0])))
     app, tag = f"clusterkit-test-app:{lab.name}", f"clusterkit-test-box:{lab.name}"
     images.docker("build", "--quiet", "--tag", app, str(context), deadline=images.BUILD_DEADLINE)
