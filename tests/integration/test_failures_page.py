@@ -229,7 +229,7 @@ def test_the_background_read_gives_way_to_a_command(
     before, summary, reading = [one.id for one in failing.kept()], DeadLetter.summary, threading.Event()
     token, index = failing.store.get(READERS + FAILED), Index(FAILURES)
 
-    def held(*arguments: Any) -> DeadLetter:
+    def held(*arguments: Any) -> Any:
         reading.set()
         eventually(lambda: failing.store.get(READERS + FAILED) != token, what="a command is waiting")
         return summary(*arguments)
