@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import browser
@@ -24,6 +25,7 @@ from labcluster import MEASUREMENTS
 from playwright.sync_api import Page
 
 from clusterkit.ops.queues import dead_letters, transport
+from clusterkit.ops.queues.dump import dump
 from clusterkit.ops.remote import session
 from clusterkit.ops.state import secrets
 from clusterkit.runtime import configure
@@ -222,8 +224,13 @@ def test_a_list_says_that_it_may_be_outdated_after_a_command_or_a_drop_by_the_br
         eventually(lambda: not index.look(*flower, WAIT_TIMEOUT), what="the list is refused")
 
 
+@pytest.mark.parametrize("command", ["list", "dump"])
 def test_the_background_read_gives_way_to_a_command(
-    failing: Failing, flower: tuple[Celery, ClusterFile], monkeypatch: pytest.MonkeyPatch
+    failing: Failing,
+    flower: tuple[Celery, ClusterFile],
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path,
+    command: str,
 ) -> None:
     failing.send(range(3))
     before, summary, reading = [one.id for one in failing.kept()], DeadLetter.summary, threading.Event()
@@ -239,7 +246,10 @@ def test_the_background_read_gives_way_to_a_command(
     failing.wait_for(3)
     assert index.look(*flower).messages is None, "a view does not wait for the read"
     assert reading.wait(WAIT_TIMEOUT)
-    assert [one.id for one in failing.kept()] == before
+    if command == "dump":
+        assert dump(failing.cluster.model, FAILED, tmp_path / "failed", lambda _: None) == len(before)
+    else:
+        assert [one.id for one in failing.kept()] == before
     index._reading.join(WAIT_TIMEOUT)
     assert index.messages is None, "the read was abandoned"
 

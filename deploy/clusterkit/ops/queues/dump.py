@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Self
 
 from clusterkit.ops.queues import files
+from clusterkit.ops.queues.dead_letters import sole_reader
 from clusterkit.ops.queues.files import Writer, writing
 from clusterkit.ops.queues.transport import (
     Publisher,
@@ -21,6 +22,7 @@ from clusterkit.ops.queues.transport import (
     connected,
     interruptible,
 )
+from clusterkit.runtime._config.failure_record import FAILED
 from clusterkit.runtime._config.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError
 
@@ -47,7 +49,8 @@ def dump(cluster: Cluster, queue: str, path: Path, report: Report) -> int:
     messages in both the file and the queue. Workers that consume from the queue are not stopped.
 
     Raises:
-        BadInputError: the queue does not exist or is internal to Celery, or the file exists.
+        BadInputError: the queue does not exist or is internal to Celery, the file exists, or another command
+            is reading the failed tasks or dead letters.
         InterruptedByUserError: Ctrl-C was pressed; the file is valid and has the messages moved so far.
     """
     if _INTERNAL_QUEUES.fullmatch(queue):
@@ -57,12 +60,13 @@ def dump(cluster: Cluster, queue: str, path: Path, report: Report) -> int:
         )
     with connected(cluster) as connection:
         check_queue(connection, queue)
+        # Flower holds all the messages of these queues while it lists them, so the queue would seem empty.
+        is_listed = queue in {FAILED, DEAD_LETTERS}
+        reader = (
+            sole_reader(cluster, connection, queue) if is_listed else Reader(connection, queue, 2 * _BATCH)
+        )
         # Create the file first: requeueing a message counts against its delivery limit.
-        with (
-            Writer(path, cluster.name, queue) as file,
-            Reader(connection, queue, window=2 * _BATCH) as reader,
-            interruptible() as interrupted,
-        ):
+        with Writer(path, cluster.name, queue) as file, reader, interruptible() as interrupted:
             taken = _drain(reader, file, interrupted, report)
     if interrupted():
         raise InterruptedByUserError(
