@@ -22,6 +22,7 @@ from labcluster import MEASUREMENTS
 from playwright.sync_api import Error as PlaywrightError
 from playwright.sync_api import Locator, Page
 
+from clusterkit.ops.operations import pause
 from clusterkit.ops.queues import dead_letters, transport
 from clusterkit.ops.remote import session
 from clusterkit.ops.state import secrets
@@ -361,9 +362,11 @@ def test_measures_the_workers_rate_with_and_without_open_pages(
     seconds: dict[str, list[float]] = {"queues": [], "schedule": []}
     with httpx.Client(base_url=login[0], auth=login[1:], timeout=WAIT_TIMEOUT, trust_env=False) as web:
         try:
-            for is_open in [False, True, True, False] * 4:
-                while cluster.waiting("default") < 100_000:
-                    submit_many("tasks.probes.echo", range(30_000), app=app, ignore_result=True)
+            for is_open in [False, True, True, False] * 3:
+                if (waiting := cluster.waiting("default")) < 100_000:
+                    pause.pause(cluster.model, "default", "or the workers keep up with the producer", print)
+                    submit_many("tasks.probes.echo", range(200_000 - waiting), app=app, ignore_result=True)
+                    pause.resume(cluster.model, "default", print)
                 before, started = cluster.waiting("default"), time.monotonic()
                 for path in [*seconds] * 5 * is_open:
                     seconds[path].append(web.get(path).raise_for_status().elapsed.total_seconds())
@@ -372,6 +375,7 @@ def test_measures_the_workers_rate_with_and_without_open_pages(
         finally:
             with session.operator_app(cluster.model).connection_for_write() as connection:
                 connection.default_channel.queue_purge("default")
+            pause.resume(cluster.model, "default", print)
     for is_open, found in rates.items():
         spread = f"{min(found):.0f} to {max(found):.0f}"
         MEASUREMENTS.append(f"{10 * is_open} open pages: {statistics.mean(found):.0f} tasks/s ({spread})")
