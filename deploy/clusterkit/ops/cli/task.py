@@ -47,6 +47,10 @@ def show(
         _print(task)
 
 
+def _progress(current: int, total: int, step: str | None) -> str:
+    return f"{current:,}" + f" of {total:,}" * bool(total) + f"  {step}" * bool(step)
+
+
 def _print(task: dict[str, Any]) -> None:
     from clusterkit.runtime._store.task_info import sign
 
@@ -58,6 +62,7 @@ def _print(task: dict[str, Any]) -> None:
         stdout.print(Text.assemble(prefix, (state, colour), words, (mark, "bold")), soft_wrap=True)
 
     line("", task, "name", "id")
+    task = task | {"progress": task["progress"] and _progress(**task["progress"])}
     for name in ("queue", "args", "kwargs", "result", "error", "progress", "next_retry", "parent"):
         if task[name]:
             print_line(f"{name.replace('_', ' '):11}{readable(str(task[name]))}")

@@ -9,6 +9,7 @@ import contextlib
 import json
 from collections import Counter
 from datetime import UTC, datetime
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final
 
 from celery import states
@@ -150,16 +151,17 @@ def _task(task_id: str, links: Json, marks: list[float | None], stored: bytes | 
         "name": links.get("name") or event.get("name") or result.get("name") or "",
         "state": str(state),
         "error": error[:_LONGEST] if state != states.SUCCESS else "",
-        "attempts": [_attempt(one, is_last=one is last) for one in attempts],
+        "attempts": [_attempt(one, before, is_last=one is last) for before, one in pairwise([{}, *attempts])],
         "is_revoked": any(marks[:2]) and state not in states.READY_STATES,
         "links": links,
         "stored": result,
     }
 
 
-def _attempt(fields: Json, *, is_last: bool) -> Json:
+def _attempt(fields: Json, before: Json, *, is_last: bool) -> Json:
     started, ended, sent = (fields.get(name) for name in ("started", "ended", "sent"))
     due = max(sent or 0, _seconds(fields.get("eta")) or 0)
+    due = due and max(due, before.get("ended") or 0)  # a requeued message keeps its time of sending
     return {
         "state": fields["state"] if ended or is_last else "UNKNOWN",  # its node was killed or cut off
         **{name: _time(fields.get(name)) for name in ("started", "ended", "due")},

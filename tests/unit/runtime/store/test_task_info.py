@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import threading
 import time
 import uuid
@@ -16,6 +17,8 @@ from celery.app.task import Context
 from celery.contrib.testing.worker import start_worker
 from resultstore import Store, running, unwritable, wait_until
 
+from clusterkit.ops.cli import task as command
+from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._config.store_keys import HISTORY
 from clusterkit.runtime._store import history, task_info
 from clusterkit.runtime._store.connection import store_client
@@ -238,9 +241,19 @@ def test_a_result_is_newer_than_a_recorded_failure_and_has_no_start(store: Store
     ],
 )
 def test_shows_progress_in_the_form_of_celery_progress(
-    store: Store, worker: Any, value: Any, progress: Json | None
+    store: Store, worker: Any, value: Any, progress: Json | None, capsys: pytest.CaptureFixture[str]
 ) -> None:
     history.write(worker, [record("slow", "STARTED")], 600)
     store.app("worker").backend.store_result("slow", value, "PROGRESS")
     task = describe(store, "slow")
     assert (task["state"], task["progress"]) == ("PROGRESS", progress)
+    command._print(task)
+    assert ("progress   3 of 10  load" in capsys.readouterr().out) == bool(progress)
+
+
+def test_a_resumed_task_waits_from_the_end_of_its_previous_run(store: Store, worker: Any) -> None:
+    sent: Json = {SENT: 1e9}
+    first = record("resumed", "REQUEUED", 1e9 + 2, **sent)
+    later = json.loads(str(first[0][2]))["ended"] + 5
+    history.write(worker, [first, record("resumed", "STARTED", later, **sent)], 600)
+    assert [one["wait"] for one in describe(store, "resumed")["attempts"]] == [2, 5]
