@@ -148,7 +148,7 @@ def test_a_retry_in_the_plugin_resumes(app: Celery, queue: TaskQueue) -> None:
 
 
 def test_a_retry_with_other_arguments_starts_afresh_in_the_plugin(app: Celery, queue: TaskQueue) -> None:
-    done = []
+    done: list[str] = []
 
     @app.task(bind=True, shared=False)
     def again(task: Any, names: list[str]) -> None:
@@ -319,7 +319,7 @@ def test_refuses_to_resume_with_fewer_steps_or_another_list(runs: Runs) -> None:
 def test_refuses_to_resume_in_a_list_that_was_reordered_or_replaced(
     runs: Runs, items: Any, options: dict[str, Any]
 ) -> None:
-    runs.run(lambda: [one == "b" and fail() for one in checkpoint.iterate("names", ["a", "b", "c"])])
+    runs.run(lambda: [{"a": 1}[one] for one in checkpoint.iterate("names", ["a", "b", "c"])])  # fails at "b"
     assert isinstance(runs.run(lambda: list(checkpoint.iterate("names", items, **options))), CheckpointError)
     assert runs.run(lambda: list(checkpoint.iterate("names", ("a", "b", "c")))) == ["b", "c"]
 
