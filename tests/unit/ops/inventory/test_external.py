@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -83,6 +84,13 @@ def test_servers_alone_need_no_app_and_have_no_releases(inventory: Inventory) ->
     for command in (rollout.release, rollout.rollback):
         with pytest.raises(BadInputError, match="all of its nodes are external"):
             command(cluster, Console(file=io.StringIO()))
+
+
+def test_the_guides_inventory_is_valid(inventory: Inventory) -> None:
+    guide = (Path(__file__).parents[4] / "docs/howto/external-workers.md").read_text()
+    inventory.hosts(SERVERS)
+    inventory.write(guide.partition("```yaml\n")[2].partition("```")[0])
+    assert inventory.load().exported == ["main", "reports", "scheduler"]
 
 
 @pytest.mark.parametrize(
