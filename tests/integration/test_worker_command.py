@@ -140,9 +140,16 @@ def test_a_task_that_outlasts_the_grace_period_is_requeued_without_using_a_deliv
     cluster: LocalCluster, replicas: Replicas, app: Celery, pool: str
 ) -> None:
     name = replicas.start_from_folder(replicas.export(pool=pool, concurrency=1), CLUSTERKIT_STOP_TIMEOUT="4")
-    sent = app.send_task("step", [0, "block"], queue=QUEUE, ignore_result=True)
-    eventually(replicas.runs, what="the task started")
-    processes = psutil.Process(replicas.nodes[name].pid).children()
+    sent = app.send_task("step", [0, "subprocess"], queue=QUEUE, ignore_result=True)
+    main = psutil.Process(replicas.nodes[name].pid)
+
+    def has_subprocess() -> bool:
+        with contextlib.suppress(psutil.Error):
+            return "sleep" in [one.name() for one in main.children(recursive=True)]
+        return False
+
+    eventually(has_subprocess, what="the task started")
+    processes = main.children(recursive=True)
     replicas.stop(name)
     assert replicas.nodes[name].wait(WAIT_TIMEOUT) == 0, replicas.log(name)
     assert "MonkeyPatchWarning" not in replicas.log(name)

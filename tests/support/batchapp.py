@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import signal
+import subprocess
 import sys
 import time
 from pathlib import Path
@@ -39,6 +40,8 @@ def step(task: Any, number: int, action: str = "") -> int:  # noqa: C901 - one b
     released = runs.with_name(f"release-{number}")
     if action == "retry" and not task.request.retries:
         raise task.retry(countdown=0)
+    if action == "subprocess":
+        subprocess.run(["/bin/sleep", "3600"], check=False)
     if action == "eager":
         task.apply((-1,), task_id="eager")
     if action in {"block", "retry", "eager"}:

@@ -109,6 +109,8 @@ class Drain:
             self._connection.close()  # waits until the broker has the acknowledgements
         finally:
             self._signal_pool(signal.SIGKILL)
+            if os.getpgrp() == os.getpid():  # supervisord would leave the tasks' subprocesses running
+                os.killpg(os.getpid(), signal.SIGTERM)
             os._exit(0)  # threads cannot be stopped
 
     def _signal_pool(self, number: int) -> None:
