@@ -178,7 +178,7 @@ def _worker_options(node: NodeFile, given: list[str]) -> list[str]:
             )
         if not os.access(os.environ.get("TMPDIR", "/tmp"), os.W_OK):  # noqa: S108 - only tested
             os.environ["TMPDIR"] = _SHARED_MEMORY
-    host = re.sub(r"[^A-Za-z0-9]", "-", os.uname().nodename.partition(".")[0])
+    host = re.sub(r"[^A-Za-z0-9]", "-", os.uname().nodename)  # whole: Kamal uses IP addresses
     name = ["--hostname", f"{node.name}@{host}-{os.urandom(3).hex()}"]
     if isinstance(size, dict):
         os.environ["CLUSTERKIT_NODE_FILE"] = _in_memory("size", json.dumps({"concurrency": size}))
