@@ -7,7 +7,6 @@ import json
 import os
 import sys
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 from clusterkit.runtime._config.cluster_file import CONFIG_VARIABLE, ClusterFile
@@ -20,11 +19,7 @@ def findings(
     file: ClusterFile, node: NodeFile, found: dict[str, Any], previous: dict[str, str | None]
 ) -> tuple[list[ClusterkitError], list[str]]:
     """Return the errors and warnings for the manifest ``found``. ``previous`` maps older tasks to queues."""
-    size, queues = node.settings.get("concurrency"), node.settings.get("queues", ())
-    slots = sum(node.auto.values()) if size == "auto" else size["max"] if isinstance(size, dict) else size
-    nodes = [SimpleNamespace(**node.settings, concurrency_on=lambda _: slots)] if node.settings else []
-    backend = "app" if file.app_backend else "cluster"
-    cluster = SimpleNamespace(**vars(file), worker_nodes=nodes, omitted={}, result_backend=backend)
+    cluster, queues = review.exported(file, node.settings, node.auto), node.settings.get("queues", ())
     limit = node.settings.get("max_memory_per_child")
     errors = {
         ("the app uses queues that are not in the inventory:", "add them, then deploy and export again"): [

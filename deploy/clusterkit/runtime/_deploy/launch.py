@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 #: The options with which Celery's command loads the app.
 APP: Final = ("--app", "clusterkit.runtime.services.entry:app")
 _CONFIG: Final = "CLUSTERKIT_CONFIG"
+#: Set only on an external node: its keys, as JSON with the arguments of `review.exported`.
+EXTERNAL: Final = "CLUSTERKIT_EXTERNAL"
 EXPORT_AGAIN: Final = "run clusterkit worker export again, and use its wheel together with its files"
 _SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - where sem_open(3) creates semaphores
 _SIGNALS: Final = {
@@ -117,6 +119,7 @@ def _prepare() -> tuple[str, NodeFile | None]:
     if extras := ",".join(extra for module, extra in node.requires.items() if not _has(module)):
         _fail(f"node {node.name} needs the runtime's extras {extras}", f"pip install 'WHEEL[{extras}]'")
     os.environ.update(node.environment | dict(os.environ))
+    os.environ[EXTERNAL] = json.dumps({"settings": node.settings, "auto": node.auto})
     if not re.fullmatch(r"[1-9]\d*", timeout := os.environ.get("CLUSTERKIT_STOP_TIMEOUT", "1")):
         _fail(
             f"$CLUSTERKIT_STOP_TIMEOUT is {timeout!r}",

@@ -5,12 +5,15 @@ Deployments and `clusterkit-worker check` share these rules. The CLI imports the
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from clusterkit.runtime._config.celery_settings import MAPPED, OF_BACKEND, OVERRIDES, REPLACED
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
+
+    from clusterkit.runtime._config.cluster_file import ClusterFile
 
 #: The inventory's model, or an object with those of its attributes that an export has.
 Cluster: TypeAlias = Any
@@ -23,6 +26,15 @@ _EQUIVALENT: Final = {
 _INVENTORY: Final = "the inventory has precedence"
 #: The keys of a node that the threads and solo pools do not enforce.
 _NEED_PREFORK: Final = ("time_limit", "soft_time_limit", *sorted(PREFORK_KEYS), "max_wait")
+
+
+def exported(file: ClusterFile, settings: dict[str, Any], auto: dict[str, int]) -> Cluster:
+    """Return the cluster as an external node knows it. ``settings`` and ``auto`` are from its `NodeFile`."""
+    size: Any = settings.get("concurrency")
+    slots = sum(auto.values()) if size == "auto" else size["max"] if isinstance(size, dict) else size
+    nodes = [SimpleNamespace(**settings, concurrency_on=lambda _: slots)] if settings else []
+    backend = "app" if file.app_backend else "cluster"
+    return SimpleNamespace(**vars(file), worker_nodes=nodes, omitted={}, result_backend=backend)
 
 
 def queues_used(manifest: dict[str, Any], named: Mapping[str, str]) -> dict[str, str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import logging
 import sys
 
@@ -45,6 +46,18 @@ def load(name: str) -> Celery:
     from clusterkit.runtime._setup import configure, is_configured  # noqa: PLC0415
 
     return app if is_configured(app) else configure(app)
+
+
+def warn_of_overrides(app: Celery, node: str) -> None:
+    """Log the overridden settings of ``app`` on the external ``node`` (`launch.EXTERNAL`).
+
+    For nodes on hosts, the deployment shows them.
+    """
+    from clusterkit.runtime._deploy import review, settings  # noqa: PLC0415 - as in `load`
+
+    cluster = review.exported(app.conf.clusterkit_cluster_file, **json.loads(node))
+    for warning in review.of_settings(cluster, settings.of(app, {})):
+        logging.getLogger(__name__).warning("warning: %s", warning)
 
 
 def check_cluster_version(app: Celery) -> None:

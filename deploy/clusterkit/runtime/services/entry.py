@@ -8,13 +8,15 @@ The `celery` command applies gevent's or eventlet's monkey patches before it imp
 import os
 
 from clusterkit.runtime._config.profiles import GPUS_VARIABLE
-from clusterkit.runtime._deploy.user_app import check_cluster_version, connect_other_apps, load
+from clusterkit.runtime._deploy import user_app
+from clusterkit.runtime._deploy.launch import EXTERNAL
 
 if os.environ.get(GPUS_VARIABLE):
     from clusterkit.runtime._worker.node import gpus
 
     gpus.attach()
-app = load(os.environ["CLUSTERKIT_APP"])
-connect_other_apps(app)
-if os.environ.get("CLUSTERKIT_EXTERNAL"):
-    check_cluster_version(app)
+app = user_app.load(os.environ["CLUSTERKIT_APP"])
+user_app.connect_other_apps(app)
+if node := os.environ.get(EXTERNAL):
+    user_app.check_cluster_version(app)
+    user_app.warn_of_overrides(app, node)

@@ -191,6 +191,17 @@ def test_check_calls_app_setup_and_shows_overridden_settings(export: Export) -> 
     assert "task_acks_late = False; clusterkit: True" in errors
 
 
+def test_a_node_logs_the_overridden_settings_when_it_loads_the_app(export: Export) -> None:
+    (export.folder / "shop.py").write_text(f"{APP}app.conf.update(task_time_limit=7200)\n")
+    load = [sys.executable, "-c", "import clusterkit.runtime.services.entry"]
+    variables = export.started()["variables"]
+    done = subprocess.run(load, env=variables, cwd=export.folder, capture_output=True, text=True, check=True)
+    overridden = [line.strip() for line in done.stderr.splitlines() if "; clusterkit: " in line]
+    assert [line.partition(" (")[0] for line in overridden] == [
+        "task_time_limit = 7200; clusterkit: 3600 on node away"
+    ]
+
+
 def test_check_reports_every_reason_for_which_a_release_would_be_refused(export: Export) -> None:
     (export.folder / "shop.py").write_text(
         f"{APP}@app.task(name='mail', queue='absent')\ndef mail(): ...\n"

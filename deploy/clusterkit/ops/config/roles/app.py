@@ -34,7 +34,6 @@ def node_file(
     plain = {key: one for key, one in own.items() if isinstance(one, str)}
     kit = {
         "CLUSTERKIT_APP": cluster.celery_app,
-        "CLUSTERKIT_EXTERNAL": "1",
         "CLUSTERKIT_RELEASE": "external",
         "CLUSTERKIT_SERVICE": name,
         "PYTHONUNBUFFERED": "1",
