@@ -347,6 +347,8 @@ def _external_nodes_are_valid(written: RawSettings) -> Iterator[Finding]:
             yield (*path, "name"), "'scheduler' is reserved for the external scheduler: choose another name"
         if is_compose:
             yield (*path, "external"), "does not work with service_backend: compose"
+        if written.raw.get("celery_settings") == "stock":
+            yield (*path, "external"), "does not work with celery_settings: stock"
 
 
 def _app_settings_have_a_host(written: RawSettings) -> Iterator[Finding]:

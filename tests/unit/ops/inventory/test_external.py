@@ -62,6 +62,11 @@ def test_refuses_a_key_that_cannot_apply_to_an_external_node(inventory: Inventor
     assert f":6: worker_nodes[1].{key.partition(':')[0]}: does not apply to an external node" in problem
 
 
+def test_refuses_an_external_node_with_stock_settings(inventory: Inventory) -> None:
+    inventory.write(f"{ALONE}{QUEUES}drills: true\ncelery_settings: stock\n")
+    assert [one for one in inventory.problems if one.endswith("does not work with celery_settings: stock")]
+
+
 @pytest.mark.parametrize("key", ["scale_to_zero: true", "grace_period: 10"])
 def test_refuses_an_external_key_on_a_host(inventory: Inventory, key: str) -> None:
     inventory.nodes(f"{HOSTED}, {key}", WEB)
