@@ -46,7 +46,15 @@ from clusterkit.ops.cli import (
     upgrade,
     worker,
 )
-from clusterkit.ops.cli.console import confirm, print_json, print_line, single_phase, stderr, stdout
+from clusterkit.ops.cli.console import (
+    confirm,
+    print_json,
+    print_line,
+    print_warnings,
+    single_phase,
+    stderr,
+    stdout,
+)
 from clusterkit.ops.cli.options import (
     ROOT,
     AllowMissing,
@@ -317,6 +325,8 @@ def logs(
     if task and follow:
         raise BadInputError("--follow cannot be combined with --task", next_step="remove one of them")
     loaded = load_deployed(cluster, connects=False)
+    if loaded.exported and not service:
+        print_warnings(f"the logs of {', '.join(loaded.exported)} are not included: see your orchestrator's")
     if task:
         logfiles.show_task(loaded, task, service, entries=lines, console=stdout)
         return

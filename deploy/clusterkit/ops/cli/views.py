@@ -335,7 +335,7 @@ def show_next(cluster: Cluster, status: str, console: Console) -> None:
     """Print suggested commands after a deployment. ``status`` is the command that shows the status."""
     # Check the task list, not the app name: a user's app may also be called tasks.app:app.
     tasks = ClusterFile.load(cluster.state_dir / "client.json").tasks
-    sample = (_SAMPLE, "[30]") if _SAMPLE in tasks else ("--list",)
+    sample = (_SAMPLE, "[30]") if _SAMPLE in tasks else ("--list",) if tasks else ("TASK",)
     console.print(
         f"next      {cluster.command('submit', *sample)}", markup=False, highlight=False, soft_wrap=True
     )
