@@ -37,7 +37,7 @@ def cluster(tmp_path: Path, source: str, pool: str = "gevent") -> Any:
         traces="",
         python="",
         service_backend="systemd",
-        worker_nodes=[SimpleNamespace(pool=pool)],
+        worker_nodes=[SimpleNamespace(pool=pool, external=False)],
         dependency_overrides=(),
         app_setup="",
         dependency_groups=(),
