@@ -183,7 +183,7 @@ def keda_counts(folder: Path) -> set[int]:
     trust = ssl.create_default_context(cadata=login["ca"])
     counts: set[int] = set()
     for trigger in (one["metadata"] for one in scaled["spec"]["triggers"]):
-        query = {"page": 1, "use_regex": "true", "pagination": "false", "page_size": 100}
+        query = {"page": "1", "use_regex": "true", "pagination": "false", "page_size": "100"}
         response = httpx.get(
             f"{trigger['host']}/api/queues/{trigger['vhostName'].replace('/', '%2F')}",
             params=query | {"name": trigger["queueName"]},
@@ -204,7 +204,7 @@ def ready_pods(node: Kubernetes, count: int) -> list[str]:
         pods[:] = node.items("pods")
         states = [state for pod in pods for state in pod["status"].get("containerStatuses", ())]
         assert not any(state["restartCount"] for state in states), states
-        return len(pods) == count == sum(state["ready"] for state in states)
+        return len(pods) == count == len([state for state in states if state["ready"]])
 
     eventually(settled, what=f"{count} pods are ready", every=1)
     return [pod["metadata"]["name"] for pod in pods]
