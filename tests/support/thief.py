@@ -26,6 +26,7 @@ from clusterkit.ops.config import result_acl, urls
 from clusterkit.ops.operations.credentials import Credentials
 from clusterkit.ops.state.releases import Record
 from clusterkit.runtime import client
+from clusterkit.runtime._config.cluster_file import SCALER
 from clusterkit.runtime.errors import ClusterkitError
 
 WORK = "ledger.app.work"
@@ -101,7 +102,7 @@ class Thief:
                 with attempt(f"AMQP {user}@{address}", amqp.AccessRefused):
                     self.broker(address, user).close()
             for port, users in {
-                ports.results: [*self.secrets.results],
+                ports.results: [user for user in self.secrets.results if not user.startswith(SCALER)],
                 ports.sentinel: sentinel_users,
             }.items():
                 for user in users:
@@ -171,7 +172,7 @@ def locking_out(lab: LabCluster) -> Iterator[Thief]:
     thief = Thief(lab)
     thief.add_administrator()
     before = thief.attempts()
-    assert [name for name, accepted in before.items() if not accepted] == []
+    assert all(before.values()), [name for name, accepted in before.items() if not accepted]
     ports = thief.model.ports
     brokers = [thief.broker(at, user) for at in thief.addresses for user in ("operator", INTRUDER)]
     stores = [
