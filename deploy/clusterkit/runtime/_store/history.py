@@ -177,6 +177,10 @@ def flush(store: redis.Redis, expires: int) -> None:
             write(store, records, expires)
         except Exception as error:  # noqa: BLE001 - must never affect tasks
             pending.extendleft(reversed(records))
-            logger.warning("task histories cannot be written; retrying in %d s: %s", _backoff.start(), error)
+            logger.warning(
+                "cannot write task histories to the result store; retrying in %d s: %s",
+                _backoff.start(),
+                error,
+            )
             return
         _backoff.reset()
