@@ -40,6 +40,7 @@ def cluster(tmp_path: Path, source: str, pool: str = "gevent") -> Any:
         worker_nodes=[SimpleNamespace(pool=pool, external=False)],
         dependency_overrides=(),
         app_setup="",
+        servers_only=False,
         dependency_groups=(),
         exclude_packages=(),
         command=lambda words: f"clusterkit {words}",
