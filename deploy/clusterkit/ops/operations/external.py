@@ -39,8 +39,8 @@ def export(cluster: Cluster, name: str, folder: Path) -> list[Path]:
     path = cluster_files.path_of_node(cluster, name)
     file, wheel = producers.start_export(cluster, f"node {name!r}", path, folder)
     settings = worker.node_file(cluster, node) if node else scheduler.node_file(cluster)
-    texts = producers.connection_texts(file) | {"node.json": settings.text()}
-    texts["worker.env"] = f"CLUSTERKIT_EXPORT={node_file.packed(texts)}\n"
+    texts = producers.connection_texts(file) | {node_file.NODE_FILE: settings.text()}
+    texts["worker.env"] = f"{node_file.EXPORT_VARIABLE}={node_file.packed(texts)}\n"
     scaler = (SCALER + name, secrets.of(cluster).broker[SCALER + name]) if node else None
     texts |= worker_examples.texts(cluster, node, texts, wheel.name, scaler)
     return [wheel, *producers.write_texts(folder, texts)]
