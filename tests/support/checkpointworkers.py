@@ -58,7 +58,7 @@ class CheckpointWorkers(Workers):
         (self.folder / f"go-{task_id}").touch()
 
     def finish(self, result: Any) -> None:
-        """Let a counting task finish, and assert that it has done everything once, without a retry."""
+        """Release a counting task, and assert that it has done everything once, without a retry."""
         self.release(result.id)
         assert result.get(timeout=WAIT_TIMEOUT) == "kept"
         eventually(lambda: "SUCCESS" in self.events(result.id), what="after_return is called")

@@ -40,7 +40,7 @@ class LongTask:
         return dict(json.loads(self._store.lindex(self._key, -1)))
 
     def hurry(self) -> None:
-        """Let the task do its remaining items at full speed."""
+        """Signal the task to process its remaining items without delay."""
         self._store.set(f"{self._key}:hurry", 1, ex=round(_TIMEOUT))
 
     def repeats(self) -> dict[str, int]:

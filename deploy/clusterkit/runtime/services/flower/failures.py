@@ -41,7 +41,7 @@ class FailuresPage(Page):
     """Serves the page. A form names its messages by `key` (any number), or by `all` and the filters."""
 
     name, path, tab = "failures", "/failures", "Failures"
-    patience, late = 1.0, ""  # the page shows a job's progress
+    action_timeout, late_outcome = 1.0, ""  # the page shows a job's progress
     sources: ClassVar = {source.command: source for source in (FAILURES, DEAD)}
 
     @property

@@ -66,9 +66,9 @@ class Page(BaseHandler):
     tab: ClassVar[str] = ""
     is_live: ClassVar[bool] = False
     """Whether an open page updates itself every 5 s. With `is_busy` in `contents`: every second."""
-    patience: ClassVar[float] = _TIMEOUT
-    late: ClassVar[str] = "This is still running. `clusterkit cluster audit` will show its outcome."
-    """The outcome that is shown if `act` takes more than ``patience`` seconds."""
+    action_timeout: ClassVar[float] = _TIMEOUT
+    late_outcome: ClassVar[str] = "This is still running. `clusterkit cluster audit` will show its outcome."
+    """The outcome that is shown if `act` takes more than ``action_timeout`` seconds."""
 
     async def contents(self, *path: str) -> dict[str, Any]:
         """Return the template's variables as JSON values. ``path`` has the groups of the URL's pattern.
@@ -145,8 +145,8 @@ class Page(BaseHandler):
                 self.render("confirm.html", action=action, fields=[*fields, *action.fields])
                 return
             running = asyncio.ensure_future(self._audited(action, *path))
-            await asyncio.wait([running], timeout=self.patience)
-            outcome = running.result() if running.done() else self.late
+            await asyncio.wait([running], timeout=self.action_timeout)
+            outcome = running.result() if running.done() else self.late_outcome
         except (ClusterkitError, RedisError) as error:
             self.set_status(HTTPStatus.CONFLICT)
             self._show(await self._values(*path), explained(error))
