@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
-from rich.table import Table
 
 from clusterkit.ops.cli.console import print_json, print_line, stderr, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, load, load_deployed
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.ops.common.errors import ClusterUnhealthyError
+from clusterkit.ops.common.tables import new_table
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import BadInputError
 
@@ -100,9 +100,7 @@ def _list(cluster: str, *, as_json: bool) -> None:
             ]
         )
         return
-    table = Table(box=None, header_style="dim", pad_edge=False)
-    for name in ("drill", "fault", "expected result"):
-        table.add_column(name, no_wrap=name == "drill")
+    table = new_table("", "drill", "fault", "expected result", whole=("drill",))
     for fault in Fault:
         why = impossible.get(fault)
         sees = f"[yellow]not possible here: {why}[/]" if why else fault.value.sees

@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import os
 from dataclasses import asdict
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
-from rich.table import Table
 
 from clusterkit.ops.build.images import RELEASES, Release
 from clusterkit.ops.cli.console import print_json, print_line, stderr, stdout
 from clusterkit.ops.cli.options import ROOT, Json, command_group
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.common.progress import Progress
+from clusterkit.ops.common.tables import new_table
 from clusterkit.ops.lab import lab as labs
 from clusterkit.ops.lab import ssh
 from clusterkit.ops.lab.plan import DEFAULT_HOSTS, MAX_HOSTS
+
+if TYPE_CHECKING:
+    from rich.table import Table
 
 DEFAULT_LAB = "lab"
 
@@ -149,9 +152,7 @@ def _show_up(lab: str, done: labs.Up) -> None:
 
 
 def _table(hosts: list[labs.HostStatus]) -> Table:
-    table = Table(box=None, pad_edge=False, header_style="bold")
-    for column in ("host", "address", "debian", "state", "systemd", "up", "groups"):
-        table.add_column(column, justify="right" if column == "up" else "left")
+    table = new_table("", "host", "address", "debian", "state", "systemd", "up", "groups", right=("up",))
     for host in hosts:
         colour = "" if host.healthy else "red"
         up = _duration(host.uptime) if host.uptime else "-"

@@ -38,7 +38,7 @@ def list_queues(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -
     if as_json:
         print_json(found)
         return
-    table = new_table("Queues", "queue", *NUMBERS.values(), right=(*NUMBERS.values(),))
+    table = new_table("Queues", "queue", *NUMBERS.values(), right=(*NUMBERS.values(),), whole=("queue",))
     for one in found["queues"]:
         table.add_row(one["name"], *(shown(key, one[key]) for key in NUMBERS))
     stdout.print(table, f"delayed tasks of all queues: {found['delayed']:,}")

@@ -32,9 +32,8 @@ def list_entries(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) 
     if as_json:
         print_json(found)
         return
-    table = new_table(
-        "Periodic tasks", "name", "task", "rule", "time zone", "last run", "outcome", "next run"
-    )
+    columns = ("name", "task", "rule", "time zone", "last run", "outcome", "next run")
+    table = new_table("Periodic tasks", *columns, whole=("name",))
     for one in found["entries"]:
         last = relative(one["last_run"]) if one["last_run"] else "never"
         due = relative(one["next_run"]) if one["next_run"] else "unknown" if one["enabled"] else "disabled"

@@ -57,8 +57,7 @@ def machine(comparison: Comparison) -> str:
 def show(comparison: Comparison, console: Console) -> None:
     """Print a table for each workload, then the legend, the summary and the machine's details."""
     for compared in comparison.works:
-        table = new_table(caption(compared), *HEAD, right=("at once", *COLUMNS))
-        table.columns[0].no_wrap = True
+        table = new_table(caption(compared), *HEAD, right=("at once", *COLUMNS), whole=(HEAD[0],))
         for result in compared.measurements:
             style = "red" if result.problem else None
             table.add_row(*cells(compared, result), style=style)
