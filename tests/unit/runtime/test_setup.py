@@ -242,6 +242,18 @@ def test_cluster_broker_and_backend_override_the_apps(
     assert isinstance(app.backend, Backend)
 
 
+def test_inspect_conf_shows_no_other_broker_and_logs_no_warning(
+    file: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setenv("CLUSTERKIT_CONFIG", str(file))
+    app = new_app()
+    by_setting_for_publishing(app, monkeypatch)
+    shown = configure(app).conf.table()
+    assert {"broker_url", "broker_read_url", "broker_write_url"} & shown.keys() == {"broker_url"}
+    assert shown["task_acks_late"]
+    assert not caplog.records
+
+
 @pytest.mark.parametrize("order", ["before", "after"])
 def test_lazy_settings_can_read_celerys_environment_variables(
     order: str, file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

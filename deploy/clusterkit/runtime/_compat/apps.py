@@ -57,6 +57,15 @@ class _SettingsWithoutEnvironment(Settings):
     task_send_sent_event = _rarely_set("task_send_sent_event")
     broker_pool_acquire_timeout = _rarely_set("broker_pool_acquire_timeout")
 
+    def without_defaults(self) -> Settings:
+        """Return the settings that `inspect conf` shows, without the URLs that clusterkit has cleared.
+
+        Celery 5.7 shows None as amqp://localhost, and logs a warning. Assigning the cluster's URL instead
+        would reveal its password, which Celery 5.5 masks only in `broker_url`.
+        """
+        cleared = [("broker_read_url", None), ("broker_write_url", None)]
+        return Settings(dict(one for one in super().without_defaults().items() if one not in cleared))
+
 
 def with_own(own: str | type, required: type) -> type:
     """Return a class that combines an app's custom Celery class with the class that clusterkit needs.
