@@ -17,6 +17,7 @@ from clusterkit.runtime.errors import BadInputError, InterruptedByUserError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
+    from pathlib import Path
 
     from clusterkit.ops.inventory.model import Cluster
 
@@ -55,6 +56,17 @@ def print_result(
         print_json(result.to_json())
     else:
         show(cluster, result, stdout)
+
+
+def print_export(cluster: Cluster, paths: list[Path], firewall: str, then: str, *, as_json: bool) -> None:
+    """Print the ``paths`` of an export. As text, add a note about the ``firewall`` and the step ``then``."""
+    if as_json:
+        print_json([str(path) for path in paths])
+        return
+    private = f"cluster {cluster.name} is private to this machine: other machines cannot connect"
+    note = firewall if cluster.tls else private
+    for line in filter(None, (*paths, note and f"note      {note}", f"next      {then}")):
+        print_line(line)
 
 
 def print_line(line: object, *, markup: bool = False) -> None:

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from clusterkit.ops.cli.console import print_json, print_line, stderr, stdout
+from clusterkit.ops.cli.console import print_export, print_json, print_line, stderr, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, command_group, load, load_deployed
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
@@ -55,20 +55,13 @@ def export(
 
     loaded = load_deployed(cluster, containers=True)
     written = producers.export(loaded, name, out)
-    if as_json:
-        print_json([str(path) for path in written])
-        return
-    for path in written:
-        print_line(path)
-    if not loaded.tls:
-        remark = f"cluster {loaded.name} is private to this machine: other machines cannot connect"
-    elif not loaded.client_networks:
-        up = loaded.command("cluster up")
-        remark = f"the firewall blocks all clients: add the machine to `client_networks`, then run {up}"
+    if loaded.client_networks:
+        note = f"the firewall allows {', '.join(loaded.client_networks)} (`client_networks`)"
     else:
-        remark = f"the firewall allows {', '.join(loaded.client_networks)} (`client_networks`)"
-    print_line(f"note      {remark}")
-    print_line(f"next      copy the folder to the producer's machine and follow {out}/README.md")
+        up = loaded.command("cluster up")
+        note = f"the firewall blocks all clients: add the machine to `client_networks`, then run {up}"
+    then = f"copy the folder to the producer's machine and follow {out}/README.md"
+    print_export(loaded, written, note, then, as_json=as_json)
 
 
 @commands.command()

@@ -40,5 +40,5 @@ def takeover(cluster: ClusterName = DEFAULT_CLUSTER, yes: Yes = False, as_json: 
         export = loaded.command("producer export", name, "OUT")
         print_line(f"next      {export}, then copy the files and restart the producer")
     for name in loaded.exported:
-        print_line(f"next      {loaded.command('worker export', name, '--out', 'DIR')}, then deploy it")
+        print_line(f"next      {loaded.export_command(name)}, then deploy it")
     print_line(f"next      {loaded.command('cluster backup')}; for other clients, see {GUIDE}")

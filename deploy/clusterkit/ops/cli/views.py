@@ -341,8 +341,7 @@ def show_next(cluster: Cluster, status: str, console: Console) -> None:
     )
     line = f"          {cluster.command('flower')}; {cluster.command(status)}"
     for name in cluster.exported:  # a deployment cannot update them
-        export = cluster.command("worker export", name, "--out", "DIR")
-        line += f"\n          if {name} is new or has changed: {export}"
+        line += f"\n          if {name} is new or has changed: {cluster.export_command(name)}"
     if cluster.root == resources.KIT and not shutil.which("clusterkit"):
         line += "\n          in this clone, type ./clusterkit"
     console.print(line, markup=False, highlight=False, soft_wrap=True)

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from clusterkit.ops.cli.console import print_json, print_line, stderr
+from clusterkit.ops.cli.console import print_export, print_line, stderr
 from clusterkit.ops.cli.options import ClusterName, Json, command_group, load_deployed
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
@@ -36,17 +36,11 @@ def export(
 
     loaded = load_deployed(cluster)
     written = external.export(loaded, node, out)
-    if as_json:
-        print_json([str(path) for path in written])
-        return
-    for path in written:
-        print_line(path)
-    if not loaded.tls:
-        print_line(f"note      cluster {loaded.name} is private to this machine: no other can connect")
-    elif loaded.firewall and not loaded.worker_networks:
-        up = loaded.command("cluster up")
-        print_line(f"note      add the node's network to `worker_networks` for the firewall, then run {up}")
-    print_line("next      install the wheel beside the app, and start it: docs/howto/external-workers.md")
+    note, up = "", loaded.command("cluster up")
+    if loaded.firewall and not loaded.worker_networks:
+        note = f"add the node's network to `worker_networks` for the firewall, then run {up}"
+    then = "install the wheel beside the app, and start it: docs/howto/external-workers.md"
+    print_export(loaded, written, note, then, as_json=as_json)
 
 
 @commands.command()
@@ -65,4 +59,4 @@ def rotate(node: Name, cluster: ClusterName = DEFAULT_CLUSTER) -> None:
     loaded = load_deployed(cluster)
     external.rotate(loaded, node, stderr)
     print_line(f"{node} has new passwords, and its connections are closed")
-    print_line(f"next      {loaded.command('worker export', node, '--out', 'DIR')}, then deploy it")
+    print_line(f"next      {loaded.export_command(node)}, then deploy it")

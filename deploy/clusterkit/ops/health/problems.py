@@ -60,7 +60,7 @@ def restart(cluster: Cluster, *services: str) -> str:
     """Return advice for ``services`` that are running but not working: read the log, then restart them."""
     names = ["scheduler" if one == "outbox" else one.removeprefix("worker-") for one in services]
     if set(names) <= set(cluster.exported):
-        export = cluster.command("worker export", names[0], "--out", "DIR")
+        export = cluster.export_command(names[0])
         return f"check the log of {' and '.join(names)} where it runs; start it from `{export}`"
     services = tuple(one for one in services if one.removeprefix("worker-") not in cluster.external)
     containers = " ".join("scheduler" if name == "outbox" else name for name in services)

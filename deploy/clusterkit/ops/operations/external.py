@@ -37,7 +37,7 @@ def export(cluster: Cluster, name: str, folder: Path) -> list[Path]:
             next_step=cluster.command("cluster up"),
         )
     path = cluster_files.path_of_node(cluster, name)
-    file, wheel = producers.start_export(cluster, f"node {name!r}", path, folder)
+    file, wheel = producers.start_export(cluster, "node", name, path, folder)
     settings = worker.node_file(cluster, node) if node else scheduler.node_file(cluster)
     texts = producers.connection_texts(file) | {node_file.NODE_FILE: settings.text()}
     texts["worker.env"] = f"{node_file.EXPORT_VARIABLE}={node_file.packed(texts)}\n"

@@ -43,7 +43,7 @@ def export(cluster: Cluster, name: str, folder: Path) -> list[Path]:
         ReleaseError: the wheel could not be built.
     """
     producer = find(cluster, name)
-    file, wheel = start_export(cluster, f"producer {name!r}", cluster_files.path_of(cluster, name), folder)
+    file, wheel = start_export(cluster, "producer", name, cluster_files.path_of(cluster, name), folder)
     # Only programs on this machine can reach a cluster without TLS.
     installed = f"/etc/clusterkit/{name}" if cluster.tls else str(folder.resolve())
     texts = connection_texts(file) | plain_celery.texts(producer, file, installed)
@@ -52,10 +52,12 @@ def export(cluster: Cluster, name: str, folder: Path) -> list[Path]:
     return [wheel, *write_texts(folder, texts)]
 
 
-def start_export(cluster: Cluster, who: str, path: Path, folder: Path) -> tuple[ClusterFile, Path]:
-    """Log in with the cluster file of ``who`` at ``path``, then copy the runtime's wheel to ``folder``.
+def start_export(
+    cluster: Cluster, kind: str, name: str, path: Path, folder: Path
+) -> tuple[ClusterFile, Path]:
+    """Log in with the cluster file at ``path``, then copy the runtime's wheel to ``folder``.
 
-    Return the file's content and the wheel's path. For the errors, see `export`.
+    ``kind`` is "producer" or "node". Return the file's content and the wheel's path. `export` has the errors.
     """
     if folder.exists() and any(folder.iterdir()) and not (folder / producer_guide.CLUSTER_FILE).exists():
         raise BadInputError(
@@ -68,11 +70,9 @@ def start_export(cluster: Cluster, who: str, path: Path, folder: Path) -> tuple[
         next_step = error.next_step
         # These errors advise a producer's program: to check a path, or to run this very export.
         if isinstance(error, NoClusterError) or isinstance(error.__cause__, AccessRefused):
-            next_step = (
-                f"deploy the {who.partition(' ')[0]}'s credentials with {cluster.command('cluster up')}"
-            )
+            next_step = f"deploy the {kind}'s credentials with {cluster.command('cluster up')}"
         raise ClusterUnreachableError(
-            f"nothing was exported: {who} cannot connect to cluster {cluster.name!r}: {error}",
+            f"nothing was exported: {kind} {name!r} cannot connect to cluster {cluster.name!r}: {error}",
             next_step=next_step,
         ) from error
     built = release.runtime_wheel(cluster.root)

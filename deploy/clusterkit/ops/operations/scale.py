@@ -122,7 +122,7 @@ def _check_resizable(cluster: Cluster, name: str) -> None:
         hint = did_you_mean(name, nodes, otherwise="Worker nodes")
         raise BadInputError(f"cluster {cluster.name!r} has no worker node {name!r}. {hint}")
     if nodes[name].external:
-        export = cluster.command("worker export", name, "--out", "DIR")
+        export = cluster.export_command(name)
         raise BadInputError(
             f"worker node {name!r} is external, so this command cannot resize it",
             next_step=f"change its number of replicas, or change its `concurrency` and deploy {export}",

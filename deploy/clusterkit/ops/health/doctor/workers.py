@@ -89,9 +89,7 @@ def _apply(facts: Facts, worker: Worker) -> str:
     """Return the command that gives ``worker`` the inventory's settings."""
     up = facts.cluster.command("cluster up")
     if worker.wanted and worker.wanted.external:
-        return (
-            f"{up}, and deploy {facts.cluster.command('worker export', worker.wanted.name, '--out', 'DIR')}"
-        )
+        return f"{up}, and deploy {facts.cluster.export_command(worker.wanted.name)}"
     return up
 
 

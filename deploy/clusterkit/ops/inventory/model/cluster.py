@@ -172,6 +172,10 @@ class Cluster(Settings):
         quoted = (shlex.quote(str(one)) for one in arguments)
         return " ".join(["clusterkit", words, *quoted, self.option]).rstrip()
 
+    def export_command(self, node: str) -> str:
+        """Return the shell command that exports the external node or scheduler ``node``."""
+        return self.command("worker export", node, "--out", "DIR")
+
     def log_command(self, service: str, container: str) -> str:
         """Return the shell command that shows the log of ``service``, or of ``container`` under Compose."""
         if self.service_backend == "compose":
