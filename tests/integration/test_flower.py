@@ -212,7 +212,8 @@ def test_failures_page_shows_an_escaped_traceback_and_retries_the_task(
     first = result.date_done
     page.goto("/workers")
     page.get_by_role("link", name="Failures").click()
-    search(page, cluster, f"runtimeerror {mark}", 1)
+    search(page, cluster, f"runtimeerror('<img {mark}", 1)
+    assert page.get_by_role("searchbox").input_value() == f"runtimeerror('<img {mark}"
     page.locator("summary", has_text=f"<img id=injected> {mark}").click()
     page.get_by_text("raise RuntimeError(message)").wait_for()
     assert not page.locator("#injected").count()

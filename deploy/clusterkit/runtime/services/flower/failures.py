@@ -52,7 +52,8 @@ class FailuresPage(Page):
     @property
     def filters(self) -> dict[str, str]:
         """The filters that are set, by the query or by the form of an error group."""
-        return {name: value for name in _FILTERS if (value := self.get_argument(name, ""))}
+        # By default, Flower would escape the values as HTML. The templates do that.
+        return {name: value for name in _FILTERS if (value := self.get_argument(name, "", escape=False))}
 
     def link(self, **changes: object) -> str:
         """Return the URL of the first page of this search, with ``changes`` to its query."""
