@@ -325,8 +325,12 @@ def test_schedule_page_runs_a_periodic_task(page: Page, cluster: LocalCluster, a
     reload_until(page, page.get_by_text("Active scheduler:"), cluster)
     browser.check_layout(page, "schedule")
     row.get_by_role("button", name="Run now").click()
+    form = page.locator(".kit-confirm").evaluate("form => Object.fromEntries(new FormData(form))")
     browser.confirm(page, "Run now")
     task_id = page.get_by_role("status").inner_text().split()[-1].rstrip(".")
+    page.goto("/workers")  # it does not update itself, so it cannot take the next outcome
+    again = page.request.post("/schedule", form=form | {"confirmed": "yes"})
+    assert f"as task {task_id}." in again.text(), "a double click sends no second task"
     assert app.AsyncResult(task_id).get(timeout=WAIT_TIMEOUT) == "from the schedule"
     assert any(
         (one["name"], one["rule"]) == ("echo-every-minute", "every minute")

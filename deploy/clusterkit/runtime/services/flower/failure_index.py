@@ -73,7 +73,7 @@ class Index:
 
     def __init__(self, source: Source) -> None:
         self.source = source
-        self.jobs: dict[str, Job] = {}
+        self.jobs: list[Job] = []
         self.messages: list[DeadLetter] | None = None
         #: The queue's length when it last had no reader. The broker does not count what a reader holds.
         self.length: int | None = None

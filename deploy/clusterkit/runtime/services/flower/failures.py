@@ -6,13 +6,9 @@ import asyncio
 import re
 import threading
 import time
-import uuid
 from dataclasses import asdict
-from http import HTTPStatus
 from typing import Any, ClassVar, Final
 from urllib.parse import urlencode
-
-from tornado import web
 
 from clusterkit.runtime._queues.dead_message import (
     DEAD,
@@ -72,7 +68,7 @@ class FailuresPage(Page):
 
     def _contents(self) -> dict[str, Any]:
         index, file = INDEXES[self.source], self.site.admin_file
-        jobs = [_progress(one) for one in list(index.jobs.values()) if not 0 < one.ended < time.time() - KEEP]
+        jobs = [_progress(one) for one in index.jobs if not 0 < one.ended < time.time() - KEEP]
         messages, found, note, problem = None, [], "", ""
         try:
             INDEXES[DEAD if self.source == FAILURES else FAILURES].count(self.capp, file)
@@ -103,18 +99,14 @@ class FailuresPage(Page):
 
     async def action(self, *_: str) -> Action:
         """Describe the retry or deletion. The confirmation fixes its messages in the field `keys`."""
-        source, index, token = self.source, INDEXES[self.source], self.get_body_argument("token", "")
-        is_retry = self.get_body_argument("do", "") != "drop"
+        source, is_retry = self.source, self.get_body_argument("do", "") != "drop"
         verb = "Retry" if is_retry else "Delete"
         command = [source.command, ("retry" if source == FAILURES else "replay") if is_retry else "drop"]
         command += [f"--{name}={value}" for name, value in self.filters.items()]
         if self.get_body_argument("confirmed", ""):
-            if token in index.jobs:  # a double click
-                self.redirect(self.request.uri, status=HTTPStatus.SEE_OTHER)
-                raise web.Finish
-            job = index.jobs[token] = Job(is_retry, frozenset(self.get_body_argument("keys").split()))
+            self._job = Job(is_retry, frozenset(self.get_body_argument("keys").split()))
             names = self.get_body_argument("names", "").split()
-            return Action((*command, f"count={len(job.keys)}", *names), "", verb)
+            return Action((*command, f"count={len(self._job.keys)}", *names), "", verb)
         found, note = await asyncio.to_thread(self._selected)
         if not found:
             advice = f"select some that are still listed. {note}"
@@ -131,7 +123,7 @@ class FailuresPage(Page):
             f"{verb} {len(found):,} {source.noun}{'s' * (len(found) > 1)}?",
             verb,
             f"{'; '.join(counts)}. {effect} Later failures are not affected. {note}",
-            fields=(("keys", " ".join(found)), ("names", " ".join(names)), ("token", uuid.uuid4().hex)),
+            fields=(("keys", " ".join(found)), ("names", " ".join(names))),
         )
 
     def _selected(self) -> tuple[dict[str, DeadLetter], str]:
@@ -149,13 +141,11 @@ class FailuresPage(Page):
 
     async def act(self, *_: str) -> str:
         """Run the confirmed job in a thread, which outlives the request."""
-        index = INDEXES[self.source]
-        job = index.jobs[self.get_body_argument("token", "")]
+        index, job = INDEXES[self.source], self._job
+        index.jobs = [*(one for one in index.jobs if not 0 < one.ended < time.time() - KEEP), job]
         threading.Thread(target=index.run, args=(self.capp, self.site.admin_file, job)).start()
         while not job.ended:  # noqa: ASYNC110 - an executor's thread would not notice that Flower is stopping
             await asyncio.sleep(0.1)
-        for token in [token for token, one in index.jobs.items() if 0 < one.ended < time.time() - KEEP]:
-            del index.jobs[token]
         if job.error:
             raise job.error
         if job.done.left and not (job.done.number or job.done.succeeded):

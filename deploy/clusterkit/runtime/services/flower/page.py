@@ -40,6 +40,9 @@ logger = logging.getLogger(__name__)
 _TIMEOUT: Final = 50.0
 #: The cookie that carries an action's outcome across the redirect. A cookie holds 4 KB.
 _OUTCOME, _MAX_OUTCOME = "outcome", 600
+#: The latest confirmed actions, by their forms' tokens, and how many are kept.
+_confirmed: Final[dict[str, asyncio.Future[str]]] = {}
+_MAX_CONFIRMED: Final = 100
 #: Makes browsers load the style sheet and the script again after an upgrade.
 _STARTED: Final = int(time.time())
 
@@ -133,18 +136,21 @@ class Page(BaseHandler):
 
     @web.authenticated
     async def post(self, *path: str) -> None:
-        """Ask for confirmation of an action, or carry out a confirmed one."""
+        """Ask for confirmation of an action, or carry out a confirmed one, once even after a double click."""
         if not self.may_act:
             logger.warning("refused an action of %s on the page %s", self.who, self.name)
             raise web.HTTPError(HTTPStatus.FORBIDDEN, "Only the administrator's Flower can change anything")
         try:
-            action = await self.action(*path)
+            action, token = await self.action(*path), self.get_body_argument("token", uuid.uuid4().hex)
             if not self.get_body_argument("confirmed", ""):
                 names = (name for name in self.request.body_arguments if name != "_xsrf")
                 fields = [(name, one) for name in names for one in self.get_body_arguments(name, strip=False)]
-                self.render("confirm.html", action=action, fields=[*fields, *action.fields])
+                self.render("confirm.html", action=action, fields=[*fields, *action.fields, ("token", token)])
                 return
-            running = asyncio.ensure_future(self._audited(action, *path))
+            running = _confirmed.get(token) or asyncio.ensure_future(self._audited(action, *path))
+            _confirmed[token] = running
+            for old in [*_confirmed][:-_MAX_CONFIRMED]:
+                del _confirmed[old]
             await asyncio.wait([running], timeout=self.action_timeout)
             outcome = running.result() if running.done() else self.late_outcome
         except (ClusterkitError, RedisError) as error:
