@@ -6,16 +6,24 @@ and takes requests to run an entry from there (`services.schedule_reporter`).
 
 from __future__ import annotations
 
+import contextlib
 import json
 import time
 import uuid
 from datetime import UTC, datetime
 from typing import Any, Final
 
+from redis.exceptions import RedisError
+
 from clusterkit.runtime._config.schedule_keys import ANSWER, LOCK, REPORT, REQUESTS
 from clusterkit.runtime._util.durations import duration
 from clusterkit.runtime._util.suggest import did_you_mean
-from clusterkit.runtime.errors import BadInputError, ClusterkitError, WaitTimeoutError
+from clusterkit.runtime.errors import (
+    BadInputError,
+    ClusterkitError,
+    ClusterUnreachableError,
+    WaitTimeoutError,
+)
 
 #: Seconds to wait for a scheduler. It looks for requests every 5 s, and a standby takes over within 35 s.
 TIMEOUT: Final = 45.0
@@ -48,15 +56,22 @@ def run(store: Any, name: str, timeout: float = TIMEOUT) -> str:
         raise ClusterkitError(f"no scheduler is active, so {name!r} was not sent", next_step=check)
     key, ends = uuid.uuid4().hex, time.monotonic() + timeout
     request = json.dumps([key, name])
-    # The expiry keeps the request of a killed caller from running hours later.
-    store.pipeline(transaction=False).sadd(REQUESTS, request).expire(REQUESTS, int(timeout) + 15).execute()
+    effect = "may have been sent, or may still be"
     try:
+        with store.pipeline(transaction=False) as pipe:
+            # The expiry keeps the request of a killed caller from running hours later.
+            pipe.sadd(REQUESTS, request).expire(REQUESTS, int(timeout) + 15).execute()
         while not (stored := store.get(ANSWER + key)) and time.monotonic() < ends:
             time.sleep(_POLL_INTERVAL)
+    except RedisError as error:
+        raise ClusterUnreachableError(
+            f"the result store failed, and {name!r} {effect}: {error}", next_step=check
+        ) from error
     finally:
-        is_withdrawn = store.srem(REQUESTS, request)  # whoever removes the request owns it
+        with contextlib.suppress(RedisError):
+            if store.srem(REQUESTS, request):  # whoever removes the request owns it
+                effect = "was not sent"
     if not stored:
-        effect = "was not sent" if is_withdrawn else "may have been sent, or may still be"
         raise WaitTimeoutError(f"no scheduler answered in {timeout:g} s; {name!r} {effect}", next_step=check)
     answer = json.loads(stored)
     if "error" in answer:

@@ -13,7 +13,7 @@ import pytest
 from celery.schedules import BaseSchedule, crontab, schedstate, schedule
 from harness import WAIT_TIMEOUT
 from redbeat.schedulers import acquire_distributed_beat_lock
-from resultstore import Store, running
+from resultstore import Store, running, wait_until
 
 from clusterkit.runtime._config.schedule_keys import LOCK, PREFIX, REQUESTS
 from clusterkit.runtime._store import backend, timetable
@@ -122,6 +122,22 @@ def test_a_request_that_no_scheduler_takes_fails_and_never_runs(store: Store) ->
         timetable.run(client(store, "retry"), "leap", 0)
     scheduler.tick()
     assert entries(store)["leap"]["last_run"] == ""
+
+
+def test_says_that_a_request_may_still_run_if_the_store_fails_meanwhile(store: Store) -> None:
+    scheduler, operator = start(store), client(store, "operator")
+    with ThreadPoolExecutor(1) as pool:
+        answer = pool.submit(timetable.run, client(store, "retry"), "leap", WAIT_TIMEOUT)
+        wait_until("the request is stored", lambda: operator.scard(REQUESTS))
+        operator.execute_command("ACL SETUSER retry off")
+        try:
+            operator.execute_command("CLIENT KILL USER retry")
+            with pytest.raises(ClusterkitError, match="'leap' may have been sent, or may still be"):
+                answer.result()
+        finally:
+            operator.execute_command("ACL SETUSER retry on")
+    scheduler.tick()
+    assert entries(store)["leap"]["last_id"]
 
 
 def test_a_standby_takes_no_request(store: Store) -> None:
