@@ -23,6 +23,7 @@ from workernode import Node
 
 from clusterkit.runtime._compat import wire
 from clusterkit.runtime._compat.events import BufferedDispatcher
+from clusterkit.runtime._config.publish_ids import ORIGIN
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime._worker.consumer import Consumer
 from clusterkit.runtime._worker.execute import batches
@@ -102,6 +103,8 @@ class Worker(Node):
         headers: dict[str, Any] = {"task": task, "id": name}
         if name.startswith("member"):
             headers |= {"group": "group", "group_index": 0}
+        if name.startswith("replayed"):
+            headers[ORIGIN] = 0.0
         if action == "own limit":
             headers["timelimit"] = [50, None]
         return Fuzzed(headers, json.dumps([[str(self.folder), name, action], {}, {}]).encode())

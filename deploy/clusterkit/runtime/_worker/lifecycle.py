@@ -40,6 +40,7 @@ from clusterkit.runtime._config import size_limits
 from clusterkit.runtime._config.counters import SENT, counters
 from clusterkit.runtime._config.failure_record import without_arguments
 from clusterkit.runtime._config.pauses import REDELIVERED
+from clusterkit.runtime._config.publish_ids import ORIGIN
 from clusterkit.runtime._store import checkpoints, history, rejections
 from clusterkit.runtime._worker.admit import unique
 from clusterkit.runtime._worker.execute import revokes
@@ -429,7 +430,7 @@ class Request(KeptRequest):
     def _is_notable(self) -> bool:
         """Return whether the task is in a workflow, or has run before, as `fast_path.execute` does."""
         get, embed = self.request_dict.get, decoded_body(self)[2] or {}
-        is_repeated = get("retries") or self.delivery_info["redelivered"]
+        is_repeated = get("retries") or ORIGIN in self.request_dict or self.delivery_info["redelivered"]
         return bool(get("group") or is_repeated or embed.get("chain") is not None)
 
     def record_history(self, state: str, error: str = "") -> None:

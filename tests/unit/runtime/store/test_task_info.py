@@ -219,7 +219,7 @@ def test_says_what_is_missing(store: Store, event: Json, settings: Json, state: 
 
 
 def test_a_result_is_newer_than_a_recorded_failure_and_has_no_start(store: Store, worker: Any) -> None:
-    """A failed task that is sent again may succeed on the fast path, which records nothing."""
+    """The app may send a failed task's id again. If that run succeeds quickly, nothing records it."""
     history.write(worker, [record("replayed", "FAILURE", error="OSError()")], 600)
     backend = store.app("worker").backend
     backend.store_result("replayed", 3, "SUCCESS", request=Context(task="add", hostname="other"))

@@ -386,16 +386,16 @@ def test_a_message_on_the_fast_path_crosses_only_one_more_module(
     assert crossed == MESSAGE_PATH | {"fast_path"}
 
 
-def test_the_fast_path_records_the_history_of_a_group_member_and_not_of_a_plain_task(
+def test_the_fast_path_records_the_history_of_a_group_member_or_a_replay_and_not_of_a_plain_task(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(batches, "FAST_PATH_INTERVAL", 100.0)
     worker = start()
     history.pending.clear()
     with worker.fast_path() as deliver:
-        deliver("a member1 b member2 c")
-        worker.until(lambda: worker.consumer.fast_path_count == 5)
-    assert [record[0][0] for record in history.pending] == ["task:member1", "task:member2"]
+        deliver("a member1 b member2 c replayed")
+        worker.until(lambda: worker.consumer.fast_path_count == 6)
+    assert [record[0][0] for record in history.pending] == ["task:member1", "task:member2", "task:replayed"]
     assert ("members:group:group", "member2", history.SUCCEEDED) in history.pending[1]
 
 

@@ -13,14 +13,15 @@ import celery.worker.request
 import pytest
 from celery import Celery, signals
 from celery.concurrency import solo
+from celery.events.dispatcher import EventDispatcher
 from fuzz import Fuzzed
 from harness import WAIT_TIMEOUT
-from steppedworker import Start
+from steppedworker import Start, Worker
 from workernode import Node
 
 from clusterkit.runtime._config.counters import SENT, counters
 from clusterkit.runtime._setup import protect
-from clusterkit.runtime._store import rejections
+from clusterkit.runtime._store import history, rejections
 from clusterkit.runtime._worker.consumer import Consumer
 from clusterkit.runtime._worker.lifecycle import Request
 
@@ -95,6 +96,54 @@ def test_a_hard_time_limit_is_reported_once(
     assert reports == ["errback", "signal"]
     assert counters.tasks()["limited"].failed == failed_before + 1
     assert worker.channel.settled[message.delivery_tag] == fate
+
+
+def recording(worker: Worker) -> Worker:
+    """Enable events, as on every node: otherwise Celery does not report a success to the request class."""
+    events = worker.consumer.event_dispatcher = EventDispatcher(app=worker.app, groups=["worker"])
+    events.enabled = True
+    worker.consumer.update_strategies()
+    history.pending.clear()
+    return worker
+
+
+def attempts(task_id: str) -> list[dict[str, Any]]:
+    """Return the attempts of a task as the pending records would leave them in the store."""
+    records = (record[0] for record in history.pending)
+    found = {field: json.loads(str(text)) for key, field, text in records if key == f"task:{task_id}"}
+    return list(found.values())
+
+
+@pytest.mark.parametrize("pool", ["prefork", "unbatched", "threads", "gevent", "solo"])
+def test_records_the_success_of_a_replayed_task(start_worker: Start, pool: str) -> None:
+    """If the task ignores its result, its page would otherwise keep showing the failure."""
+    worker = recording(start_worker(pool))
+    worker.send("plain replayed")
+    worker.settled("plain replayed")
+    worker.until(lambda: [one["state"] for one in attempts("replayed")] == ["SUCCESS"])
+    assert not attempts("plain")
+
+
+@pytest.mark.parametrize(
+    ("pool", "task", "action", "error"),
+    [
+        *((pool, "short", "die", "WorkerLostError(") for pool in ("prefork", "unbatched")),
+        *((pool, "short", "unpicklable", "reject ") for pool in ("prefork", "threads", "gevent", "solo")),
+        ("prefork", "limited", "block", "TimeLimitExceeded("),
+    ],
+)
+def test_records_a_requeued_attempt_with_its_error_and_then_the_next_attempt(
+    start_worker: Start, pool: str, task: str, action: str, error: str
+) -> None:
+    worker = recording(start_worker(pool))
+    worker.send("a", task, again=False, a=action)
+    assert worker.settled("a") == ["requeue"]
+    worker.send("a", again=True)
+    assert worker.settled("a") == ["ack"]
+    worker.until(lambda: attempts("a")[-1]["state"] == "SUCCESS")
+    first, second = attempts("a")
+    assert (first["state"], first["error"][: len(error)]) == ("REQUEUED", error)
+    assert (first["node"], "error" in second) == (worker.consumer.hostname, False)
 
 
 def test_counts_tasks_while_events_are_off() -> None:

@@ -26,6 +26,7 @@ from kombu.serialization import loads
 from clusterkit.runtime._compat import custom_properties, prefork, task_log, tracer, wire
 from clusterkit.runtime._compat.events import BufferedDispatcher
 from clusterkit.runtime._config.counters import SENT, Histogram
+from clusterkit.runtime._config.publish_ids import ORIGIN
 from clusterkit.runtime._store import history
 from clusterkit.runtime._worker.protocols import Connected, PoolOwner
 from clusterkit.runtime._worker.receive import validation
@@ -261,7 +262,7 @@ def execute(call: Call) -> tuple[Any, Summary | None]:
         custom_properties.unpack(request, headers)
     name, sent, started = headers.get("shadow") or headers["task"], headers.get(SENT), time.time()
     embed, attempt = call.payload[2] or {}, None
-    if headers.get("group") or headers.get("retries") or embed.get("chain") is not None:
+    if headers.get("group") or headers.get("retries") or ORIGIN in headers or embed.get("chain") is not None:
         attempt = history.Attempt(request | embed, tracer.node_name(), started)
     result = fast_trace_task(headers["task"], headers["id"], request, call.payload, None, None)
     failed, text, seconds = result
