@@ -16,6 +16,7 @@ from celery import states
 
 from clusterkit.runtime._config import pauses
 from clusterkit.runtime._config.counters import SENT
+from clusterkit.runtime._config.queues import named
 from clusterkit.runtime._config.store_keys import HISTORY
 from clusterkit.runtime._store import history, revokes, settled
 from clusterkit.runtime._store.history import FAILURES, MAX_STEPS, SPAN
@@ -65,7 +66,7 @@ def describe(
     is_error = result.get("status") in states.EXCEPTION_STATES
     progress = _progress(value) if result.get("status") == "PROGRESS" else None
     task |= {
-        "queue": last.get("queue") or result.get("queue") or event.get("routing_key"),
+        "queue": last.get("queue") or named({"routing_key": result.get("queue") or event.get("routing_key")}),
         **{name: _text(result.get(name, event.get(name))) for name in ("args", "kwargs")},
         "result": None if is_error or progress else _text(value) if result else event.get("result"),
         "traceback": result.get("traceback") if result else task["error"] and event.get("traceback"),

@@ -18,6 +18,7 @@ from celery.contrib.testing.worker import start_worker
 from resultstore import Store, running, unwritable, wait_until
 
 from clusterkit.ops.cli import task as command
+from clusterkit.runtime._compat.delays import delayed_key
 from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._config.store_keys import HISTORY
 from clusterkit.runtime._store import history, task_info
@@ -249,6 +250,12 @@ def test_shows_progress_in_the_form_of_celery_progress(
     assert (task["state"], task["progress"]) == ("PROGRESS", progress)
     command._print(task)
     assert ("progress   3 of 10  load" in capsys.readouterr().out) == bool(progress)
+
+
+def test_shows_the_queue_of_a_delayed_task_instead_of_its_routing_key(store: Store) -> None:
+    request = Context(task="add", delivery_info={"routing_key": delayed_key(5, "io")})
+    store.app("worker").backend.store_result("delayed", 3, "SUCCESS", request=request)
+    assert describe(store, "delayed")["queue"] == "io"
 
 
 def test_a_resumed_task_waits_from_the_end_of_its_previous_run(store: Store, worker: Any) -> None:
