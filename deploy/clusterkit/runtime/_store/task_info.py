@@ -99,6 +99,9 @@ def describe(
         f"Earlier attempts are missing: at most {history.MAX_ATTEMPTS} are kept, for up to {kept}.": (
             (result.get("retries") or event.get("retries") or 0) >= max(len(task["attempts"]), 1)
         ),
+        "The app's backend has the chord's size, so members that have not started may be missing.": (
+            file.app_backend and any(one["kind"] == "chord" for one in steps)
+        ),
         "Its group or chord was not recorded, or the record has expired.": result.get("group_id")
         and not steps,
         f"At most {MAX_STEPS} steps on each side of this task are shown.": len(steps) > MAX_STEPS,

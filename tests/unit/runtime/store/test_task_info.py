@@ -153,6 +153,15 @@ def test_a_chord_of_10_000_is_summarised_with_a_bounded_number_of_reads(store: S
     assert task["waiting"] == "1 of 10,000 members failed. Waiting for 11 of 10,000 members."
 
 
+@pytest.mark.parametrize("app_backend", [False, True])
+def test_says_that_a_chord_in_the_apps_backend_may_have_more_members(
+    store: Store, worker: Any, app_backend: bool
+) -> None:
+    history.write(worker, [member("own", 0, "SUCCESS")], 600)
+    notes = describe(store, "own-body", app_backend=app_backend)["notes"]
+    assert any("members that have not started may be missing" in one for one in notes) == app_backend
+
+
 def test_a_late_record_does_not_undo_a_members_success(store: Store, worker: Any) -> None:
     for state in ("SUCCESS", "RETRY"):
         history.write(worker, [member("late", 0, state)], 600)
