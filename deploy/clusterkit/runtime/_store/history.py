@@ -131,12 +131,17 @@ def _link(links: Record, signature: Mapping[str, Any]) -> None:
             key = f"{'chord' if kind == 'chord' or options.get('chord') else 'group'}:{name[:LONGEST]}"
         if kind == "member":
             index = min(max(int(options["group_index"]), 0), SPAN - 1)
-            links += [(previous, "group", key), (f"members:{key}", options["task_id"][:LONGEST], index)]
+            links += [(previous, "group", key), (f"members:{key}", _cut(options["task_id"]), index)]
         else:
             links += [(previous, "after", key), (key, "before", previous)] if previous else []
             size = kind != "task" and str(len(one["kwargs"]["tasks"]))
-            links.append((key, "size", size) if size else (key, "name", one["task"][:LONGEST]))
+            links.append((key, "size", size) if size else (key, "name", _cut(one["task"])))
         previous = key
+
+
+def _cut(text: str) -> str:
+    """Shorten ``text``. Raise `TypeError` for a list or bytes, which would fail each write of its batch."""
+    return "" + text[:LONGEST]
 
 
 def _steps(signature: Mapping[str, Any]) -> Iterator[tuple[str, Mapping[str, Any]]]:

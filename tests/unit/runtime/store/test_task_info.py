@@ -204,6 +204,14 @@ def test_records_wait_while_the_store_fails(
     assert describe(store, "kept?")["state"] == "FAILURE"
 
 
+@pytest.mark.parametrize("wrong", [["list"], b"bytes"])
+def test_a_malformed_signature_does_not_block_the_records(store: Store, worker: Any, wrong: Any) -> None:
+    task_id, options = str(uuid.uuid4()), {"task_id": wrong, "group_id": "odd", "group_index": 0}
+    steps = [{"task": "add", "options": options}, {"task": wrong, "options": {"task_id": "odd"}}]
+    history.write(worker, [record(task_id, "SUCCESS", chain=[one]) for one in steps], 600)
+    assert describe(store, task_id)["state"] == "SUCCESS"
+
+
 @pytest.mark.parametrize(
     ("role", "command"), [("flower", "DEL"), ("producer", "HGETALL"), ("worker", "HGETALL")]
 )
