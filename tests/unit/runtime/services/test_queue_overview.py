@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 from resultstore import Store, running
 
 from clusterkit.runtime._config import counters, pauses
+from clusterkit.runtime._config.cluster_file import CONFIG_VARIABLE
+from clusterkit.runtime._config.failure_record import FAILED
 from clusterkit.runtime._queues import overview, pausing
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.services.flower.site import Site
 
 
 @pytest.fixture(scope="module")
@@ -78,3 +83,18 @@ def test_the_pages_user_pauses_a_queue_once_and_only_with_a_reason(store: Store)
     found = row(store, "mail", consumers=0)
     assert (found["paused"]["who"], found["paused"]["reason"], found["problem"]) == ("ann", "an outage", "")
     assert admin.delete(pauses.PREFIX + "mail")
+
+
+@pytest.mark.parametrize("kept", [9, 10])
+def test_the_pages_report_a_full_queue_of_failed_tasks(
+    store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kept: int
+) -> None:
+    for role in ("flower", "retry"):
+        (tmp_path / role).write_text(json.dumps(store.file(role).to_json()))
+    monkeypatch.setenv(CONFIG_VARIABLE, str(tmp_path / "flower"))
+    site = Site(str(tmp_path / "retry"), "http://127.0.0.1:1/api/")
+    assert site.problems() == ["the broker does not answer"]
+    failed = {"name": FAILED, "messages_ready": kept, "effective_policy_definition": {"max-length": 10}}
+    monkeypatch.setattr(site.broker, "nodes", list)
+    monkeypatch.setattr(site.broker, "queues", lambda: [failed])
+    assert ["drops the oldest" in one for one in site.problems()] == [True] * (kept == 10)

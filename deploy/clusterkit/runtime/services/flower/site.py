@@ -13,6 +13,7 @@ from redis.exceptions import RedisError
 
 from clusterkit.runtime._config.cluster_file import CONFIG_VARIABLE, ClusterFile
 from clusterkit.runtime._config.counters import EXPECTED
+from clusterkit.runtime._config.failure_record import FAILED
 from clusterkit.runtime._config.schedule_keys import LOCK
 from clusterkit.runtime._queues import overview
 from clusterkit.runtime._store.connection import store_client
@@ -72,11 +73,15 @@ class Site:
 
     def problems(self) -> list[str]:
         """Return the cluster's problems that show in its metrics. This sends nothing to the workers."""
+        values = list(self._metrics.values())
         found = [
             _PROBLEMS[name][1].format(*(SOURCES.get(label, label) for label in labels))
-            for name, labels, value in self._metrics.values()
+            for name, labels, value in values
             if name in _PROBLEMS and bool(value[0]) == _PROBLEMS[name][0]
         ]
+        latest = {name: value[0] for name, _, value in values}
+        if 0 < latest.get("clusterkit_failed_tasks_capacity", 0) <= latest["clusterkit_failed_tasks_kept"]:
+            found.append(f"queue {FAILED} is full, and each new failed task drops the oldest")
         with contextlib.suppress(ClusterkitError, RedisError):  # `found` names the server that is down
             stored: Any = self.store.get(EXPECTED)
             expected = json.loads(stored or "{}")
