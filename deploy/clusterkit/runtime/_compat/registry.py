@@ -150,7 +150,7 @@ PATCHES: Final = (
     Patch(
         "flower_events:patch_event_backlog",
         fixes="While task events arrive faster than Flower applies them, each page waits for the whole"
-        " backlog of events, several times over.",
+        " backlog of events, several times over, and the backlog's memory grows without a limit.",
         versions="Flower 2.2",
         roles=Role.FLOWER,
         requires=("flower.events:Events.on_event(self, event)",),

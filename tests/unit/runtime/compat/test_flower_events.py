@@ -35,3 +35,23 @@ def test_flower_serves_a_request_during_a_backlog_of_events(monkeypatch: pytest.
     applied, order = asyncio.run(main())
     assert applied < len(ids)
     assert order == ids
+
+
+def test_a_full_backlog_drops_the_oldest_events_and_says_so(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(Events, "on_event", Events.on_event)  # restored after the test
+    monkeypatch.setattr(flower_events, "_MAX_WAITING", 3)
+    flower_events.patch_event_backlog()
+
+    async def main() -> list[str]:
+        events = Events(None, IOLoop.current(), max_tasks_in_memory=1_000)
+        common: dict[str, Any] = {"type": "task-received", "hostname": "io@h1", "name": "add", "clock": 1}
+        for task_id in "abcde":
+            events.on_event({"uuid": task_id, "timestamp": 1.0, "local_received": 1.0, **common})
+        while "e" not in events.state.tasks:  # noqa: ASYNC110 - Flower has nothing to wait for
+            await asyncio.sleep(0)
+        return list(events.state.tasks)
+
+    assert asyncio.run(main()) == ["c", "d", "e"]
+    assert "skips events" in caplog.text
