@@ -17,7 +17,7 @@ import amqpsocket
 from celery import Celery
 from celery.app import trace
 from celery.concurrency import get_implementation
-from celery.exceptions import Reject
+from celery.exceptions import Reject, Retry
 from fuzz import Fuzzed
 from workernode import Node
 
@@ -54,6 +54,10 @@ def step(folder: str, name: str, action: str) -> None:
         os.kill(os.getpid(), signal.SIGKILL)
     if action == "reject":
         raise Reject("no")
+    if action == "fail":
+        raise LookupError("no row")
+    if action == "retry":
+        raise Retry(exc=LookupError("no row"), when=5)
     if action == "unpicklable":
         raise Reject(KeywordError(status=503), requeue=True)
 

@@ -25,6 +25,7 @@ from celery.app.trace import trace_ok_t
 from celery.concurrency import solo
 from celery.exceptions import Ignore, NotRegistered, Reject, Retry, SoftTimeLimitExceeded
 from celery.utils.log import get_logger
+from celery.utils.serialization import get_pickled_exception
 from celery.utils.time import maybe_make_aware
 from celery.worker import state
 from kombu.utils.encoding import safe_repr
@@ -375,6 +376,7 @@ class Request(KeptRequest):
     #: Whether the admission step has yet to decide on this task, which therefore cannot join a batch.
     awaits_admission: bool = False
     _counted: bool = False
+    _is_requeued: bool = False
     #: Set once the task's history has a record of this run.
     history_attempt: history.Attempt | None = None
 
@@ -400,6 +402,7 @@ class Request(KeptRequest):
             error = safe_repr(self.current_failure) if self.current_failure else ""
             self._count("requeued", error)
             self.record_history("REQUEUED", error)
+            self._is_requeued = True
         super().reject(requeue)
 
     def revoked(self) -> bool:
@@ -424,8 +427,17 @@ class Request(KeptRequest):
         if "traceback" in fields:  # Flower keeps these in memory
             fields |= {name: size_limits.shortened(str(fields[name])) for name in ("exception", "traceback")}
         if type in _STATES and (self.history_attempt or "exception" in fields or self._is_notable()):
-            self.record_history(_STATES[type], fields.get("exception", ""))
+            # Prefork reports a hard time limit as a failure after it has requeued the message.
+            outcome = "REQUEUED" if self._is_requeued else _STATES[type]
+            self.record_history(outcome, self._error(fields["exception"]) if "exception" in fields else "")
         super().send_event(type, **fields)
+
+    def _error(self, reported: str) -> str:
+        """Return the task's exception. An event may have only billiard's wrapper, or the `Retry`."""
+        error = self.current_failure.exc if isinstance(self.current_failure, Retry) else self.current_failure
+        if error is None:  # a hard time limit, or a retry without a cause
+            return reported.replace("ExceptionWithTraceback", "TimeLimitExceeded")
+        return str(safe_repr(get_pickled_exception(error)))
 
     def _is_notable(self) -> bool:
         """Return whether the task is in a workflow, or has run before, as `fast_path.execute` does."""

@@ -129,7 +129,7 @@ def test_records_the_success_of_a_replayed_task(start_worker: Start, pool: str) 
     [
         *((pool, "short", "die", "WorkerLostError(") for pool in ("prefork", "unbatched")),
         *((pool, "short", "unpicklable", "reject ") for pool in ("prefork", "threads", "gevent", "solo")),
-        ("prefork", "limited", "block", "TimeLimitExceeded("),
+        *((pool, "limited", "block", "TimeLimitExceeded(") for pool in ("prefork", "gevent")),
     ],
 )
 def test_records_a_requeued_attempt_with_its_error_and_then_the_next_attempt(
@@ -144,6 +144,15 @@ def test_records_a_requeued_attempt_with_its_error_and_then_the_next_attempt(
     first, second = attempts("a")
     assert (first["state"], first["error"][: len(error)]) == ("REQUEUED", error)
     assert (first["node"], "error" in second) == (worker.consumer.hostname, False)
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads", "gevent", "solo"])
+@pytest.mark.parametrize(("action", "state"), [("fail", "FAILURE"), ("retry", "RETRY")])
+def test_records_the_tasks_own_error(start_worker: Start, pool: str, action: str, state: str) -> None:
+    worker = recording(start_worker(pool))
+    worker.send("a", again=False, a=action)
+    worker.until(lambda: attempts("a"))
+    assert [(one["state"], one["error"]) for one in attempts("a")] == [(state, "LookupError('no row')")]
 
 
 def test_counts_tasks_while_events_are_off() -> None:
