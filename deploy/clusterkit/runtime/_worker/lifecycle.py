@@ -429,10 +429,11 @@ class Request(KeptRequest):
         if type in _STATES and (self.history_attempt or "exception" in fields or self._is_notable()):
             # Prefork reports a hard time limit as a failure after it has requeued the message.
             outcome = "REQUEUED" if self._is_requeued else _STATES[type]
-            self.record_history(outcome, self._error(fields["exception"]) if "exception" in fields else "")
+            error = self._history_error(fields["exception"]) if "exception" in fields else ""
+            self.record_history(outcome, error)
         super().send_event(type, **fields)
 
-    def _error(self, reported: str) -> str:
+    def _history_error(self, reported: str) -> str:
         """Return the task's exception. An event may have only billiard's wrapper, or the `Retry`."""
         error = self.current_failure.exc if isinstance(self.current_failure, Retry) else self.current_failure
         if error is None:  # a hard time limit, or a retry without a cause
