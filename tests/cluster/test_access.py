@@ -16,7 +16,6 @@ from harness import ROOT, WAIT_TIMEOUT
 from labcluster import LabCluster
 
 from clusterkit.ops.inventory.model import Group
-from clusterkit.ops.remote import session
 from clusterkit.ops.state import secrets
 
 #: Server -> its host group, a plaintext request, and part of the reply it would send without TLS.
@@ -156,8 +155,6 @@ def test_broker_denies_operations_outside_the_role(lab: LabCluster, role: str) -
 
 def test_broker_has_no_guest_user(lab: LabCluster) -> None:
     # A failed login would prove nothing: RabbitMQ refuses guest from other hosts anyway.
-    broker = session.administrator(lab.model)
-    broker.timeout = WAIT_TIMEOUT
-    users = {user["name"] for user in broker.definitions()["users"]}
+    users = {user["name"] for user in lab.administrator().definitions()["users"]}
     assert "operator" in users
     assert "guest" not in users

@@ -14,7 +14,6 @@ from labcluster import LabCluster
 from clusterkit.ops.health import checks
 from clusterkit.ops.health.doctor import doctor
 from clusterkit.ops.queues import transport
-from clusterkit.ops.remote import session
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 
@@ -60,7 +59,7 @@ def test_a_slow_host_is_not_reported_as_unreachable(cluster: LabCluster) -> None
 def test_the_doctor_reports_a_broker_connection_that_fails_mid_query(cluster: LabCluster) -> None:
     # This queue acts as a worker node that never replies, so the doctor waits after each command.
     mailbox = "unresponsive@test.celery.pidbox"
-    broker = session.administrator(cluster.model)
+    broker = cluster.administrator()
     with (
         ThreadPoolExecutor(1) as pool,
         transport.connected(cluster.model) as connection,

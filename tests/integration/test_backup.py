@@ -71,8 +71,7 @@ def test_restores_a_destroyed_cluster_from_its_backup(cluster: LocalCluster, tmp
     )
     assert restored.args == ["mine"]
     restored.delete()
-    broker = session.administrator(cluster.model)
-    assert "audit" in broker.queues()
+    assert "audit" in cluster.broker().queues()
 
     (cluster.home / "vault.yml").write_bytes(secrets + b"# another\n")
     output = cluster.make("cluster-restore", f"FILE={file}", f"PASSWORD_FILE={password}", code=2).stderr

@@ -19,7 +19,7 @@ from everypool import POOLS
 from harness import PIDBOX, WAIT_TIMEOUT, LocalCluster, eventually, suspended
 
 from clusterkit.ops.config import cluster_files
-from clusterkit.ops.remote.session import administrator, operator_app
+from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime import client
 from clusterkit.runtime._builtin.probe import PROBE
 from clusterkit.runtime._worker.node.commands import REFUSED
@@ -136,7 +136,7 @@ def test_a_reconnecting_node_obeys_commands_that_were_sent_meanwhile(
     slot = cluster.running_slot("worker-solo")
     process, control_queue = psutil.Process(cluster.pid_of(slot)), celery_name(slot) + PIDBOX
     with suspended([process]):
-        broker = administrator(cluster.model)
+        broker = cluster.administrator()
 
         def connections() -> list[str]:
             return [

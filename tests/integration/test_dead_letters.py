@@ -17,7 +17,6 @@ from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventual
 
 from clusterkit.ops.config.topology import DELAY_BITS, DELAY_ENTRY, DELAY_EXCHANGE, EXCHANGE
 from clusterkit.ops.queues import transport
-from clusterkit.ops.remote import session
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.ops.state import audit
 from clusterkit.runtime._config.publish_ids import ORIGIN
@@ -262,7 +261,7 @@ def test_dumps_a_queue_to_a_file_and_loads_it_again(
 def test_reports_a_full_dead_letter_queue_and_loses_no_message(
     cluster: LocalCluster,
 ) -> None:
-    broker = session.administrator(cluster.model)
+    broker = cluster.administrator()
     (policy,) = (one for one in broker.declared()["policies"] if one["name"] == DEAD_LETTERS)
     small = {**policy, "definition": {**policy["definition"], "max-length": 1}}
     broker.add_definitions({"policies": [small]})

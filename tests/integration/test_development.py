@@ -16,7 +16,7 @@ VHOST = "development"
 def test_a_worker_runs_on_a_plain_rabbitmq(cluster: LocalCluster, tmp_path: Path) -> None:
     url = urlsplit(session.operator_app(cluster.model).conf.broker_url)
     permissions = {"user": url.username, "vhost": VHOST, "configure": ".*", "write": ".*", "read": ".*"}
-    broker = session.administrator(cluster.model)
+    broker = cluster.administrator()
     broker.add_definitions({"vhosts": [{"name": VHOST}], "permissions": [permissions]})
     try:
         outcome = devapp.run(

@@ -13,7 +13,6 @@ from harness import WAIT_TIMEOUT, eventually
 
 from clusterkit.ops.operations import schedule
 from clusterkit.ops.operations.schedule import ScheduleEntry
-from clusterkit.ops.remote import session
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime._config.schedule_keys import PREFIX
 
@@ -51,7 +50,7 @@ def misconfigured(cluster: LocalCluster, writable: Path) -> Iterator[LocalCluste
     store = app.backend.client
     no_directory = writable / "a-file"
     no_directory.touch()
-    broker = session.administrator(cluster.model)
+    broker = cluster.administrator()
     try:
         broker.add_definitions({"policies": [POLICY], "users": [USER]})
         schedule.write(store, [ScheduleEntry("old", {"definition": json.dumps(ENTRY)}, None)])

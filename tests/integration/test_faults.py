@@ -196,4 +196,4 @@ def test_scheduler_logs_no_error_during_the_preceding_faults(cluster: LocalClust
 
 def test_management_api_rejects_the_guest_user(cluster: LocalCluster) -> None:
     url = f"http://127.0.0.1:{cluster.model.ports.management}/api/overview"
-    assert httpx.get(url, auth=("guest", "guest"), trust_env=False).status_code == 401
+    assert httpx.get(url, auth=("guest", "guest"), timeout=WAIT_TIMEOUT, trust_env=False).status_code == 401

@@ -68,8 +68,8 @@ def test_requires_the_password(login: tuple[str, str, str]) -> None:
         "/api/workers",
         "/api/tasks",
     ):
-        assert httpx.get(url + path, trust_env=False).status_code == 401
-        assert httpx.get(url + path, auth=(user, "wrong"), trust_env=False).status_code == 401
+        for auth in (None, (user, "wrong")):
+            assert httpx.get(url + path, auth=auth, timeout=WAIT_TIMEOUT, trust_env=False).status_code == 401
 
 
 @pytest.mark.core

@@ -33,7 +33,6 @@ from clusterkit.ops.config import cluster_files, urls
 from clusterkit.ops.operations import importing
 from clusterkit.ops.queues.server_url import ServerUrl
 from clusterkit.ops.queues.transport import connected
-from clusterkit.ops.remote import session
 from clusterkit.ops.state import audit, pki
 from clusterkit.runtime._config.size_limits import LARGEST_MESSAGE
 from tests.integration.test_client_certificates import Broker, broker  # noqa: F401 - a fixture
@@ -188,7 +187,7 @@ def test_imports_from_a_rabbitmq_that_requires_a_client_certificate(
 @contextlib.contextmanager
 def virtual_host(cluster: LocalCluster) -> Iterator[str]:
     """Yield the URL of an empty virtual host with classic queues, on the cluster's own RabbitMQ."""
-    api = session.administrator(cluster.model)
+    api = cluster.administrator()
     try:
         api._request("PUT", "vhosts/old", {"default_queue_type": "classic"})
         api._request("PUT", "users/old", {"password": PASSWORD, "tags": "management"})

@@ -31,7 +31,7 @@ from clusterkit.ops.config import cluster_files
 from clusterkit.ops.drills.accounting import percentile
 from clusterkit.ops.drills.executions import Store
 from clusterkit.ops.drills.key_faults import most_at_once
-from clusterkit.ops.remote.session import administrator, operator_app
+from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime import client
 from clusterkit.runtime._builtin import drill
 from clusterkit.runtime._config.cluster_file import ClusterFile
@@ -303,7 +303,7 @@ def test_a_worker_that_reconnects_while_the_store_is_down_still_consumes(
     workers.start()
     (name,) = workers.nodes
     workers.store.stop()
-    broker = administrator(cluster.model)
+    broker = cluster.administrator()
 
     def connections() -> set[str]:
         found = broker.items("consumers", "queue", "channel_details")

@@ -104,8 +104,8 @@ def test_counts_dead_letters_by_queue_and_reason(cluster: LocalCluster, app: Cel
 
 def test_metrics_endpoint_requires_the_password(cluster: LocalCluster) -> None:
     (url,) = urls.metrics(cluster.model)
-    assert httpx.get(url, trust_env=False).status_code == 401
-    assert httpx.get(url, trust_env=False, auth=("prometheus", "wrong")).status_code == 401
+    for auth in (None, ("prometheus", "wrong")):
+        assert httpx.get(url, auth=auth, timeout=WAIT_TIMEOUT, trust_env=False).status_code == 401
 
 
 def test_every_dashboard_query_returns_data(cluster: LocalCluster, app: Celery, tmp_path: Path) -> None:

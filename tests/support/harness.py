@@ -274,6 +274,12 @@ class LocalCluster:
         broker.timeout = 60
         return broker
 
+    def administrator(self) -> Broker:
+        """Like `broker`, but for the user `operator`. The default of 5 s is too short on a busy machine."""
+        broker = session.administrator(self.model)
+        broker.timeout = WAIT_TIMEOUT
+        return broker
+
     def waiting(self, queue: str) -> int:
         """Return the number of ready messages in a queue. Uses AMQP: the HTTP API lags by up to 5 s."""
         with transport.connected(self.model) as connection, connection.channel() as channel:
