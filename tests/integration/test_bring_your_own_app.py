@@ -90,8 +90,8 @@ def test_secrets_are_stored_only_in_private_service_files(cluster: LocalCluster)
         LICENCE.split(maxsplit=1)[0].encode(),
         packed({"SHOP_CITY": "Århus #1", "SHOP_LICENCE": LICENCE}).encode(),
     )
-    for process in cluster.processes():
-        assert not {one for one in (secret, hidden) if one in " ".join(process.cmdline()).encode()}
+    for command in map(" ".join, cluster.command_lines().values()):
+        assert not {one for one in (secret, hidden) if one in command.encode()}
     files = [path for path in cluster.home.rglob("*") if path.is_file() and not path.is_symlink()]
     containing = set()
     for path in files:

@@ -144,6 +144,7 @@ def test_status_watch_lists_failing_tasks_until_interrupted(cluster: LocalCluste
             if line.startswith("updated"):  # a node's first report is only the baseline, so keep sending
                 app.send_task("tasks.probes.fail", ignore_result=True)
         watching.send_signal(signal.SIGINT)
+        watching.communicate(timeout=WAIT_TIMEOUT)  # it may still be writing
     assert watching.returncode == 0
 
 
@@ -231,12 +232,10 @@ def test_flower_target_prints_the_url_and_where_the_password_is(cluster: LocalCl
 
 
 def test_everything_listens_on_loopback_only(cluster: LocalCluster) -> None:
-    listening = [
-        connection.laddr
-        for process in cluster.processes()
-        for connection in process.net_connections("inet")
-        if connection.status == "LISTEN"
-    ]
+    listening = []
+    for process in cluster.processes():
+        with contextlib.suppress(psutil.NoSuchProcess):  # RabbitMQ runs short commands, such as `df`
+            listening += [one.laddr for one in process.net_connections("inet") if one.status == "LISTEN"]
     expected = list(network.listeners(cluster.model, cluster.model.hosts["localhost"]))
     assert len(listening) >= len(expected) >= 6
     assert {address.ip for address in listening} <= {"127.0.0.1", "::1"}
@@ -248,8 +247,7 @@ def test_secrets_are_not_in_command_lines_or_readable_files(cluster: LocalCluste
     passwords = [kept.erlang_cookie, *(password for group in groups for password in group.values())]
     passwords.append((cluster.model.state_dir / "vault-password").read_text().strip())
     assert len(passwords) >= 8
-    for process in cluster.processes():
-        command = " ".join(process.cmdline())
+    for command in map(" ".join, cluster.command_lines().values()):
         assert not [password for password in passwords if password in command]
     readable = [
         path

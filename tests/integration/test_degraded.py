@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import shutil
 from pathlib import Path
 
 import psutil
 import pytest
 from celery import Celery, chord
-from harness import WAIT_TIMEOUT, LocalCluster, eventually
+from harness import WAIT_TIMEOUT, LocalCluster, eventually, kill
 from load import SOURCE, Load, has_started, new_version
 
 from clusterkit.runtime._builtin.probe import PROBE
@@ -52,9 +51,7 @@ def test_a_killed_worker_loses_no_task_in_degraded_mode(cluster: LocalCluster) -
     eventually(lambda: has_started(load, 1), what="the long task runs", cluster=cluster)
     with load:
         eventually(lambda: has_started(load, 3), what="short tasks run", cluster=cluster)
-        for process in processes:
-            with contextlib.suppress(psutil.NoSuchProcess):  # a child can exit with its parent
-                process.kill()
+        kill(processes)
     eventually(load.done, what="all tasks finish", cluster=cluster)
     assert 0 in load.twice()
     cluster.healthy()

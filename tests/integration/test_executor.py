@@ -19,7 +19,7 @@ import cpython_tests
 import psutil
 import pytest
 from celery import Celery
-from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
+from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually, kill
 from workers import Workers, vacated
 
 from clusterkit.runtime._builtin import calls
@@ -132,14 +132,13 @@ def test_killed_pool_process_during_map_loses_no_call(
     cluster: LocalCluster, executor: ClusterExecutor
 ) -> None:
     main = psutil.Process(cluster.pid_of("worker-cpu"))
-    killed = []
+    killed: list[psutil.Process] = []
     found = []
     for number in executor.map(probes.sleep, [0.01 + n / 1e6 for n in range(600)], chunksize=10):
         found.append(number)
         if len(found) in {50, 300}:
-            for process in main.children():
-                process.kill()
-                killed.append(process.pid)
+            kill(pool := main.children())
+            killed += pool
     assert killed
     assert found == [0.01 + n / 1e6 for n in range(600)]
 

@@ -246,8 +246,8 @@ def test_dead_lettered_step_fails_the_last_result_of_a_chain(app: Celery) -> Non
 def test_callers_are_notified_after_the_notifier_is_killed(cluster: LocalCluster, app: Celery) -> None:
     notifiers = [
         one
-        for one in cluster.processes()
-        if "clusterkit.runtime.services.deadletter_notifier" in one.cmdline()
+        for one, arguments in cluster.command_lines().items()
+        if "clusterkit.runtime.services.deadletter_notifier" in arguments
     ]
     assert len(notifiers) == 1
     notifiers[0].kill()

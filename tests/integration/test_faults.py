@@ -15,7 +15,7 @@ import psutil
 import pytest
 from celery import Celery, group
 from celery.result import AsyncResult
-from harness import ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
+from harness import ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually, kill
 
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime._builtin.drill import DRILL, key
@@ -61,8 +61,7 @@ def test_task_completes_and_node_restarts_after_the_node_is_killed(
 ) -> None:
     main = psutil.Process(cluster.pid_of("worker-cpu"))
     result, _ = start_task(cluster, app, "cpu", 8)
-    for process in [main, *main.children(recursive=True)]:
-        process.kill()
+    kill([main, *main.children(recursive=True)])
     assert result.get(timeout=WAIT_TIMEOUT) == 8
     assert cluster.pid_of("worker-cpu") != main.pid
 

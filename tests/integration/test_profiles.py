@@ -15,7 +15,7 @@ import psutil
 import pytest
 from celery import Celery
 from celery.result import AsyncResult
-from harness import WAIT_TIMEOUT, LocalCluster, eventually
+from harness import WAIT_TIMEOUT, LocalCluster, eventually, kill
 
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime._builtin.drill import DRILL, key
@@ -108,8 +108,7 @@ def test_killed_pool_processes_rerun_at_most_one_task_each(cluster: LocalCluster
 
 def test_killed_node_reruns_at_most_one_batch_per_process(cluster: LocalCluster, run: Run) -> None:
     main = worker(cluster)
-    for process in [main, *main.children(recursive=True)]:
-        process.kill()
+    kill([main, *main.children(recursive=True)])
     assert run.duplicate_runs() <= IN_BATCHES
 
 

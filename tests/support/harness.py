@@ -326,6 +326,14 @@ class LocalCluster:
                     found.append(process)
         return found
 
+    def command_lines(self) -> dict[psutil.Process, list[str]]:
+        """Return the arguments of `processes`, except for those that exit meanwhile."""
+        found = {}
+        for process in self.processes():
+            with contextlib.suppress(psutil.NoSuchProcess):
+                found[process] = process.cmdline()
+        return found
+
     def settings(self, **changes: Any) -> None:
         """Write the inventory's group_vars: the settings of the `local` cluster, updated with ``changes``."""
         base = yaml.safe_load((ROOT / "deploy/clusters/local/group_vars/all.yml").read_text())
@@ -386,6 +394,13 @@ def suspended(processes: Iterable[psutil.Process]) -> Iterator[None]:
         for process in held:
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.resume()
+
+
+def kill(processes: Iterable[psutil.Process]) -> None:
+    """Send SIGKILL to ``processes``. Some may be gone by then: a pool process exits with its parent."""
+    for process in processes:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            process.kill()
 
 
 def printed_lines(command: list[str], variables: dict[str, str], folder: Path | None = None) -> list[str]:
