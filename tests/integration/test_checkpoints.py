@@ -145,10 +145,9 @@ def test_status_and_a_metric_name_a_stalled_task(
     sent = app.send_task("stuck", queue=QUEUE)
     store = operator_app(cluster.model).backend.client
     eventually(lambda: any(one.stalled for one in counters.read(store).values()), what="a report", every=1)
-    found = metrics.read(cluster.model, metrics.login(cluster.model))
-    assert re.search(
-        rf'^clusterkit_task_stalled_seconds\{{id="{sent.id}",.*step="numbers"', found, re.MULTILINE
-    )
+    metric = re.compile(rf'^clusterkit_task_stalled_seconds\{{id="{sent.id}",.*step="numbers"', re.MULTILINE)
+    login = metrics.login(cluster.model)
+    eventually(lambda: metric.search(metrics.read(cluster.model, login)), what="a metric", every=1)
     eventually(lambda: any(sent.id in one for one in cluster.status()["remarks"]), what="a remark", every=1)
     workers.release(sent.id)
     sent.get(timeout=WAIT_TIMEOUT)

@@ -47,8 +47,12 @@ def test_task_is_sent_on_commit_and_results_are_copied_to_the_database(app: Cele
     with pytest.raises(ValueError, match="nothing"):
         run(app, "place", "nothing")
     eventually(lambda: run(app, "shipped") == ["tea"], what="the order is shipped")
-    listed = [one for one in run(app, "results") if one[0] in {"place", "ship"}]
-    assert sorted(listed) == [["place", "FAILURE"], ["place", "SUCCESS"], ["ship", "SUCCESS"]]
+
+    def listed() -> list[list[str]]:
+        return sorted(one for one in run(app, "results") if one[0] in {"place", "ship"})
+
+    eventually(lambda: len(listed()) >= 3, what="the results are copied")  # `ship` commits before it returns
+    assert listed() == [["place", "FAILURE"], ["place", "SUCCESS"], ["ship", "SUCCESS"]]
 
 
 def test_tasks_succeed_after_a_database_restart(app: Celery, database: Postgres) -> None:

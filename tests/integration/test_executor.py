@@ -168,7 +168,8 @@ def test_cancels_a_call_that_has_not_started(cluster: LocalCluster, app: Celery)
 def test_shutdown_cancels_calls_that_have_not_started(cluster: LocalCluster, app: Celery) -> None:
     executor = ClusterExecutor(app=app, queue="cpu")
     futures = [executor.submit(probes.sleep, 1) for _ in range(100)]
-    eventually(futures[0].running, what="the first call has started", cluster=cluster)
+    first = futures[0]
+    eventually(lambda: first.running() or first.done(), what="the first call has started", cluster=cluster)
     executor.shutdown(cancel_futures=True)
     assert sum(future.cancelled() for future in futures) > 20
     assert [future.result() for future in futures if not future.cancelled()].count(1) > 0

@@ -114,6 +114,13 @@ def test_probes_are_not_in_the_task_list(
         path = f"{url}/api/task/info/{task_id}"
         return httpx.get(path, auth=(user, password), timeout=WAIT_TIMEOUT, trust_env=False).is_success
 
+    sent: list[str] = []
+
+    def receives_events() -> bool:  # after an earlier test's fault, Flower may reconnect later than the nodes
+        sent.append(app.send_task("tasks.probes.echo", queue="default").id)
+        return any(map(is_listed, sent[-10:]))
+
+    eventually(receives_events, what="Flower receives events", cluster=cluster, every=1)
     probe = app.send_task(PROBE, queue="default")
     probe.get(timeout=WAIT_TIMEOUT)
     later = app.send_task("tasks.probes.echo", queue="default")  # a node sends its events in order
@@ -146,7 +153,8 @@ def _inspected(login: tuple[str, str, str], cluster: LocalCluster) -> None:
 @pytest.mark.usefixtures("_inspected")
 def test_worker_page_shows_the_pool(page: Page) -> None:
     page.goto("/workers")
-    page.get_by_role("link", name="cpu@localhost").click()
+    # Not a click, which is lost if Flower replaces the row between the press and the release.
+    page.goto(page.get_by_role("link", name="cpu@localhost").evaluate("link => link.href"))
     page.get_by_role("heading", name="Worker pool options").wait_for()
     assert "prefork" in page.content()
 

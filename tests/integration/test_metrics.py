@@ -111,7 +111,9 @@ def test_metrics_endpoint_requires_the_password(cluster: LocalCluster) -> None:
 def test_every_dashboard_query_returns_data(cluster: LocalCluster, app: Celery, tmp_path: Path) -> None:
     def read() -> str:
         output = cluster.make("cluster-metrics", "TEXT=yes").stdout
-        return output if "clusterkit_task_run_seconds_count{" in output else ""
+        # The exporter omits the metrics of a server that takes more than 2 s.
+        is_whole = not re.search(r"^clusterkit_source_up\{.*\} 0", output, re.MULTILINE)
+        return output if is_whole and "clusterkit_task_run_seconds_count{" in output else ""
 
     app.send_task("promises.app.echo", (1,), queue="default").get(timeout=WAIT_TIMEOUT)
     found = eventually(read, what="a task is counted", cluster=cluster, every=3)
