@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 import socket
 
 #: Above the clusters' ports, and below the ephemeral ports, which an outgoing connection could take.
 _RANGE = range(30_000, 32_700)
+#: Each call continues where the last one stopped, because a port that it returned may not be bound yet.
+_CANDIDATES = itertools.cycle(random.sample(_RANGE, len(_RANGE)))
 
 
 def free_ports(count: int) -> list[int]:
     """Return ``count`` distinct ports that are currently free."""
     found: list[int] = []
-    for port in random.sample(_RANGE, len(_RANGE)):
+    for port in itertools.islice(_CANDIDATES, len(_RANGE)):
         with socket.socket() as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
