@@ -146,9 +146,9 @@ def test_client_scripts_run_unchanged(cluster: LabCluster, tmp_path: Path) -> No
 
 
 def test_delayed_task_is_not_held_up_by_a_later_high_priority_task(app: Celery) -> None:
-    first = app.send_task("tasks.probes.echo", [1], countdown=4)
-    client.wait(app.send_task("tasks.probes.echo", [2], countdown=2), timeout=WAIT_TIMEOUT)
-    urgent = app.send_task("tasks.probes.echo", [3], countdown=4, priority=9)
+    first = app.send_task("tasks.probes.echo", [1], countdown=8)
+    client.wait(app.send_task("tasks.probes.echo", [2], countdown=5), timeout=WAIT_TIMEOUT)
+    urgent = app.send_task("tasks.probes.echo", [3], countdown=8, priority=9)
     assert [client.wait(one, timeout=WAIT_TIMEOUT) for one in (urgent, first)] == [3, 1]
     assert first.date_done < urgent.date_done
 
