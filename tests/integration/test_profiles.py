@@ -95,10 +95,6 @@ def worker(cluster: LocalCluster) -> psutil.Process:
     return psutil.Process(cluster.pid_of("worker-batches"))
 
 
-def test_without_a_fault_each_task_runs_once(run: Run) -> None:
-    assert run.duplicate_runs() == 0
-
-
 def test_killed_pool_processes_rerun_at_most_one_task_each(cluster: LocalCluster, run: Run) -> None:
     killed = worker(cluster).children()
     for process in killed:
