@@ -171,7 +171,8 @@ def test_filters_and_deletes_a_selection_and_a_group(page: Page, failing: Failin
     show(page, "release=other", 0)
     show(page, "until=1h", 0)
     page.goto("/failures?since=soon")
-    page.get_by_text("'soon' is neither an age nor a time").wait_for()
+    page.get_by_text("Since 'soon' is neither an age nor a time").wait_for()
+    assert "--since" not in page.content(), "the page has no options"
 
     show(page, "", 5)
     for one in (first, second):

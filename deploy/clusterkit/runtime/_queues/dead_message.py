@@ -353,14 +353,14 @@ def _datetime(value: Any) -> datetime | None:
     return value if value.tzinfo else value.replace(tzinfo=UTC)
 
 
-def _time(option: str, text: str) -> datetime | None:
+def _time(name: str, text: str) -> datetime | None:
     if age := re.fullmatch(r"(\d{1,5})([smhd])", text):
         return datetime.now(UTC) - timedelta(**{_UNITS[age[2]]: int(age[1])})
     if (time := _datetime(text)) or not text:
         return time
     raise BadInputError(
-        f"{option} {text!r} is neither an age nor a time",
-        next_step="pass an age such as 30m, 2h or 7d, or a UTC time such as 2026-01-02T03:04",
+        f"{name} {text!r} is neither an age nor a time",
+        next_step="use an age such as 30m, 2h or 7d, or a UTC time such as 2026-01-02T03:04",
     )
 
 
@@ -399,16 +399,18 @@ class Selection:
     search: str = ""
     """Words that must all occur, in any case, in the fields that are shown. Hidden arguments never match."""
 
-    def between(self, since: str, until: str) -> Self:
+    def between(self, since: str, until: str, names: tuple[str, str] = ("--since", "--until")) -> Self:
         """Return a copy limited to a period. Each end is an age (`2h`), a UTC time or "".
+
+        ``names`` are the options or form fields of the two ends, for error messages.
 
         Raises:
             BadInputError: a value is invalid, or ``since`` is later than ``until``.
         """
-        start, end = _time("--since", since), _time("--until", until)
+        start, end = _time(names[0], since), _time(names[1], until)
         if start and end and start > end:
             raise BadInputError(
-                f"--since {since} is later than --until {until}", next_step="swap the two values"
+                f"{names[0]} {since} is later than {names[1]} {until}", next_step="swap the two values"
             )
         return replace(self, since=start, until=end)
 

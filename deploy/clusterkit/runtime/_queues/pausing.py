@@ -27,7 +27,7 @@ def save(store: Redis, queue: str, who: str, reason: str) -> bool:
     if not reason.strip():
         raise BadInputError(
             "the reason is empty",
-            next_step="pass --reason to say why the queue is paused; the cluster's status shows that text",
+            next_step="say why the queue is paused; the cluster's status shows that text",
         )
     record = Pause(queue, who, datetime.now(UTC).isoformat(timespec="seconds"), " ".join(reason.split()))
     return bool(store.set(PREFIX + queue, json.dumps(record.to_json()), nx=True))

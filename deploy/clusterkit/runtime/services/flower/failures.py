@@ -59,7 +59,7 @@ class FailuresPage(Page):
     def _matching(self, messages: list[DeadLetter] | None) -> list[DeadLetter]:
         wanted: dict[str, Any] = self.filters
         name, since, until = (wanted.pop(one, "") for one in ("id", "since", "until"))
-        selection = Selection(**wanted).between(since, until)
+        selection = Selection(**wanted).between(since, until, ("Since", "Until"))
         return [one for one in messages or () if name in ("", one.name) and selection.matches(one)]
 
     async def contents(self, *_: str) -> dict[str, Any]:
