@@ -451,7 +451,9 @@ def test_the_page_of_a_chords_unsent_body_leads_to_its_one_failed_member(
         session.operator_app(cluster.model).control.revoke(held, terminate=True)
 
 
-def test_the_task_page_revokes_a_task_that_it_has_no_record_of(page: Page, app: Celery) -> None:
+def test_the_task_page_revokes_a_task_that_it_has_no_record_of(
+    page: Page, cluster: LocalCluster, app: Celery
+) -> None:
     task_id = f"<i>/?#{uuid.uuid4()}"
     shows(page, quote(task_id, safe=""), "No worker has reported this task")
     browser.check_layout(page, "task-unknown")
@@ -461,6 +463,8 @@ def test_the_task_page_revokes_a_task_that_it_has_no_record_of(page: Page, app: 
     app.send_task("tasks.probes.echo", task_id=task_id, countdown=1)  # a delayed task is always checked
     shows(page, quote(task_id, safe=""), "REVOKED")
     assert task_id in page.locator("header code").inner_text()
+    entries = json.loads(cluster.make("cluster-audit", "JSON=1").stdout)
+    assert f"page: revoke task '{task_id}'" in [one["command"] for one in entries]
 
 
 def test_the_command_draws_a_chain_that_stopped_at_a_dead_letter(

@@ -29,7 +29,7 @@ _SHOWN, _GROUPS, _CONFIRMED = 50, 20, 5
 _WAIT: Final = 40.0
 #: The directory of a release's packages, which would fill most of a traceback's column.
 _ENVIRONMENT: Final = re.compile(r'(?<=File ")/[^"\n]*/site-packages/')
-#: The query's filters, named as the options of `clusterkit failed`.
+#: The query's filters, named as the options of `clusterkit failed`. `id` is its argument.
 _FILTERS: Final = ("id", "search", "kind", "task", "release", "since", "until")
 
 
@@ -102,7 +102,7 @@ class FailuresPage(Page):
         source, is_retry = self.source, self.get_body_argument("do", "") != "drop"
         verb = "Retry" if is_retry else "Delete"
         command = [source.command, ("retry" if source == FAILURES else "replay") if is_retry else "drop"]
-        command += [f"--{name}={value}" for name, value in self.filters.items()]
+        command += [f"--{name}={value}" for name, value in self.filters.items() if name != "id"]
         if self.get_body_argument("confirmed", ""):
             self._job = Job(is_retry, frozenset(self.get_body_argument("keys").split()))
             names = self.get_body_argument("names", "").split()

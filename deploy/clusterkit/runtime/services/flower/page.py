@@ -49,9 +49,10 @@ _STARTED: Final = int(time.time())
 
 @dataclass(frozen=True)
 class Action:
-    """What a form asks for. ``command`` is the equivalent arguments of `clusterkit`, for the audit log."""
+    """What a form asks for."""
 
     command: tuple[str, ...]
+    """For the audit log: the equivalent arguments of `clusterkit`, or plain words if there is no command."""
     question: str
     button: str
     detail: str = ""

@@ -41,11 +41,11 @@ class TaskPage(Page):
             detail = (
                 "The task is killed if its pool allows that, and is not retried. It may leave work half done."
             )
-            return Action(("task", "terminate", *path), f"Terminate task {path[0]}?", "Terminate", detail)
+            return Action(("terminate", "task", *path), f"Terminate task {path[0]}?", "Terminate", detail)
         detail = (
             "Workers discard the task instead of starting it, which fails its chord. This cannot be undone."
         )
-        return Action(("task", "revoke", *path), f"Revoke task {path[0]}?", "Revoke", detail)
+        return Action(("revoke", "task", *path), f"Revoke task {path[0]}?", "Revoke", detail)
 
     async def act(self, *path: str) -> str:
         """Revoke the task."""
