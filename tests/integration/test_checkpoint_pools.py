@@ -16,6 +16,8 @@ from harness import WAIT_TIMEOUT, LocalCluster, suspended
 from clusterkit.ops.config import cluster_files
 from clusterkit.runtime import client
 from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.runtime._store import task_info
+from clusterkit.runtime._store.connection import store_client
 
 SETTINGS = everypool.SETTINGS
 QUEUE = "default"
@@ -58,3 +60,6 @@ def test_sigterm_hands_a_task_over_on_every_pool_even_without_the_store(
         assert body.get(timeout=WAIT_TIMEOUT) == ["kept", 1]
         assert workers.events(body.id) == ["run"]
         assert workers.events(running[0].id).count("run") == 7
+        with store_client(store.file("flower"), retry_for=0) as reader:
+            attempts = task_info.describe(reader, store.file("flower"), running[0].id)["attempts"]
+        assert ("INTERRUPTED", "") in [(one["state"], one["error"]) for one in attempts]

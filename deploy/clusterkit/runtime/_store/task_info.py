@@ -32,7 +32,7 @@ SHOWN, _LONGEST = 100, 2_000
 #: State -> its sign, for readers who cannot tell colours apart, and its colour. Other states are running.
 _SIGNS: Final = {
     **dict.fromkeys(FAILURES, ("✕", "red")),
-    **dict.fromkeys((states.RETRY, "REQUEUED"), ("↻", "yellow")),
+    **dict.fromkeys((states.RETRY, "REQUEUED", history.INTERRUPTED), ("↻", "yellow")),
     **dict.fromkeys((states.PENDING, states.RECEIVED, states.IGNORED, "UNFINISHED", "UNKNOWN"), ("○", "dim")),
     states.SUCCESS: ("✓", "green"),
 }

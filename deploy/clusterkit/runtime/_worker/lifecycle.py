@@ -287,7 +287,7 @@ class Lifecycle(BaseConsumer):
                     request.is_revoked = True
                     return request.revoked()
                 if outcome[0] and isinstance(handover := exception_of(outcome[1]), Handover):
-                    request.record_history("REQUEUED", "interrupted at a checkpoint")
+                    request.record_history(history.INTERRUPTED)
                     return interruptions.hand_over(request, handover, self.pauses.queue_of(request))
                 if not outcome[0] and outcome[2] is not None:  # None: a duplicate, which did not run
                     counters.succeeded(request.type, outcome[2])
