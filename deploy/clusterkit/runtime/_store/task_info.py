@@ -105,6 +105,9 @@ def describe(
         "Its group or chord was not recorded, or the record has expired.": result.get("group_id")
         and not steps,
         f"At most {MAX_STEPS} steps on each side of this task are shown.": len(steps) > MAX_STEPS,
+        "The task raised Ignore, or was replaced. A replacement's last step takes over its ID.": (
+            task["state"] == states.IGNORED
+        ),
         "A revoke is stored. Workers discard this task instead of starting it.": task.pop("is_revoked"),
         **{f"Its {pause}.": True for pause in (paused or {}).values()},
     }
@@ -235,7 +238,8 @@ def _group(store: Any, kind: str, name: str, links: Json, events: Callable[[str]
 
 def _waiting(steps: list[Json]) -> str:
     """Return a sentence about the first failed step, or else about the step that the workflow has reached."""
-    reached = max((number for number, one in enumerate(steps) if one["state"] != states.PENDING), default=0)
+    unstarted = states.PENDING, states.IGNORED  # the last step of a replacement has the replaced task's state
+    reached = max((number for number, one in enumerate(steps) if one["state"] not in unstarted), default=0)
     failed = [one for one in steps if one["state"] in FAILURES]
     for step in (*failed, *(one for one in steps[reached:] if one["state"] != states.SUCCESS)):
         if step["kind"] == "task":
@@ -245,7 +249,7 @@ def _waiting(steps: list[Json]) -> str:
         return (
             f"{lost:,} of {total} failed. " * bool(lost) + f"Waiting for {left:,} of {total}." * bool(left)
         ).strip()
-    return "Every recorded step has succeeded." if steps else ""
+    return "Every step that is shown has succeeded." if steps else ""
 
 
 def _action(state: str, last: Json) -> str:

@@ -162,6 +162,22 @@ def test_says_that_a_chord_in_the_apps_backend_may_have_more_members(
     assert any("members that have not started may be missing" in one for one in notes) == app_backend
 
 
+def test_a_replaced_task_waits_for_its_replacement(store: Store, worker: Any) -> None:
+    """``replace`` raises ``Ignore``, and gives the task's id to the last step of the replacement."""
+    last = {"task": "last", "options": {"task_id": "replaced"}}
+    history.write(worker, [record("replaced", "IGNORED"), record("first", "STARTED", chain=[last])], 600)
+    task = describe(store, "replaced")
+    assert task["waiting"] == "Waiting for add (STARTED)."
+    assert any("was replaced" in one for one in task["notes"])
+
+
+def test_does_not_vouch_for_the_steps_that_it_does_not_show(store: Store, worker: Any) -> None:
+    for number, state in enumerate(["SUCCESS"] * (history.MAX_STEPS + 1) + ["FAILURE"]):
+        following = {"task": "add", "options": {"task_id": f"long-{number + 1}"}}
+        history.write(worker, [record(f"long-{number}", state, chain=[following])], 600)
+    assert describe(store, "long-0")["waiting"] == "Every step that is shown has succeeded."
+
+
 def test_a_late_record_does_not_undo_a_members_success(store: Store, worker: Any) -> None:
     for state in ("SUCCESS", "RETRY"):
         history.write(worker, [member("late", 0, state)], 600)
