@@ -36,11 +36,12 @@ def main() -> None:
     if options.list:
         print("\n".join(f"{name:40} {queue}" for name, queue in client.known_tasks(app).items()))
         return
-    queue = client.queue_of(app, options.task)
-    countdown = options.countdown
-    result = app.send_task(options.task, args, kwargs, queue=options.queue or queue, countdown=countdown)
+    default = client.queue_of(app, options.task)
+    queue = options.queue or default
+    paused = client.pause_of(app, queue)
+    result = app.send_task(options.task, args, kwargs, queue=queue, countdown=options.countdown)
     print(f"submitted task {result.id}", file=sys.stderr)
-    if paused := client.pause_of(app, options.queue or queue):
+    if paused:
         print(f"the task waits until its queue is resumed: {paused}", file=sys.stderr)
     print(json.dumps(client.wait(result, timeout=options.timeout)) if options.wait else result.id)
 

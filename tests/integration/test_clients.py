@@ -18,6 +18,8 @@ import pytest
 from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
 from PIL import Image
 
+from clusterkit.ops.operations import pause
+
 LICENCES = Path("/usr/share/common-licenses")
 
 
@@ -151,28 +153,26 @@ def test_crawl_follows_links_and_obeys_robots_txt(cluster: LocalCluster, site: s
 
 
 def test_ctrl_c_prints_how_to_get_the_result_later(cluster: LocalCluster) -> None:
-    script = subprocess.Popen(
-        [
-            BIN / "python",
-            ROOT / "clients/submit.py",
-            "--cluster",
-            cluster.name,
-            "tasks.probes.sleep",
-            "[10]",
-            "--wait",
-        ],
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-        cwd=ROOT,
-    )
-    assert script.stderr is not None
-    task_id = script.stderr.readline().split()[-1]  # printed once the task is submitted
-    waiting = psutil.Process(script.pid)
-    eventually(lambda: waiting.status() == psutil.STATUS_SLEEPING, every=0.01, what="it waits")
-    script.send_signal(signal.SIGINT)
-    output = script.stderr.read()
-    assert script.wait(timeout=WAIT_TIMEOUT) == 130
+    command = ["--cluster", cluster.name, "tasks.probes.echo", "[10]", "--queue", "cpu", "--wait"]
+    pause.pause(cluster.model, "cpu", "holds the task", print)
+    try:
+        with subprocess.Popen(
+            [BIN / "python", ROOT / "clients/submit.py", *command],
+            stderr=subprocess.PIPE,
+            text=True,
+            cwd=ROOT,
+        ) as script:
+            assert script.stderr is not None
+            task_id = script.stderr.readline().split()[-1]
+            notice = script.stderr.readline()  # the script's next blocking call waits for the result
+            waiting = psutil.Process(script.pid)
+            eventually(lambda: waiting.status() == psutil.STATUS_SLEEPING, every=0.01, what="it waits")
+            script.send_signal(signal.SIGINT)
+            output = script.stderr.read()
+    finally:
+        pause.resume(cluster.model, "cpu", print)
+    assert "holds the task" in notice
+    assert script.returncode == 130
     assert f"result.py {task_id}" in output
     later = cluster.run_client("result.py", task_id, "--wait")
-    assert (later.returncode, later.stdout.strip()) == (0, "10.0")
+    assert (later.returncode, later.stdout.strip()) == (0, "10")

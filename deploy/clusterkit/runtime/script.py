@@ -96,5 +96,5 @@ def _exit_code(main: Callable[[], int | None], report: Callable[[ClusterkitError
     except (OperationalError, redis.exceptions.RedisError) as error:
         return report(ClusterUnreachableError(str(error), next_step="clusterkit cluster status"))
     except KeyboardInterrupt:
-        message = "interrupted before everything was sent"
-        return report(InterruptedByUserError(message, next_step="run it again; tasks already sent still run"))
+        message = "interrupted; the tasks that were already sent still run"
+        return report(InterruptedByUserError(message, next_step="running it again sends those tasks again"))

@@ -551,14 +551,13 @@ def submit(
             typer.echo("\n".join(f"{name:40} {where}" for name, where in client.known_tasks(celery).items()))
             return
         default = client.queue_of(celery, task)
+        paused = client.pause_of(celery, queue or default)
         result = celery.send_task(task, positional, keywords, queue=queue or default, countdown=countdown)
         typer.echo(f"submitted task {result.id}", err=True)
-        if paused := client.pause_of(celery, queue or default):
+        if paused:
             typer.echo(f"the task waits until its queue is resumed: {paused}", err=True)
         # The default hint names a script that only a checkout has.
-        state = (
-            f"clusterkit cluster logs --task {result.id} --cluster {quote(cluster)} shows the task's state"
-        )
+        state = f"clusterkit task show {result.id} --cluster {quote(cluster)} shows the task's state"
         resume = state if resources.INSTALLED else ""
         if not wait:
             typer.echo(result.id)
