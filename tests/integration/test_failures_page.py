@@ -12,7 +12,6 @@ import time
 import uuid
 from collections import Counter
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -22,6 +21,7 @@ import pytest
 from celery import Celery
 from harness import WAIT_TIMEOUT, LocalCluster, eventually
 from labcluster import MEASUREMENTS
+from load import busy
 from playwright.sync_api import Page
 
 from clusterkit.ops.queues import dead_letters, transport
@@ -112,25 +112,6 @@ def show(page: Page, query: str, number: int) -> None:
     eventually(is_listed, what=f"{number} match {query}", every=0.5)
 
 
-@contextlib.contextmanager
-def load(app: Celery) -> Iterator[None]:
-    """Keep the queue `io` busy with batches of tasks that succeed."""
-    stop = threading.Event()
-
-    def produce() -> None:
-        while not stop.is_set():
-            submit_many("tasks.probes.echo", [()] * 100, app=app, queue="io", ignore_result=True)
-            app.send_task("tasks.probes.echo", queue="io").get(timeout=WAIT_TIMEOUT)
-
-    with ThreadPoolExecutor(1) as thread:
-        producing = thread.submit(produce)
-        try:
-            yield
-        finally:
-            stop.set()
-        producing.result()
-
-
 @pytest.mark.parametrize("number", [55, pytest.param(5_000, marks=pytest.mark.long)])
 def test_one_action_retries_each_confirmed_failure_once(page: Page, failing: Failing, number: int) -> None:
     failing.send(range(number))
@@ -146,7 +127,7 @@ def test_one_action_retries_each_confirmed_failure_once(page: Page, failing: Fai
     form = page.locator(".kit-confirm").evaluate("form => Object.fromEntries(new FormData(form))")
     form |= {"confirmed": "yes"}
     failing.send(range(number, number + 1))  # matches the search, but was not confirmed
-    with load(failing.app) if number > 100 else contextlib.nullcontext():
+    with busy(failing.app, "io") if number > 100 else contextlib.nullcontext():
         started = time.monotonic()
         browser.confirm(page, "Retry")
         assert page.request.post(page.url, form=form).ok, "a double click"

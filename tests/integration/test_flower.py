@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import json
 import re
@@ -19,6 +20,7 @@ import pytest
 from celery import Celery, chord
 from harness import WAIT_TIMEOUT, LocalCluster, eventually
 from labcluster import MEASUREMENTS
+from load import busy
 from playwright.sync_api import Error as PlaywrightError
 from playwright.sync_api import Locator, Page
 
@@ -52,6 +54,12 @@ def viewer(
 ) -> Iterator[httpx.Client]:
     with browser.viewer(cluster, login, tmp_path_factory.mktemp("viewer")) as web:
         yield web
+
+
+@pytest.fixture(params=["idle", pytest.param("busy", marks=pytest.mark.long)])
+def _traffic(request: pytest.FixtureRequest, app: Celery) -> Iterator[None]:
+    with busy(app, "default") if request.param == "busy" else contextlib.nullcontext():
+        yield
 
 
 @pytest.mark.core
@@ -281,6 +289,7 @@ def reload_until(page: Page, wanted: Locator, cluster: LocalCluster) -> None:
     eventually(has_it, what=f"the page has {wanted}", cluster=cluster, every=2)
 
 
+@pytest.mark.usefixtures("_traffic")
 def test_queues_page_pauses_and_resumes_a_queue(page: Page, cluster: LocalCluster, app: Celery) -> None:
     row = page.get_by_role("row").filter(has=page.get_by_role("button", name="Resume io"))
     page.goto("/workers")
@@ -326,6 +335,7 @@ def test_page_command_and_status_count_a_delayed_task(
             connection.default_channel.queue_purge("celery_delayed_25")
 
 
+@pytest.mark.usefixtures("_traffic")
 def test_schedule_page_runs_a_periodic_task(page: Page, cluster: LocalCluster, app: Celery) -> None:
     page.goto("/schedule")
     row = page.get_by_role("row").filter(has_text="echo-every-minute").filter(has_text="every minute")
@@ -358,6 +368,7 @@ def test_pages_name_a_missing_scheduler_and_refuse_to_run_its_task(page: Page, c
     cluster.healthy()
 
 
+@pytest.mark.usefixtures("_traffic")
 def test_viewer_cannot_pause_a_queue_or_run_a_periodic_task(viewer: httpx.Client) -> None:
     eventually(lambda: 'aria-label="Queues"' in viewer.get("queues").text, what="the page lists the queues")
     assert "<form" not in viewer.get("queues").text
@@ -407,6 +418,7 @@ def shows(page: Page, task_id: str, text: str) -> None:
     eventually(is_shown, what=f"the page of {task_id} shows {text!r}", every=0.3)
 
 
+@pytest.mark.usefixtures("_traffic")
 def test_the_page_of_a_chords_unsent_body_leads_to_its_one_failed_member(
     page: Page, viewer: httpx.Client, cluster: LocalCluster, app: Celery
 ) -> None:

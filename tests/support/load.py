@@ -1,7 +1,8 @@
-"""Sends numbered tasks of the `ledger` app at a steady rate, and reads their execution records."""
+"""Load for a local cluster: `busy` saturates a queue, and `Load` records tasks of the `ledger` app."""
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
 import shlex
@@ -10,6 +11,8 @@ import threading
 import time
 import uuid
 from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
@@ -22,8 +25,28 @@ from redis import Redis
 from clusterkit.runtime import client
 from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._store.connection import store_client
+from clusterkit.runtime.bulk import submit_many
 
 SOURCE = ROOT / "tests" / "apps" / "ledger"
+
+
+@contextlib.contextmanager
+def busy(app: Celery, queue: str) -> Iterator[None]:
+    """Send tasks of the example app to ``queue`` as fast as they finish."""
+    stop = threading.Event()
+
+    def produce() -> None:
+        while not stop.is_set():
+            submit_many("tasks.probes.echo", [()] * 100, app=app, queue=queue, ignore_result=True)
+            app.send_task("tasks.probes.echo", queue=queue).get(timeout=WAIT_TIMEOUT)
+
+    with ThreadPoolExecutor(1) as thread:
+        producing = thread.submit(produce)
+        try:
+            yield
+        finally:
+            stop.set()
+        producing.result()
 
 
 def new_version(source: Path, version: str, *more: str) -> None:
