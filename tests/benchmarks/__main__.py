@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import argparse
+import functools
 import json
 import signal
 import sys
+import textwrap
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -125,11 +127,11 @@ def write(table: Table, there: dict[str, str]) -> None:
     """Write a table, its chart and the machine description to docs/benchmarks.md."""
     picture = IMAGES / f"bench-{table.bench}.svg"
     picture.write_text(report.svg(table), encoding="utf-8")
-    text = report.markdown(table, f"images/{picture.name}")
+    *rows, method = report.markdown(table, f"images/{picture.name}").split("\n")
+    wrap = functools.partial(textwrap.fill, width=120, break_on_hyphens=False)
+    text = "\n".join([*rows, wrap(method), "", wrap(machine.measured(there))])
     page = PAGE.read_text(encoding="utf-8")
-    PAGE.write_text(
-        report.between_marks(page, table.bench, f"{text}\n\n{machine.measured(there)}"), encoding="utf-8"
-    )
+    PAGE.write_text(report.between_marks(page, table.bench, text), encoding="utf-8")
 
 
 if __name__ == "__main__":
