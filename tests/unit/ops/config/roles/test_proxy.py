@@ -12,6 +12,7 @@ import pytest
 from tornado.template import Template
 
 from clusterkit.ops.config.roles import proxy
+from clusterkit.runtime._util.quorum_members import members_down
 from tests.unit.ops.config.roles.example import CLUSTER
 
 PORTS = CLUSTER.ports.model_copy(update={"flower_viewer": 5555, "flower_admin": 5556, "metrics": 5557})
@@ -75,14 +76,18 @@ def test_no_location_loses_the_security_headers() -> None:
     assert not [location for location in locations if "add_header" in location]
 
 
-def test_proxies_only_the_queues_and_nodes_endpoints_to_the_brokers() -> None:
+def test_proxies_only_the_endpoints_that_the_exporter_reads_to_the_brokers() -> None:
     text = render()
     _, _, server = text.partition("listen 127.0.0.1:443;")
     shared, _, _ = server.partition("location")
     assert "proxy_ssl_verify on;" in shared
     assert "proxy_ssl_name brokers.test.internal;" in shared
     assert block(server, "location = /api/queues/").strip() == "proxy_pass https://brokers/api/queues/%2F;"
-    assert block(server, "location = /api/nodes").strip() == "proxy_pass https://brokers;"
+    (pattern,) = re.findall(r"location ~ (\S+) \{\s+proxy_pass https://brokers;", server)
+    asked = ["nodes"]
+    members_down([{"name": "io", "members": "abc", "online": "abc"}], "abc", asked.append)
+    assert [bool(re.search(pattern, f"/api/{path}")) for path in asked] == [True] * 3
+    assert not re.search(pattern, "/api/definitions")
     assert block(server, "location /").strip() == "return 404;"
     assert re.findall(r"server (\S+) max_fails", text) == ["192.0.2.1:15671", "192.0.2.2:15671"]
 
