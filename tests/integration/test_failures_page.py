@@ -58,7 +58,10 @@ class Failing:
 
     def wait_for(self, total: int) -> None:
         eventually(
-            lambda: self.cluster.waiting(FAILED) == total, what=f"{total} are kept", cluster=self.cluster
+            lambda: self.cluster.waiting(FAILED) == total,
+            what=f"{total} are kept",
+            within=WAIT_TIMEOUT + total / 5,
+            cluster=self.cluster,
         )
 
     def runs(self) -> Counter[int]:
