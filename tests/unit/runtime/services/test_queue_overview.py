@@ -85,14 +85,30 @@ def test_the_pages_user_pauses_a_queue_once_and_only_with_a_reason(store: Store)
     assert admin.delete(pauses.PREFIX + "mail")
 
 
-@pytest.mark.parametrize("kept", [9, 10])
-def test_the_pages_report_a_full_queue_of_failed_tasks(
-    store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kept: int
-) -> None:
+@pytest.fixture
+def site(store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Site:
     for role in ("flower", "retry"):
         (tmp_path / role).write_text(json.dumps(store.file(role).to_json()))
     monkeypatch.setenv(CONFIG_VARIABLE, str(tmp_path / "flower"))
-    site = Site(str(tmp_path / "retry"), "http://127.0.0.1:1/api/")
+    return Site(str(tmp_path / "retry"), "http://127.0.0.1:1/api/")
+
+
+def test_a_resumed_queue_is_no_problem_until_the_statistics_can_show_its_consumers(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    name, now = site.file.queues[0], time.monotonic()
+    item = {"name": name, "messages_ready": 3, "messages_unacknowledged": 0, "consumers": 0}
+    monkeypatch.setattr(site.broker, "query", lambda _: [item])
+    monkeypatch.setattr(time, "monotonic", lambda: now)
+    for age, problem in ((1, ""), (60, overview.UNSERVED)):
+        site.resumed[name] = now - age
+        assert site.queues()["queues"][0]["problem"] == problem
+
+
+@pytest.mark.parametrize("kept", [9, 10])
+def test_the_pages_report_a_full_queue_of_failed_tasks(
+    site: Site, monkeypatch: pytest.MonkeyPatch, kept: int
+) -> None:
     assert site.problems() == ["the broker does not answer"]
     failed = {"name": FAILED, "messages_ready": kept, "effective_policy_definition": {"max-length": 10}}
     monkeypatch.setattr(site.broker, "nodes", list)

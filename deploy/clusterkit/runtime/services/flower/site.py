@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 _TIMEOUT: Final = 8.0  # seconds
 #: Seconds for which an answer is reused: the interval of RabbitMQ's statistics.
 _FRESH: Final = 5.0
+#: Seconds after a resume in which those statistics may still show a queue without consumers.
+_RESUMING: Final = 3 * _FRESH
 #: Metric -> whether any value but 0 is the problem (or else 0 is), and the problem, with the metric's labels.
 _PROBLEMS: Final = {
     "clusterkit_source_up": (False, "the {0} does not answer"),
@@ -50,6 +52,8 @@ class Site:
         self._metrics = Metrics(self.store, self.broker, self.file.queues, Certificates(self.store))
         self._answers: dict[Callable[[], Any], tuple[float, Any]] = {}
         self._lock = threading.RLock()
+        #: Queue -> the monotonic time at which a page resumed it.
+        self.resumed: dict[str, float] = {}
 
     def cached(self, read: Callable[[], _T], seconds: float = _FRESH) -> _T:
         """Return ``read()``, or its result of the last ``seconds``, so that more viewers add no load."""
@@ -98,7 +102,11 @@ class Site:
 
     def queues(self) -> dict[str, Any]:
         """Return `overview.read` of the cluster's queues."""
-        return overview.read(self._get, self.store, self.file.queues)
+        found, recently = overview.read(self._get, self.store, self.file.queues), time.monotonic() - _RESUMING
+        for one in found["queues"]:
+            if one["problem"] == overview.UNSERVED and self.resumed.get(one["name"], recently) > recently:
+                one["problem"] = ""
+        return found
 
     def last_hour(self) -> dict[str, list[dict[str, int]]]:
         """Return RabbitMQ's samples of each queue's ready messages: one per minute, newest first."""
