@@ -65,6 +65,7 @@ def describe(
     last, value = (task["attempts"] or [{}])[-1], result.get("result")
     is_error = result.get("status") in states.EXCEPTION_STATES
     progress = _progress(value) if result.get("status") == "PROGRESS" else None
+    parent = result.get("parent_id") or event.get("parent_id")
     task |= {
         "queue": last.get("queue") or named({"routing_key": result.get("queue") or event.get("routing_key")}),
         **{name: _text(result.get(name, event.get(name))) for name in ("args", "kwargs")},
@@ -72,8 +73,8 @@ def describe(
         "traceback": result.get("traceback") if result else task["error"] and event.get("traceback"),
         "progress": progress,
         "next_retry": last.get("due") if task["state"] == states.RETRY else None,
-        "parent": result.get("parent_id") or event.get("parent_id"),
-        "children": _sent_ids(result.get("children") or [])[:10],
+        "parent": None if parent == task_id else parent,  # a task sends its own retry
+        "children": [one for one in _sent_ids(result.get("children") or []) if one != task_id][:10],
         "action": _action(task["state"], last),
         "workflow": steps,
         "waiting": _waiting(steps),
@@ -83,9 +84,11 @@ def describe(
     kept = f"{file.result_expires / 3_600:g} h"
     notes = {
         "No worker has reported this task. It may be waiting in a queue, for its ETA or for an earlier step."
-        f" Or the ID is wrong, or its records have expired: results are kept for {kept}. A workflow is"
-        " recorded once its first task starts.": not is_known and not steps,
+        f" Or the ID is wrong, shortened or a group's, or its records have expired: results are kept for"
+        f" {kept}. A workflow is recorded once its first task starts.": not is_known and not steps,
         "This task has not started, or its start was not recorded.": not is_known and steps,
+        "A worker has received this task. It waits for a free slot, or was deferred by a key or a rate"
+        " limit.": task["state"] == states.RECEIVED,
         "The app has its own result backend, so results and progress are not shown.": file.app_backend,
         "The result store has no result: the task ignores its result, or the result was forgotten, was"
         f" deleted for a retry, or has expired after {kept}.": task["state"] in states.READY_STATES
@@ -108,7 +111,8 @@ def describe(
         "The task raised Ignore, or was replaced. A replacement's last step takes over its ID.": (
             task["state"] == states.IGNORED
         ),
-        "A revoke is stored. Workers discard this task instead of starting it.": task.pop("is_revoked"),
+        "A revoke is stored, so this task will not start. If it is running, only Terminate stops it, and not"
+        " on the threads and solo pools.": task.pop("is_revoked"),
         **{f"Its {pause}.": True for pause in (paused or {}).values()},
     }
     return task | {"notes": [note for note, applies in notes.items() if applies]}

@@ -242,6 +242,7 @@ def test_only_flower_reads_histories_and_it_cannot_change_them(store: Store, rol
         ({}, {}, "PENDING", "No worker has reported this task"),
         ({"state": "SUCCESS", "started": 1.0, "succeeded": 2.0}, {}, "SUCCESS", "ignores its result"),
         ({"state": "STARTED", "started": 1.0}, {}, "STARTED", "The wait is unknown"),
+        ({"state": "RECEIVED"}, {}, "RECEIVED", "deferred by a key"),
         ({"state": "RECEIVED"}, {"app_backend": True}, "RECEIVED", "its own result backend"),
         ({"state": "STARTED", "started": 1.0, "retries": 2}, {}, "STARTED", "Earlier attempts are missing"),
     ],
@@ -250,6 +251,16 @@ def test_says_what_is_missing(store: Store, event: Json, settings: Json, state: 
     task = describe(store, "missing", event, **settings)
     assert task["state"] == state
     assert any(note in one for one in task["notes"]), task["notes"]
+
+
+def test_a_retry_is_not_its_own_parent_or_child(store: Store) -> None:
+    """Celery sends a retry from within the task, and records that like any other call."""
+    app = store.app("worker")
+    request = Context(task="add", parent_id="own")
+    request.children.extend(map(app.AsyncResult, ("own", "other")))
+    app.backend.store_result("own", OSError(), "RETRY", request=request)
+    task = describe(store, "own")
+    assert (task["parent"], task["children"]) == (None, ["other"])
 
 
 def test_a_result_is_newer_than_a_recorded_failure_and_has_no_start(store: Store, worker: Any) -> None:
