@@ -107,7 +107,7 @@ _ROLES: Final = (
         "retry",
         "Carries out and records the actions on the administrator's pages in Flower; cannot store a result",
         f"{_CONNECTION} (~{_RESULTS} +get +del) (~{store_keys.SETTLED}* +set)"
-        f" (~{store_keys.READERS}* +get +set)"
+        f" (~{store_keys.READERS}* +get +set) (~{store_keys.HISTORY}* +eval +exists +hset)"
         f" (~{_RESULTS} ~{store_keys.SETTLED}* +eval) (~{store_keys.AUDIT} +rpush)"
         # Not the pauses of hosts (`pauses.of_host`).
         f" (~{pauses.PREFIX}[^@]* +set +del) +wait (~{store_keys.REPLICATED} +set)"

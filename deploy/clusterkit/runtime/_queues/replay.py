@@ -19,7 +19,7 @@ from clusterkit.runtime._config import failure_record, publish_ids, store_keys, 
 from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._config.x_death import DEATHS, identity
 from clusterkit.runtime._queues.dead_message import readable
-from clusterkit.runtime._store import rejections, settled
+from clusterkit.runtime._store import history, rejections, settled
 from clusterkit.runtime._store.connection import store_client
 
 if TYPE_CHECKING:
@@ -178,6 +178,8 @@ class Results:
         self._sent.add(call)
         for death, result in zip(deaths, before, strict=True):
             self._call(partial(settled.replayed, self._store, death, result))
+        if dead.id and SENT in headers:
+            self._call(partial(history.mark_resent, self._store, *call))
         return True
 
     def _call(self, request: Callable[[], Any]) -> Any:

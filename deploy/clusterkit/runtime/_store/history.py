@@ -172,6 +172,15 @@ def write(store: redis.Redis, records: list[Record], expires: int) -> None:
     store.eval(_WRITE, 1, f"{HISTORY}index", text, expires, MAX_RECORDS)
 
 
+def mark_resent(store: redis.Redis, task_id: str, sent: object) -> None:
+    """Record that the failed message with the time of sending ``sent`` was published again.
+
+    That time identifies the attempt, so the mark needs no clock and does not apply to a later failure.
+    """
+    script = "if redis.call('EXISTS', KEYS[1]) == 1 then redis.call('HSET', KEYS[1], 'resent', ARGV[1]) end"
+    store.eval(script, 1, f"{HISTORY}task:{task_id[:LONGEST]}", str(sent))
+
+
 def flush(store: redis.Redis, expires: int) -> None:
     """Write the `pending` records. After an error, log it and keep them for a later call."""
     for _ in range(0, len(pending) if _backoff.is_over() else 0, _BATCH):

@@ -150,6 +150,8 @@ def _task(task_id: str, links: Json, marks: list[float | None], stored: bytes | 
     state = status
     if last and done:
         state = last["state"] if (last.get("started") or 0) > done else status
+    elif last.get("sent") and links.get("resent") == str(last["sent"]):
+        state = status  # it waits for its next run
     elif last and (last.get("ended") or status in states.ALL_STATES):
         state = last["state"]
     elif not result:

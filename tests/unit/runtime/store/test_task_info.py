@@ -8,6 +8,7 @@ import time
 import uuid
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -21,6 +22,9 @@ from clusterkit.ops.cli import task as command
 from clusterkit.runtime._compat.delays import delayed_key
 from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._config.store_keys import HISTORY
+from clusterkit.runtime._queues.dead_message import DeadLetter
+from clusterkit.runtime._queues.messages import Message
+from clusterkit.runtime._queues.replay import Results
 from clusterkit.runtime._store import history, task_info
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util.backoff import Backoff
@@ -251,6 +255,29 @@ def test_says_what_is_missing(store: Store, event: Json, settings: Json, state: 
     task = describe(store, "missing", event, **settings)
     assert task["state"] == state
     assert any(note in one for one in task["notes"]), task["notes"]
+
+
+@pytest.mark.parametrize("state", ["FAILURE", history.DEAD])
+def test_a_task_that_was_sent_again_is_pending_until_its_next_run(
+    store: Store, worker: Any, state: str
+) -> None:
+    task_id, sent = str(uuid.uuid4()), time.time()
+    first: Json = {SENT: sent, "chain": [{"task": "next", "options": {"task_id": f"{task_id}-next"}}]}
+    history.write(worker, [record(task_id, state, **first)], 600)
+    broker: Any = SimpleNamespace(publish=lambda *_: None, remove=id)
+    with Results(store.file("retry"), pytest.fail) as results:
+        for one in (task_id, "unrecorded"):
+            message = Message(b"[[], {}, {}]", {}, {"id": one, "task": "add", SENT: sent})
+            results.resend(DeadLetter.of(message), "io", broker, broker)
+    assert not store.admin("127.0.0.1").exists(f"{HISTORY}task:unrecorded")  # it would never expire
+    task = describe(store, task_id)
+    assert (task["state"], task["action"], task["waiting"]) == (
+        "PENDING",
+        "revoke",
+        "Waiting for add (PENDING).",
+    )
+    history.write(worker, [record(task_id, state, 2.0, **first | {SENT: sent + 1})], 600)
+    assert describe(store, task_id)["state"] == state
 
 
 def test_a_retry_is_not_its_own_parent_or_child(store: Store) -> None:
