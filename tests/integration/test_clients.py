@@ -15,7 +15,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
+from harness import BIN, ENVIRONMENT, ROOT, LocalCluster, eventually
 from PIL import Image
 
 from clusterkit.ops.operations import pause
