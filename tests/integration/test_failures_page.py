@@ -33,6 +33,7 @@ from clusterkit.runtime._builtin import drill
 from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._config.failure_record import FAILED
 from clusterkit.runtime._config.store_keys import READERS
+from clusterkit.runtime._queues import messages
 from clusterkit.runtime._queues.dead_message import FAILURES, DeadLetter, Selection
 from clusterkit.runtime._queues.messages import Publisher
 from clusterkit.runtime._setup import join
@@ -183,10 +184,10 @@ def test_a_list_says_that_it_may_be_outdated_after_a_command_or_a_drop_by_the_br
     def read(number: int) -> None:
         def is_current() -> bool:
             failing.wait_for(number)
-            messages = index.look(*flower, WAIT_TIMEOUT).messages
+            listed = index.look(*flower, WAIT_TIMEOUT).messages
             index._cost = 1e6  # no further read is due
             failing.wait_for(number)
-            return len(messages or ()) == number and "out of date" not in index.look(*flower).note
+            return len(listed or ()) == number and "out of date" not in index.look(*flower).note
 
         eventually(is_current, what=f"the list has {number} messages")
 
@@ -256,6 +257,22 @@ def test_a_job_that_loses_its_connection_leaves_the_rest_in_the_queue(
     assert (job.done.number, "ConnectionResetError" in str(job.error)) == (1, True)
     eventually(lambda: sum(one.key not in job.keys for one in failing.kept()), what="the first fails again")
     assert {one.key for one in rest} <= {one.key for one in failing.kept()}
+
+
+def test_a_slow_reader_reads_ahead_so_that_the_broker_keeps_the_connection(
+    failing: Failing, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without this, the retry of 5,000 on a busy cluster ended after 3,200."""
+    monkeypatch.setattr(messages, "_READ_AHEAD_INTERVAL", 0)
+    failing.send(range(10))
+    ids = [one.id for one in failing.kept()]
+    with (
+        transport.connected(failing.cluster.model) as connection,
+        dead_letters.sole_reader(failing.cluster.model, connection, FAILED) as reader,
+    ):
+        read = [(one.headers["id"], len(reader._received)) for one in reader.messages(reader.ready)]
+    assert [task_id for task_id, _ in read] == ids
+    assert any(ahead for _, ahead in read)
 
 
 @pytest.mark.long

@@ -35,6 +35,11 @@ MAX_PREFETCH: Final = 65_535
 _CONFIRM_TIMEOUT: Final = 15.0
 #: Seconds to wait for the next delivery from a non-empty queue.
 _DELIVERY_TIMEOUT: Final = 5.0
+#: RabbitMQ (4.2) closes a connection to which it cannot write for 30 s, and a socket becomes writable only
+#: after megabytes were read. A slow caller therefore reads ahead: at this interval in seconds, so many bytes.
+_READ_AHEAD_INTERVAL, _READ_AHEAD = 5.0, 4 * 2**20
+#: Bytes assumed for the headers of a message.
+_HEADERS: Final = 1_000
 #: Seconds to wait for another reader to finish.
 _OTHER_READER_TIMEOUT: Final = 10.0
 #: The longest interval, in seconds, at which a waiting reader checks whether the queue is free.
@@ -103,6 +108,7 @@ class Reader:
         self._held: set[int] = set()
         self._channel: Any = None
         self._tag = ""
+        self._read_ahead_at = time.monotonic()
         self.ready = 0
 
     def __enter__(self) -> Self:
@@ -159,9 +165,19 @@ class Reader:
                 self._connection.drain_events(timeout=max(deadline - time.monotonic(), 0.01))
             except TimeoutError:
                 return None
+        if time.monotonic() - self._read_ahead_at >= _READ_AHEAD_INTERVAL:
+            self._read_ahead()
         message = Message.received(self._received.popleft())
         self._held.add(message.tag)
         return message
+
+    def _read_ahead(self) -> None:
+        size = 0
+        with contextlib.suppress(TimeoutError):
+            while size < _READ_AHEAD:
+                self._connection.drain_events(timeout=0.1)
+                size += len(self._received[-1].body or b"") + _HEADERS
+        self._read_ahead_at = time.monotonic()
 
     def remove(self, message: Message, *, all_before: bool = False) -> None:
         """Acknowledge ``message`` to remove it. With ``all_before``, acknowledge all earlier messages too."""
