@@ -9,12 +9,16 @@ from __future__ import annotations
 import contextlib
 import gc
 import os
+import signal
+import sys
+import threading
 import time
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from celery.schedules import BaseSchedule, crontab, schedstate, schedule
+from celery.signals import beat_init
 from celery.utils.log import get_logger
 from celery.utils.time import maybe_make_aware
 from kombu.utils.encoding import bytes_to_str
@@ -193,6 +197,18 @@ def scheduler_of(app: Celery, **options: Any) -> BeatScheduler:
     if path := os.environ.get("CLUSTERKIT_READY_FILE"):
         _report_first_tick(scheduler, Path(path))
     return scheduler
+
+
+@beat_init.connect  # type: ignore[untyped-decorator]
+def _close_after_a_signal(**_: Any) -> None:
+    """Make SIGTERM and SIGINT only end beat's loop, which then saves the schedule and closes the connection.
+
+    Celery 5.7 closes the connection inside the signal handler. If the signal arrives while a task is sent,
+    that waits forever for py-amqp's write lock.
+    """
+    if threading.current_thread() is threading.main_thread():
+        for number in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(number, lambda *_: sys.exit())
 
 
 def _wait_while_paused(app: Celery, host: str) -> None:

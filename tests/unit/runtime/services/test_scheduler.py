@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import signal
 import subprocess
 from collections import defaultdict
 from collections.abc import Iterator
@@ -16,6 +17,8 @@ from typing import Any
 import pytest
 import redis
 from celery import Celery
+from celery.apps.beat import Beat
+from celery.beat import Service
 from celery.schedules import BaseSchedule, crontab, schedstate, schedule
 from redbeat import RedBeatScheduler, RedBeatSchedulerEntry
 from redbeat.schedulers import acquire_distributed_beat_lock
@@ -299,3 +302,29 @@ def test_reports_readiness_only_after_a_successful_tick(
     scheduler.lock.acquire()
     scheduler.tick()
     assert ready.read_text() == str(os.getpid())
+
+
+def test_a_signal_during_a_tick_closes_the_scheduler_only_after_the_tick_has_unwound(app: App) -> None:
+    calls = []
+
+    class Interrupted(Scheduler):
+        def tick(self, *_: Any, **__: Any) -> float:
+            try:
+                signal.raise_signal(signal.SIGTERM)
+            finally:
+                calls.append("unwound")
+            return 0
+
+        def close(self) -> None:
+            calls.append("closed")
+
+    app.time = datetime.now(UTC)
+    service = Service(app, scheduler_cls=Interrupted)
+    handlers = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
+    try:
+        Beat(app=app).install_sync_handler(service)
+        service.start()
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+    assert calls == ["unwound", "closed"]
