@@ -29,8 +29,8 @@ from harness import ROOT, LocalCluster
 from clusterkit.ops.build import images, release, wheels
 from clusterkit.ops.config.roles import worker
 from clusterkit.ops.inventory.model import WorkerNode
-from clusterkit.runtime._config import node_file
-from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.runtime.contract import node_file
+from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 IMAGE: Final = "clusterkit-bench-start"
 STOCK_QUEUE: Final = "bench-stock"

@@ -25,9 +25,9 @@ from rich.console import Console
 
 from clusterkit.ops.queues import dead_letters, transport
 from clusterkit.ops.state import secrets
-from clusterkit.runtime._config.failure_record import FAILED, HEADER
 from clusterkit.runtime._queues.dead_message import FAILURES
 from clusterkit.runtime.bulk import submit_many
+from clusterkit.runtime.contract.failure_record import FAILED, HEADER
 
 _BEFORE, _FAILURES, _BACKLOG, _ROUNDS = "a9dcd34a", 10_000, 100_000, 5
 _say = Console().out

@@ -28,7 +28,7 @@ from clusterkit.ops.config import topology
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import Cluster
 from clusterkit.ops.remote import session
-from clusterkit.runtime._config.cluster_file import CONFIG_VARIABLE, ClusterFile
+from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
 from tests.benchmarks.processes import Measured, MeasureError, in_background, in_turn, running
 
 ROOT: Final = Path(__file__).resolve().parents[2]

@@ -26,8 +26,8 @@ from clusterkit.ops.build import images
 from clusterkit.ops.compose.images import compose_command
 from clusterkit.ops.lab import machines
 from clusterkit.runtime import client
-from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._store.connection import store_client
+from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 pytestmark = pytest.mark.long
 

@@ -23,9 +23,9 @@ from celery import Celery
 from harness import WAIT_TIMEOUT, LocalCluster, eventually
 from labcluster import MEASUREMENTS
 
-from clusterkit.runtime._config import counters
-from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._store.connection import store_client
+from clusterkit.runtime.contract import counters
+from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 pytestmark = pytest.mark.long
 SETTINGS: dict[str, Any] = {

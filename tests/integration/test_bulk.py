@@ -22,8 +22,6 @@ from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventual
 
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime._config import capabilities
-from clusterkit.runtime._config.counters import SENT
-from clusterkit.runtime._config.size_limits import LARGEST_MESSAGE
 from clusterkit.runtime._publish import priorities
 from clusterkit.runtime.bulk import (
     Refused,
@@ -32,6 +30,8 @@ from clusterkit.runtime.bulk import (
     arguments,
     submit_many,
 )
+from clusterkit.runtime.contract.counters import SENT
+from clusterkit.runtime.contract.size_limits import LARGEST_MESSAGE
 from clusterkit.runtime.errors import MessageTooLargeError, PublishTimeoutError
 
 QUEUE = "io"

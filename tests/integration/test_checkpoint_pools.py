@@ -15,9 +15,9 @@ from harness import WAIT_TIMEOUT, LocalCluster, suspended
 
 from clusterkit.ops.config import cluster_files
 from clusterkit.runtime import client
-from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._store import task_info
 from clusterkit.runtime._store.connection import store_client
+from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 SETTINGS = everypool.SETTINGS
 QUEUE = "default"

@@ -16,9 +16,9 @@ from clusterkit.ops.health import metrics
 from clusterkit.ops.queues import dead_letters, transport
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime import DeadLetterError
-from clusterkit.runtime._config import counters, pauses
-from clusterkit.runtime._config.queues import DELAY_PREFIX
 from clusterkit.runtime._queues.dead_message import DEAD, FAILURES, Selection, Source
+from clusterkit.runtime.contract import counters, pauses
+from clusterkit.runtime.contract.queues import DELAY_PREFIX
 
 QUEUE = "io"
 

@@ -26,8 +26,8 @@ from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import GROUPS, Cluster
 from clusterkit.ops.operations.credentials import Credentials
 from clusterkit.runtime import client
-from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._setup import configure, join
+from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 Broker = tuple[Cluster, Credentials]

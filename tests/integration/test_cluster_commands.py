@@ -33,7 +33,7 @@ from clusterkit.ops.operations.baseline import Baseline
 from clusterkit.ops.queues import transport
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.ops.state import secrets
-from clusterkit.runtime._config.x_death import DEAD_LETTERS
+from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 
 CONSUMER_TIMEOUT = "{ok, T} = application:get_env(rabbit, consumer_timeout)"
 

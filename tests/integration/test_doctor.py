@@ -14,7 +14,7 @@ from harness import WAIT_TIMEOUT, eventually
 from clusterkit.ops.operations import schedule
 from clusterkit.ops.operations.schedule import ScheduleEntry
 from clusterkit.ops.remote.session import operator_app
-from clusterkit.runtime._config.schedule_keys import PREFIX
+from clusterkit.runtime.contract.schedule_keys import PREFIX
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

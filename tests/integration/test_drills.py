@@ -20,8 +20,8 @@ from clusterkit.ops.drills.malformed import KINDS
 from clusterkit.ops.state import secrets
 from clusterkit.runtime import client
 from clusterkit.runtime._builtin.drill import DRILL
-from clusterkit.runtime._config.cluster_file import ClusterFile
-from clusterkit.runtime._config.x_death import DEAD_LETTERS
+from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 
 #: Enough tasks that some are running during the fault, even on a busy machine.
 LOAD = ("TASKS=120", "RATE=20", "SEED=1")

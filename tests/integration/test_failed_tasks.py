@@ -30,15 +30,15 @@ from clusterkit.ops.queues import dead_letters, transport
 from clusterkit.ops.remote import session
 from clusterkit.ops.state import audit, secrets
 from clusterkit.runtime import configure
-from clusterkit.runtime._config.cluster_file import ClusterFile
-from clusterkit.runtime._config.failure_record import FAILED, HEADER, Failure
-from clusterkit.runtime._config.size_limits import LARGEST_MESSAGE
 from clusterkit.runtime._queues.dead_message import DEAD, FAILURES, DeadLetter, Selection, Source
 from clusterkit.runtime._setup import join
 from clusterkit.runtime._store import task_info
 from clusterkit.runtime._worker.execute.fast_path import STATS
 from clusterkit.runtime._worker.settle import failed_tasks
 from clusterkit.runtime.bulk import submit_many
+from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.contract.failure_record import FAILED, HEADER, Failure
+from clusterkit.runtime.contract.size_limits import LARGEST_MESSAGE
 from clusterkit.runtime.errors import BadInputError
 
 SETTINGS = everypool.SETTINGS

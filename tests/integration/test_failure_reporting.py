@@ -22,10 +22,10 @@ from resultstore import error_count
 from clusterkit.ops.queues import transport
 from clusterkit.ops.remote import session
 from clusterkit.ops.state import secrets
-from clusterkit.runtime._config.failure_record import FAILED
-from clusterkit.runtime._config.size_limits import LARGEST_MESSAGE
-from clusterkit.runtime._config.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime.bulk import submit_many
+from clusterkit.runtime.contract.failure_record import FAILED
+from clusterkit.runtime.contract.size_limits import LARGEST_MESSAGE
+from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime.errors import DeadLetterError, MessageTooLargeError, ResultTooLargeError
 
 SETTINGS = everypool.SETTINGS

@@ -30,14 +30,14 @@ from clusterkit.ops.remote import session
 from clusterkit.ops.state import secrets
 from clusterkit.runtime import configure
 from clusterkit.runtime._builtin import drill
-from clusterkit.runtime._config.cluster_file import ClusterFile
-from clusterkit.runtime._config.failure_record import FAILED
-from clusterkit.runtime._config.store_keys import READERS
 from clusterkit.runtime._queues import messages
 from clusterkit.runtime._queues.dead_message import FAILURES, DeadLetter, Selection
 from clusterkit.runtime._queues.messages import Publisher
 from clusterkit.runtime._setup import join
 from clusterkit.runtime.bulk import submit_many
+from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.contract.failure_record import FAILED
+from clusterkit.runtime.contract.store_keys import READERS
 from clusterkit.runtime.errors import ClusterkitError
 from clusterkit.runtime.services.flower import failure_index
 from clusterkit.runtime.services.flower.failure_index import Index, Job

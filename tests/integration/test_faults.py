@@ -19,7 +19,7 @@ from harness import ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually, k
 
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime._builtin.drill import DRILL, key
-from clusterkit.runtime._config.x_death import DEAD_LETTERS
+from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.errors import DeadLetterError, NotAllowedError, PublishTimeoutError
 
 #: The minimum number of tasks to send during a broker restart.

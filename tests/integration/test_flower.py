@@ -31,10 +31,10 @@ from clusterkit.ops.remote import session
 from clusterkit.ops.state import secrets
 from clusterkit.runtime._builtin.drill import DRILL
 from clusterkit.runtime._builtin.probe import PROBE
-from clusterkit.runtime._config import pauses
-from clusterkit.runtime._config.node_name import logical
 from clusterkit.runtime._queues.dead_message import FAILURES, Selection
 from clusterkit.runtime.bulk import submit_many
+from clusterkit.runtime.contract import pauses
+from clusterkit.runtime.contract.node_name import logical
 
 
 @pytest.fixture(scope="module")

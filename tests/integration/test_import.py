@@ -34,7 +34,7 @@ from clusterkit.ops.operations import importing
 from clusterkit.ops.queues.server_url import ServerUrl
 from clusterkit.ops.queues.transport import connected
 from clusterkit.ops.state import audit, pki
-from clusterkit.runtime._config.size_limits import LARGEST_MESSAGE
+from clusterkit.runtime.contract.size_limits import LARGEST_MESSAGE
 from tests.integration.test_client_certificates import Broker, broker  # noqa: F401 - a fixture
 from tests.unit.ops.config.test_plain_celery import TlsStore
 

@@ -34,9 +34,9 @@ from clusterkit.ops.drills.key_faults import most_at_once
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime import client
 from clusterkit.runtime._builtin import drill
-from clusterkit.runtime._config.cluster_file import ClusterFile
-from clusterkit.runtime._config.queues import DELAY_LEVELS, DELAY_PREFIX
 from clusterkit.runtime._store import leases
+from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.contract.queues import DELAY_LEVELS, DELAY_PREFIX
 from clusterkit.runtime.errors import ClusterkitError
 
 SETTINGS = everypool.SETTINGS

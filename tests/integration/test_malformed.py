@@ -21,8 +21,8 @@ from hypothesis import HealthCheck, Phase, given, settings
 from labcluster import MEASUREMENTS
 
 from clusterkit.ops.remote.session import operator_app
-from clusterkit.runtime._config.node_name import logical
 from clusterkit.runtime._worker.settle.leaks import STATS
+from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.errors import DeadLetterError
 
 ECHO = "promises.app.echo"

@@ -17,8 +17,8 @@ from clusterkit.ops.health import checks, metrics
 from clusterkit.ops.operations import pause
 from clusterkit.ops.queues import dead_letters, removal
 from clusterkit.ops.remote import session
-from clusterkit.runtime._config import pauses
 from clusterkit.runtime._queues.dead_message import FAILURES, Selection
+from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.errors import BadInputError
 
 SETTINGS = everypool.SETTINGS

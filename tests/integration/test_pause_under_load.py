@@ -16,8 +16,8 @@ from load import SOURCE, Load, has_started, new_version
 from clusterkit.ops.operations import pause
 from clusterkit.ops.queues import transport
 from clusterkit.ops.remote import session
-from clusterkit.runtime._config import pauses
-from clusterkit.runtime._config.x_death import DEAD_LETTERS
+from clusterkit.runtime.contract import pauses
+from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 
 pytestmark = pytest.mark.long
 NODES: list[dict[str, Any]] = [

@@ -29,13 +29,13 @@ from clusterkit.ops.config.topology import DELAY_BITS, definitions, matrix
 from clusterkit.ops.inventory.loader import load
 from clusterkit.ops.state.secrets import ROLES, of
 from clusterkit.runtime._compat.inspection import COMMANDS, REPLIES, ROUTING_KEY
-from clusterkit.runtime._config import pauses
 from clusterkit.runtime._config.capabilities import fitted
-from clusterkit.runtime._config.cluster_file import ClusterFile
-from clusterkit.runtime._config.counters import OUTCOMES_COMMAND
-from clusterkit.runtime._config.queues import REVOKES
 from clusterkit.runtime._setup import configure, join
 from clusterkit.runtime.bulk import submit_many
+from clusterkit.runtime.contract import pauses
+from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.contract.counters import OUTCOMES_COMMAND
+from clusterkit.runtime.contract.queues import REVOKES
 from clusterkit.runtime.errors import NotAllowedError
 
 if TYPE_CHECKING:

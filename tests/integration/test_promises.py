@@ -29,9 +29,9 @@ from resultstore import error_count, unwritable
 from clusterkit.ops.queues import transport
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime import client
-from clusterkit.runtime._config.node_name import logical
 from clusterkit.runtime._store import revokes
 from clusterkit.runtime._worker.node.recycling import STATS
+from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.errors import NotAllowedError
 
 SETTINGS = everypool.SETTINGS

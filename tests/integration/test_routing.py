@@ -11,7 +11,7 @@ import yaml
 from celery import Celery
 from harness import PORT_BASE, WAIT_TIMEOUT, LocalCluster, eventually, new_cluster
 
-from clusterkit.runtime._config.queues import DELAY
+from clusterkit.runtime.contract.queues import DELAY
 
 
 @pytest.fixture(scope="module")

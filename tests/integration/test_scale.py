@@ -29,7 +29,7 @@ from clusterkit.ops.cli import views
 from clusterkit.ops.health import status
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime._builtin.drill import DRILL, key
-from clusterkit.runtime._config.x_death import DEAD_LETTERS
+from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 
 SETTINGS = everypool.SETTINGS
 #: The first is the prefork node `default`.

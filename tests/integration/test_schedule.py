@@ -9,7 +9,7 @@ from harness import LocalCluster, eventually
 from redbeat.decoder import RedBeatJSONEncoder
 
 from clusterkit.ops.remote.session import operator_app
-from clusterkit.runtime._config.schedule_keys import DUE, LOCK, PREFIX
+from clusterkit.runtime.contract.schedule_keys import DUE, LOCK, PREFIX
 
 
 def test_the_status_reports_a_stalled_schedule_and_the_scheduler_recovers_it(cluster: LocalCluster) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 import amqp
 
 from clusterkit.runtime._compat.inspection import REPLIES, ROUTING_KEY
-from clusterkit.runtime._config.queues import REVOKES
+from clusterkit.runtime.contract.queues import REVOKES
 
 
 def publish(exchange: str, routing_key: str, body: str = "{}") -> Callable[[amqp.Channel], Any]:

@@ -30,7 +30,7 @@ from clusterkit.ops.remote import session
 from clusterkit.ops.remote.management import Broker
 from clusterkit.ops.state import drain_marks, identity
 from clusterkit.runtime import client
-from clusterkit.runtime._config.node_name import logical
+from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -23,10 +23,10 @@ from workernode import Node
 
 from clusterkit.runtime._compat import wire
 from clusterkit.runtime._compat.events import BufferedDispatcher
-from clusterkit.runtime._config.publish_ids import ORIGIN
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime._worker.consumer import Consumer
 from clusterkit.runtime._worker.execute import batches
+from clusterkit.runtime.contract.publish_ids import ORIGIN
 
 TIMEOUT = 60
 #: Task name -> its options. All tasks run `step`.

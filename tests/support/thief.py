@@ -26,7 +26,7 @@ from clusterkit.ops.config import result_acl, urls
 from clusterkit.ops.operations.credentials import Credentials
 from clusterkit.ops.state.releases import Record
 from clusterkit.runtime import client
-from clusterkit.runtime._config.cluster_file import SCALER
+from clusterkit.runtime.contract.cluster_file import SCALER
 from clusterkit.runtime.errors import ClusterkitError
 
 WORK = "ledger.app.work"

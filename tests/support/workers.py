@@ -19,7 +19,7 @@ from harness import ENVIRONMENT, PIDBOX, WAIT_TIMEOUT, LocalCluster, eventually
 
 from clusterkit.ops.config import cluster_files
 from clusterkit.ops.queues import transport
-from clusterkit.runtime._config.cluster_file import CONFIG_VARIABLE, ClusterFile
+from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
 
 #: The module that deployed nodes give to `celery --app`. It loads the app that $CLUSTERKIT_APP names.
 ENTRY = "clusterkit.runtime.services.entry:app"

@@ -16,12 +16,12 @@ from clusterkit.runtime._compat import apps, async_tasks, dead_peers, registry, 
 from clusterkit.runtime._compat.registry import Role
 from clusterkit.runtime._config import app_choices, json_log
 from clusterkit.runtime._config.celery_settings import NO_LOSS, OPERATION, OVERRIDES
-from clusterkit.runtime._config.cluster_file import CONFIG_VARIABLE, ClusterFile
-from clusterkit.runtime._config.queues import queues
 from clusterkit.runtime._publish.control import Control
 from clusterkit.runtime._publish.producer import AMQP, CapturableAMQP, DegradedAMQP
 from clusterkit.runtime._store import backend
 from clusterkit.runtime._util.memory_file import MemoryFile
+from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
+from clusterkit.runtime.contract.queues import queues
 
 if TYPE_CHECKING:
     from celery import Celery

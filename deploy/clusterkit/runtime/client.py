@@ -27,18 +27,18 @@ from celery.result import AsyncResult, GroupResult, ResultSet
 from kombu.exceptions import OperationalError
 
 from clusterkit.runtime._compat import internals
-from clusterkit.runtime._config import pauses
 from clusterkit.runtime._config.app_choices import COPY_RESULT
-from clusterkit.runtime._config.cluster_file import (
+from clusterkit.runtime._publish import connecting
+from clusterkit.runtime._setup import configure, is_configured, join
+from clusterkit.runtime._store import backend
+from clusterkit.runtime._store.connection import describe_store, ping_store, store_client
+from clusterkit.runtime.contract import pauses
+from clusterkit.runtime.contract.cluster_file import (
     CONFIG_VARIABLE,
     DEFAULT_CLUSTER,
     STATE_DIRECTORY,
     ClusterFile,
 )
-from clusterkit.runtime._publish import connecting
-from clusterkit.runtime._setup import configure, is_configured, join
-from clusterkit.runtime._store import backend
-from clusterkit.runtime._store.connection import describe_store, ping_store, store_client
 from clusterkit.runtime.errors import (
     IN_CHECKOUT,
     BadInputError,

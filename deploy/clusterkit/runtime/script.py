@@ -12,8 +12,8 @@ import redis.exceptions
 from amqp.exceptions import ChannelError
 from kombu.exceptions import OperationalError
 
-from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime._util.pipes import is_read
+from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import (
     BadInputError,
     ClusterkitError,

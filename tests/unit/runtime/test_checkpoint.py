@@ -26,12 +26,12 @@ from clusterkit.runtime import checkpoint, client
 from clusterkit.runtime._compat import result_consumer
 from clusterkit.runtime._compat.ignored_results import Handover
 from clusterkit.runtime._config import app_choices, stops, task_keys
-from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._publish import producer
 from clusterkit.runtime._store import backend, checkpoints
 from clusterkit.runtime._worker.admit import unique
 from clusterkit.runtime._worker.lifecycle import Lifecycle
 from clusterkit.runtime.checkpoint import CheckpointError
+from clusterkit.runtime.contract.counters import SENT
 from clusterkit.runtime.testing import TaskQueue, _queue
 
 

@@ -19,11 +19,11 @@ from celery.app.defaults import SETTING_KEYS
 
 from clusterkit.runtime import configure
 from clusterkit.runtime._config.celery_settings import NO_LOSS, weakened
-from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._publish.control import Control
 from clusterkit.runtime._publish.producer import AMQP, Producer
 from clusterkit.runtime._setup import PUBLISH_DEADLINE, join, protect
 from clusterkit.runtime._store.backend import Backend
+from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.errors import BadInputError, NoClusterError
 
 FILE: dict[str, Any] = {

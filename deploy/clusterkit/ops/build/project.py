@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.inventory.loader import HOSTS_FILE
 from clusterkit.ops.inventory.project_root import CLUSTERS
-from clusterkit.runtime._config.cluster_file import STATE_DIRECTORY
+from clusterkit.runtime.contract.cluster_file import STATE_DIRECTORY
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator

@@ -12,7 +12,7 @@ from clusterkit.ops.cli.console import print_json, print_line, stderr
 from clusterkit.ops.cli.options import ROOT, ClusterName, Json, load, load_deployed
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.ops.inventory import project_root
-from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
+from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:

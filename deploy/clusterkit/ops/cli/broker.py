@@ -11,7 +11,7 @@ from clusterkit.ops.build.images import RELEASES, Release
 from clusterkit.ops.cli.console import confirm_steps, print_line, print_result, stderr
 from clusterkit.ops.cli.options import ClusterName, Json, Yes, command_group, load_deployed
 from clusterkit.ops.cli.waiting import locking
-from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
+from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 
 commands = command_group("Restart, upgrade, remove and replace RabbitMQ nodes.")
 

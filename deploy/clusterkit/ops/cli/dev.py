@@ -9,7 +9,7 @@ import typer
 from clusterkit.ops.cli.console import live_stdout, stderr
 from clusterkit.ops.cli.options import AllowMissing, ClusterName, load
 from clusterkit.ops.cli.waiting import locking
-from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
+from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 
 Source = Annotated[str, typer.Option("--app-source", help="Folder to run. Default: `app_source`.")]
 

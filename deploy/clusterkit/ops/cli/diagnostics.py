@@ -10,7 +10,7 @@ import typer
 from clusterkit.ops.cli.console import print_json, print_line, stderr, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, load, load_deployed
 from clusterkit.ops.common.errors import ClusterUnhealthyError
-from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
+from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 
 
 def doctor(

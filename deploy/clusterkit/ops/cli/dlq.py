@@ -14,7 +14,6 @@ from rich.text import Text
 from clusterkit.ops.cli.console import confirm, print_json, print_line, single_phase, stderr, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, Yes, command_group, load_deployed
 from clusterkit.ops.common.tables import new_table
-from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime._queues.dead_message import (
     DEAD,
     HIDDEN,
@@ -24,6 +23,7 @@ from clusterkit.runtime._queues.dead_message import (
     Source,
     readable,
 )
+from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:

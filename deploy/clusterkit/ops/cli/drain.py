@@ -9,7 +9,7 @@ import typer
 from clusterkit.ops.cli.console import print_json, print_result, stderr, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, load_deployed
 from clusterkit.ops.cli.waiting import locking
-from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
+from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 
 WorkerHost = Annotated[str, typer.Argument(help="Host name from the inventory.")]
 

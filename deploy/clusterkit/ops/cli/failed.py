@@ -16,7 +16,6 @@ from rich.text import Text
 from clusterkit.ops.cli import dlq
 from clusterkit.ops.cli.console import print_json, print_line, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, Yes, command_group, load_deployed
-from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime._queues.dead_message import (
     DEAD,
     FAILURES,
@@ -26,6 +25,7 @@ from clusterkit.runtime._queues.dead_message import (
     Selection,
     readable,
 )
+from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:

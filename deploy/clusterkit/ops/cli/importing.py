@@ -13,8 +13,8 @@ from clusterkit.ops.cli.options import ClusterName, Json, load_deployed
 from clusterkit.ops.common.errors import ClusterUnhealthyError, PreflightError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.common.tables import new_table
-from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime._queues.dead_message import readable
+from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:

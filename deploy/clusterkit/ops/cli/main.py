@@ -74,8 +74,8 @@ from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.inventory.loader import VAULT_FILE
 from clusterkit.ops.state import keystore
 from clusterkit.runtime import __version__
-from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime._util.pipes import is_read
+from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import (
     BadInputError,
     ClusterkitError,

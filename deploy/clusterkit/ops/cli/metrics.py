@@ -11,7 +11,7 @@ import typer
 from clusterkit.ops.cli.console import print_json, print_line, print_warnings, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, load_deployed
 from clusterkit.ops.common.tables import new_table
-from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
+from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

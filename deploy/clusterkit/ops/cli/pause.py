@@ -10,7 +10,7 @@ from rich.text import Text
 from clusterkit.ops.cli.console import print_json, print_line, single_phase, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, load_deployed
 from clusterkit.ops.common.tables import new_table
-from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
+from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster

@@ -9,7 +9,7 @@ from clusterkit.ops.cli.console import print_json, print_line, stderr, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, load
 from clusterkit.ops.common.errors import ChangesPendingError
 from clusterkit.ops.common.tables import new_table
-from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
+from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 
 _STYLES = {"add": "green", "remove": "red", "restart": "yellow", "replace": "yellow"}
 

@@ -10,7 +10,7 @@ import typer
 from clusterkit.ops.cli.console import print_export, print_json, print_line, stderr, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, command_group, load, load_deployed
 from clusterkit.ops.cli.waiting import locking
-from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
+from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 
 commands = command_group("Manage credentials of programs that submit tasks.")
 

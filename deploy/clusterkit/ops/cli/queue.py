@@ -12,7 +12,7 @@ from clusterkit.ops.cli.console import print_json, print_line, single_phase, std
 from clusterkit.ops.cli.options import ClusterName, Json, command_group, load_deployed
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.ops.common.tables import new_table
-from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
+from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 
 commands = command_group("List, pause, resume, dump, load and remove queues.")
 
@@ -29,8 +29,8 @@ def list_queues(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -
       clusterkit queue list --json | jq '.queues[] | {name, ready, wait}'
     """
     from clusterkit.ops.remote import session
-    from clusterkit.runtime._config.pauses import Pause
     from clusterkit.runtime._queues.overview import NUMBERS, read, shown
+    from clusterkit.runtime.contract.pauses import Pause
 
     loaded = load_deployed(cluster, containers=True)
     with session.store(loaded) as store:

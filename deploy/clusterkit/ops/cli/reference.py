@@ -28,7 +28,7 @@ from clusterkit.ops.inventory.model import (
 )
 from clusterkit.ops.inventory.model.canary import Canary
 from clusterkit.runtime import errors as runtime_errors
-from clusterkit.runtime._config import counters
+from clusterkit.runtime.contract import counters
 from clusterkit.runtime.errors import ClusterkitError
 from clusterkit.runtime.services.metrics import METRICS
 

@@ -10,7 +10,7 @@ import typer
 from clusterkit.ops.cli.console import print_json, stderr, stdout
 from clusterkit.ops.cli.options import AllowMissing, ClusterName, Force, Json, SkipUnreachable, load_deployed
 from clusterkit.ops.cli.waiting import locking
-from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
+from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 
 if TYPE_CHECKING:
     from clusterkit.ops.operations.rollout import RolloutResult

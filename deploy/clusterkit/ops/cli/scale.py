@@ -13,7 +13,7 @@ from clusterkit.ops.cli.options import ClusterName, Json, load, load_deployed
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.common.tables import new_table
-from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
+from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from rich.text import Text
 from clusterkit.ops.cli.console import print_json, print_line, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, command_group, load_deployed
 from clusterkit.ops.common.tables import new_table
-from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
+from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 
 commands = command_group("List periodic tasks, and run one now.")
 

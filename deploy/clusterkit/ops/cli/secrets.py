@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from clusterkit.ops.cli.console import print_json, print_line, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, command_group, load
-from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
+from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 
 commands = command_group("List the app's secrets, without their values.")
 

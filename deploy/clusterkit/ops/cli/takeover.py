@@ -8,7 +8,7 @@ from clusterkit.ops.cli.console import confirm_steps, print_json, print_line, st
 from clusterkit.ops.cli.options import ClusterName, Json, Yes, load
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.ops.state.takeover import GUIDE
-from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
+from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 
 
 @locking

@@ -9,8 +9,8 @@ from rich.text import Text
 
 from clusterkit.ops.cli.console import print_json, print_line, print_warnings, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, command_group, load_deployed
-from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER, ClusterFile
 from clusterkit.runtime._queues.dead_message import readable
+from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER, ClusterFile
 
 #: The members listed of a group.
 _LISTED = 10

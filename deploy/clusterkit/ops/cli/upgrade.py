@@ -11,7 +11,7 @@ from clusterkit.ops.cli.console import confirm_steps, print_json, print_line, pr
 from clusterkit.ops.cli.options import ClusterName, Json, Yes, load_deployed
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.ops.common.tables import new_table
-from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
+from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster

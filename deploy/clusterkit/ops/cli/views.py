@@ -14,8 +14,8 @@ from clusterkit.ops.common import resources
 from clusterkit.ops.common.tables import new_table
 from clusterkit.ops.config import urls
 from clusterkit.ops.health.models import RETIRING
-from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._util.durations import duration
+from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

@@ -10,7 +10,7 @@ import typer
 from clusterkit.ops.cli.console import print_export, print_line, stderr
 from clusterkit.ops.cli.options import ClusterName, Json, command_group, load_deployed
 from clusterkit.ops.cli.waiting import locking
-from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER
+from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 
 commands = command_group("Manage nodes that Docker or Kubernetes starts.")
 

@@ -6,7 +6,7 @@ import json
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
-from clusterkit.runtime._config.cluster_file import NODE, OWN_PRODUCERS, ClusterFile
+from clusterkit.runtime.contract.cluster_file import NODE, OWN_PRODUCERS, ClusterFile
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -8,12 +8,12 @@ from string import Template
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.config.cluster_files import CA_FILE
-from clusterkit.runtime._config.queues import EXCHANGE
 from clusterkit.runtime._store.connection import store_addresses
+from clusterkit.runtime.contract.queues import EXCHANGE
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Producer
-    from clusterkit.runtime._config.cluster_file import ClusterFile
+    from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 _PACKAGE: Final = "cluster_celery"
 _CLIENT_FILE: Final = "client.pem"

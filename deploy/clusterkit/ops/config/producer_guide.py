@@ -9,7 +9,7 @@ from clusterkit.runtime._builtin.probe import PROBE
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Producer
-    from clusterkit.runtime._config.cluster_file import ClusterFile
+    from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 #: File name of the cluster file on the producer's machine.
 CLUSTER_FILE: Final = "cluster.json"

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
-from clusterkit.runtime._config import counters, pauses, schedule_keys, store_keys
+from clusterkit.runtime.contract import counters, pauses, schedule_keys, store_keys
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster, Producer

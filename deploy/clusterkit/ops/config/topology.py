@@ -16,10 +16,10 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.runtime._compat import inspection
-from clusterkit.runtime._config.failure_record import FAILED
-from clusterkit.runtime._config.node_name import SLOT_PATTERN
-from clusterkit.runtime._config.queues import REVOKES
-from clusterkit.runtime._config.x_death import DEAD_LETTERS, NOTIFICATIONS
+from clusterkit.runtime.contract.failure_record import FAILED
+from clusterkit.runtime.contract.node_name import SLOT_PATTERN
+from clusterkit.runtime.contract.queues import REVOKES
+from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.state.secrets import Secrets
 
 VHOST: Final = "/"
-#: The topic exchange tasks are published to (`clusterkit.runtime._config.queues.EXCHANGE`).
+#: The topic exchange tasks are published to (`clusterkit.runtime.contract.queues.EXCHANGE`).
 EXCHANGE: Final = "celery"
 #: When the dead-letter queue is full, further messages stay in their source queue. None are dropped.
 DEAD_LETTERS_MAX_LENGTH: Final = 1_000_000

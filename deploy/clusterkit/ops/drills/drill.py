@@ -22,8 +22,8 @@ from clusterkit.ops.drills.producer import Producer
 from clusterkit.ops.drills.publish_log import PublishLog
 from clusterkit.ops.health import checks
 from clusterkit.ops.remote import session
-from clusterkit.runtime._config.failure_record import FAILED
-from clusterkit.runtime._config.x_death import NOTIFICATIONS
+from clusterkit.runtime.contract.failure_record import FAILED
+from clusterkit.runtime.contract.x_death import NOTIFICATIONS
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 if TYPE_CHECKING:

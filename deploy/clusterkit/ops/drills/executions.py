@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.runtime._builtin import drill
 from clusterkit.runtime._compat.internals import decompress_result
-from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._store.connection import store_client
+from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

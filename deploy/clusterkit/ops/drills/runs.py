@@ -17,7 +17,7 @@ from clusterkit.ops.drills import drill, report
 from clusterkit.ops.drills.faults import Fault
 from clusterkit.ops.drills.outcome import Run
 from clusterkit.ops.state.lock import cluster_lock
-from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.errors import ClusterkitError, InterruptedByUserError
 
 if TYPE_CHECKING:

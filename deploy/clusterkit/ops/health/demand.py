@@ -15,15 +15,15 @@ from typing import TYPE_CHECKING, Final
 from redis.exceptions import RedisError
 
 from clusterkit.ops.remote import session
-from clusterkit.runtime._config import counters, pauses
-from clusterkit.runtime._config.node_name import logical
+from clusterkit.runtime.contract import counters, pauses
+from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.runtime._config.counters import Report
+    from clusterkit.runtime.contract.counters import Report
 
 #: One sample per worker report; four span 30 seconds.
 _SAMPLES: Final = 4

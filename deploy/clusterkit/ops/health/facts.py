@@ -21,13 +21,13 @@ from clusterkit.ops.remote.management import STATS_DELAY
 from clusterkit.ops.remote.replies import listening
 from clusterkit.runtime import client
 from clusterkit.runtime._compat import apps
-from clusterkit.runtime._config import counters, pauses
-from clusterkit.runtime._config.cluster_file import ClusterFile
-from clusterkit.runtime._config.node_name import logical
-from clusterkit.runtime._config.schedule_keys import PREFIX
 from clusterkit.runtime._publish import connecting
 from clusterkit.runtime._setup import configure, join
 from clusterkit.runtime._store.connection import store_client
+from clusterkit.runtime.contract import counters, pauses
+from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.contract.node_name import logical
+from clusterkit.runtime.contract.schedule_keys import PREFIX
 from clusterkit.runtime.errors import ClusterUnreachableError
 from clusterkit.runtime.outbox import backlog
 

@@ -15,8 +15,8 @@ from clusterkit.ops.health import certificates
 from clusterkit.ops.state import secrets
 from clusterkit.ops.state.secrets import METRICS_USER
 from clusterkit.runtime import __version__
-from clusterkit.runtime._config import store_keys
-from clusterkit.runtime._config.counters import EXPECTED
+from clusterkit.runtime.contract import store_keys
+from clusterkit.runtime.contract.counters import EXPECTED
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 
 if TYPE_CHECKING:

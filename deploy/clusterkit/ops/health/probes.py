@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any
 from amqp.exceptions import MessageNacked
 
 from clusterkit.runtime._builtin.probe import PROBE
-from clusterkit.runtime._config import counters, pauses
-from clusterkit.runtime._config.node_name import logical
 from clusterkit.runtime._queues.pausing import obstacle, sync_pauses
+from clusterkit.runtime.contract import counters, pauses
+from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.errors import PublishTimeoutError
 
 if TYPE_CHECKING:

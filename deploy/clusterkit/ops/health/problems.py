@@ -13,8 +13,8 @@ from clusterkit.ops.remote.management import ALARM_ADVICE
 from clusterkit.ops.remote.playbook import FREE_SPACE
 from clusterkit.ops.state import audit, deployed, drain_marks, lock, releases, snapshot
 from clusterkit.ops.state.dev_session import APP_SERVICES
-from clusterkit.runtime._config.node_name import logical
 from clusterkit.runtime._queues.pausing import UNSUPPORTED
+from clusterkit.runtime.contract.node_name import logical
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping

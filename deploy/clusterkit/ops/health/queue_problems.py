@@ -12,9 +12,9 @@ from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.ops.health.problems import list_names, restart, restart_broker, up
 from clusterkit.ops.inventory import loader
 from clusterkit.runtime._config.capabilities import fitted
-from clusterkit.runtime._config.failure_record import FAILED, NEARLY_FULL, capacity
-from clusterkit.runtime._config.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime._util.quorum_members import UNKNOWN
+from clusterkit.runtime.contract.failure_record import FAILED, NEARLY_FULL, capacity
+from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator

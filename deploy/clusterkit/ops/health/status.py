@@ -14,14 +14,14 @@ from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.ops.health.models import NO_REPLICA, STRAY, UNRESPONSIVE, NodeStatus
 from clusterkit.ops.remote.replies import from_all
 from clusterkit.ops.state import audit, drain_marks
-from clusterkit.runtime._config import pauses
-from clusterkit.runtime._config.node_name import logical, pool_of
-from clusterkit.runtime._config.queues import DELAY_PREFIX
-from clusterkit.runtime._config.x_death import DEAD_LETTERS
 from clusterkit.runtime._util import safeguards
 from clusterkit.runtime._worker import degraded
 from clusterkit.runtime._worker.node import recycling, resize
 from clusterkit.runtime._worker.settle.leaks import STATS
+from clusterkit.runtime.contract import pauses
+from clusterkit.runtime.contract.node_name import logical, pool_of
+from clusterkit.runtime.contract.queues import DELAY_PREFIX
+from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 
 if TYPE_CHECKING:
     from celery import Celery

@@ -24,7 +24,7 @@ from clusterkit.ops.inventory import loader, project_root, schema
 from clusterkit.ops.inventory.model import PORT_OFFSETS
 from clusterkit.ops.inventory.project_root import CLUSTERS, SHARED_SETTINGS
 from clusterkit.runtime import __version__
-from clusterkit.runtime._config.cluster_file import STATE_DIRECTORY
+from clusterkit.runtime.contract.cluster_file import STATE_DIRECTORY
 from clusterkit.runtime.errors import BadInputError
 
 _IGNORED: Final = (

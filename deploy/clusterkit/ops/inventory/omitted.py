@@ -14,7 +14,7 @@ from clusterkit.ops.inventory.model.app_settings import APP_SETTINGS_FILE, AppSe
 from clusterkit.ops.inventory.model.cluster import Derivation
 from clusterkit.ops.inventory.model.workers import DEFAULT_PROFILE, profiles_of
 from clusterkit.ops.inventory.strict import Model
-from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.errors import BadInputError, NoClusterError
 
 if TYPE_CHECKING:

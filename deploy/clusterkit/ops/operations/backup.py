@@ -30,8 +30,8 @@ from clusterkit.ops.remote import session
 from clusterkit.ops.state import keystore, secrets, snapshot
 from clusterkit.ops.state.lock import cluster_lock, locked_progress
 from clusterkit.ops.state.vault import ENCRYPTED, Vault, write_private
-from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._store.connection import RETRY_TIMEOUT, store_client
+from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 
 if TYPE_CHECKING:

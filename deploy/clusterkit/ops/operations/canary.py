@@ -13,8 +13,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.operations.canary_rule import Look, Runs, Trial
-from clusterkit.runtime._config.counters import BAD_OUTCOMES, OUTCOMES_COMMAND
-from clusterkit.runtime._config.node_name import logical
+from clusterkit.runtime.contract.counters import BAD_OUTCOMES, OUTCOMES_COMMAND
+from clusterkit.runtime.contract.node_name import logical
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence

@@ -19,7 +19,7 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from clusterkit.runtime._config.counters import BAD_OUTCOMES, MAX_NAMES
+from clusterkit.runtime.contract.counters import BAD_OUTCOMES, MAX_NAMES
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

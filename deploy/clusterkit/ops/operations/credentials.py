@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from clusterkit.ops.config import addresses, cluster_files
 from clusterkit.ops.state import keystore, pki, secrets, shared
-from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster

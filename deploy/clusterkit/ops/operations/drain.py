@@ -22,8 +22,8 @@ from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.remote.replies import from_all
 from clusterkit.ops.state import drain_marks, scaled_hosts
 from clusterkit.ops.state.lock import add_to_audit, cluster_lock, locked_progress
-from clusterkit.runtime._config.node_name import logical
 from clusterkit.runtime._worker.settle.requeue import REQUEUE_COMMAND
+from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.errors import (
     BadInputError,
     ClusterUnreachableError,

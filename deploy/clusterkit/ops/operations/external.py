@@ -9,9 +9,9 @@ from clusterkit.ops.config.roles import scheduler, worker
 from clusterkit.ops.inventory import omitted
 from clusterkit.ops.operations import producers
 from clusterkit.ops.state import secrets
-from clusterkit.runtime._config import node_file
-from clusterkit.runtime._config.cluster_file import NODE, SCALER
 from clusterkit.runtime._util.suggest import did_you_mean
+from clusterkit.runtime.contract import node_file
+from clusterkit.runtime.contract.cluster_file import NODE, SCALER
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ from clusterkit.ops.inventory import host_groups, loader, yaml_source
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state import deployed, shared
 from clusterkit.ops.state.deployed import Machine, Stamp
-from clusterkit.runtime._config import pauses
+from clusterkit.runtime.contract import pauses
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence

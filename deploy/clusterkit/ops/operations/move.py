@@ -23,15 +23,15 @@ from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.remote.replies import from_all
 from clusterkit.ops.state import releases
 from clusterkit.ops.state.lock import audited, cluster_lock
-from clusterkit.runtime._config import pauses
-from clusterkit.runtime._config.cluster_file import NODE, ClusterFile
-from clusterkit.runtime._config.failure_record import FAILED
-from clusterkit.runtime._config.node_name import logical
-from clusterkit.runtime._config.schedule_keys import LOCK
-from clusterkit.runtime._config.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime._deploy import review
 from clusterkit.runtime._store import revokes
 from clusterkit.runtime._store.connection import RETRY_TIMEOUT, store_addresses, store_client
+from clusterkit.runtime.contract import pauses
+from clusterkit.runtime.contract.cluster_file import NODE, ClusterFile
+from clusterkit.runtime.contract.failure_record import FAILED
+from clusterkit.runtime.contract.node_name import logical
+from clusterkit.runtime.contract.schedule_keys import LOCK
+from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime.errors import (
     BadInputError,
     ClusterkitError,

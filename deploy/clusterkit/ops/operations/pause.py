@@ -14,11 +14,11 @@ from clusterkit.ops.common.errors import ClusterUnhealthyError, PreflightError
 from clusterkit.ops.remote import session
 from clusterkit.ops.remote.replies import listeners
 from clusterkit.ops.state import audit
-from clusterkit.runtime._config import pauses
-from clusterkit.runtime._config.node_name import logical
 from clusterkit.runtime._queues.pausing import obstacle, save, sync_pauses
 from clusterkit.runtime._store.replication import wait_for_replica
 from clusterkit.runtime._util.suggest import did_you_mean
+from clusterkit.runtime.contract import pauses
+from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from celery import Celery
 
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.runtime._config.pauses import Pause
+    from clusterkit.runtime.contract.pauses import Pause
 
 #: Seconds that the worker nodes have to confirm, unless the caller sets another limit.
 TIMEOUT: Final = 60.0

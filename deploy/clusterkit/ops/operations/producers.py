@@ -21,8 +21,8 @@ from clusterkit.ops.state.clone import Clone
 from clusterkit.ops.state.lock import locked_progress
 from clusterkit.ops.state.vault import write_private
 from clusterkit.runtime import client
-from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._util.suggest import did_you_mean
+from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, ClusterUnreachableError, NoClusterError
 
 if TYPE_CHECKING:

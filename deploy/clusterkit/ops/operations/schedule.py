@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 from redbeat.decoder import RedBeatJSONDecoder
 
-from clusterkit.runtime._config.schedule_keys import DUE, PREFIX, STATICS
 from clusterkit.runtime._store.replication import wait_for_replica
+from clusterkit.runtime.contract.schedule_keys import DUE, PREFIX, STATICS
 
 if TYPE_CHECKING:
     import redis

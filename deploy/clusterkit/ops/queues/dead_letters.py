@@ -25,11 +25,11 @@ from clusterkit.ops.queues.transport import (
     connected,
     interruptible,
 )
-from clusterkit.runtime._config import pauses
-from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._queues.dead_message import DEAD, FAILURES, DeadLetter, Selection, Source
 from clusterkit.runtime._queues.replay import Destination, Replayed, Report, Results, announce, with_reasons
 from clusterkit.runtime._store.connection import store_client
+from clusterkit.runtime.contract import pauses
+from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.errors import (
     BadInputError,
     ClusterkitError,

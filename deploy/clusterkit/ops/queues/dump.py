@@ -22,8 +22,8 @@ from clusterkit.ops.queues.transport import (
     connected,
     interruptible,
 )
-from clusterkit.runtime._config.failure_record import FAILED
-from clusterkit.runtime._config.x_death import DEAD_LETTERS, NOTIFICATIONS
+from clusterkit.runtime.contract.failure_record import FAILED
+from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError
 
 if TYPE_CHECKING:

@@ -19,10 +19,10 @@ from kombu.exceptions import OperationalError
 from clusterkit.ops.health.queue_problems import INTERNAL_QUEUES
 from clusterkit.runtime import configure
 from clusterkit.runtime._compat import registry
-from clusterkit.runtime._config.cluster_file import ClusterFile
-from clusterkit.runtime._config.x_death import DEAD_LETTERS
 from clusterkit.runtime._queues.messages import Message, Publisher, Reader, SoleReader, check_queue
 from clusterkit.runtime._setup import join
+from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 
 if TYPE_CHECKING:

@@ -16,8 +16,8 @@ from kombu.exceptions import OperationalError
 from redis.exceptions import RedisError
 
 from clusterkit.runtime._builtin.probe import PROBE
-from clusterkit.runtime._config import pauses
 from clusterkit.runtime._queues.pausing import UNSUPPORTED
+from clusterkit.runtime.contract import pauses
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

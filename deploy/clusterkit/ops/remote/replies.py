@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from clusterkit.ops.remote import session
-from clusterkit.runtime._config.node_name import logical
+from clusterkit.runtime.contract.node_name import logical
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection

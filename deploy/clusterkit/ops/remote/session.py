@@ -17,8 +17,8 @@ from clusterkit.ops.config import cluster_files, urls
 from clusterkit.ops.remote import playbook
 from clusterkit.ops.remote.management import Broker
 from clusterkit.ops.state import audit, secrets
-from clusterkit.runtime._config.cluster_file import ClusterFile
-from clusterkit.runtime._config.store_keys import AUDIT, AUDIT_PREFIX
+from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.contract.store_keys import AUDIT, AUDIT_PREFIX
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError, NoClusterError
 
 if TYPE_CHECKING:

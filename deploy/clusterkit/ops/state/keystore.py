@@ -35,7 +35,7 @@ from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory.loader import VAULT_FILE
 from clusterkit.ops.state import vault
 from clusterkit.ops.state.vault import locked, write_private
-from clusterkit.runtime._config.cluster_file import OWN_PRODUCERS
+from clusterkit.runtime.contract.cluster_file import OWN_PRODUCERS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Literal, get_args
 
 from clusterkit.ops.state import keystore
-from clusterkit.runtime._config.cluster_file import NODE, PRODUCER, SCALER
+from clusterkit.runtime.contract.cluster_file import NODE, PRODUCER, SCALER
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping

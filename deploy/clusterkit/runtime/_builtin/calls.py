@@ -24,8 +24,8 @@ from celery.local import maybe_evaluate
 from kombu.utils import json as kombu_json
 from kombu.utils.functional import maybe_list
 
-from clusterkit.runtime._config import size_limits
 from clusterkit.runtime._store.backend import BUILT_IN
+from clusterkit.runtime.contract import size_limits
 from clusterkit.runtime.errors import BadInputError, NotCallableError, ResultTooLargeError
 
 if TYPE_CHECKING:

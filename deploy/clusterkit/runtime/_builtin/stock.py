@@ -18,7 +18,7 @@ from clusterkit.runtime._store.connection import store_addresses
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from clusterkit.runtime._config.cluster_file import ClusterFile
+    from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 #: These keep their cluster values, or no message would reach the queues.
 _EXCHANGE_SETTINGS = {"task_default_exchange", "task_default_exchange_type"}

@@ -12,7 +12,7 @@ from celery.exceptions import Reject
 from kombu.utils.url import maybe_sanitize_url
 
 from clusterkit.runtime._compat import internals
-from clusterkit.runtime._config import x_death
+from clusterkit.runtime.contract import x_death
 
 
 def patch_retry_options() -> None:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from celery.app import base
 
-from clusterkit.runtime._config.queues import DELAY, DELAY_EXCHANGE, DELAY_LEVELS
+from clusterkit.runtime.contract.queues import DELAY, DELAY_EXCHANGE, DELAY_LEVELS
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:

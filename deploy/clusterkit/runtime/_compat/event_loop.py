@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 from celery.utils.log import get_logger
 
 from clusterkit.runtime._compat.django_threads import ClosingThreads
-from clusterkit.runtime._config.counters import counters
+from clusterkit.runtime.contract.counters import counters
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine

@@ -11,7 +11,7 @@ from billiard.exceptions import Terminated, TimeLimitExceeded
 
 from clusterkit.runtime._compat import backport_worker, versions
 from clusterkit.runtime._compat.internals import exception_of, rejects_on, worker_lost
-from clusterkit.runtime._config import publish_ids
+from clusterkit.runtime.contract import publish_ids
 
 if TYPE_CHECKING:
     from billiard.einfo import ExceptionInfo

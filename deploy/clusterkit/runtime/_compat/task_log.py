@@ -23,8 +23,8 @@ from celery.app import trace
 from celery.utils.log import ColorFormatter
 from celery.worker import strategy
 
-from clusterkit.runtime._config.counters import SENT
-from clusterkit.runtime._config.queues import named
+from clusterkit.runtime.contract.counters import SENT
+from clusterkit.runtime.contract.queues import named
 
 #: Characters of a result in the log. Celery's own limit of 1,024 still applies to Flower.
 MAX_RESULT_LENGTH: Final = 200

@@ -1,1 +1,1 @@
-"""Configuration: the file of connection settings, Celery settings, queues and RabbitMQ's features."""
+"""The Celery settings that prevent loss, how an app's settings are merged, and RabbitMQ's features."""

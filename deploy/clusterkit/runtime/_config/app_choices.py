@@ -12,7 +12,7 @@ from clusterkit.runtime.errors import BadInputError
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
-    from clusterkit.runtime._config.cluster_file import ClusterFile
+    from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 GUIDE: Final = "docs/howto/app-settings.md"
 SERIALIZER_SETTINGS: Final = ("task_serializer", "result_serializer")

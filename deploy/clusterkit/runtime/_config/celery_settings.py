@@ -11,9 +11,9 @@ import socket
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.runtime._config import schedule_keys
 from clusterkit.runtime._config.app_choices import KEPT
-from clusterkit.runtime._config.queues import EXCHANGE
+from clusterkit.runtime.contract import schedule_keys
+from clusterkit.runtime.contract.queues import EXCHANGE
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from celery import current_task, signals
 
-from clusterkit.runtime._config.node_name import logical
+from clusterkit.runtime.contract.node_name import logical
 
 if TYPE_CHECKING:
     from celery import Celery

@@ -9,9 +9,9 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from clusterkit.runtime._config.cluster_file import CONFIG_VARIABLE, ClusterFile
-from clusterkit.runtime._config.node_file import NodeFile
 from clusterkit.runtime._deploy import manifest, review
+from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
+from clusterkit.runtime.contract.node_file import NodeFile
 from clusterkit.runtime.errors import ClusterkitError, report
 
 

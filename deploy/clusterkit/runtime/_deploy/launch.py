@@ -1,7 +1,7 @@
 """Prepares the environment of a worker node or the scheduler, then executes Celery's own command.
 
 On a host, ``$CLUSTERKIT_CONFIG`` names a cluster file, and the service has the node's options and variables.
-An external node takes the same options and variables from its export (`_config.node_file`).
+An external node takes the same options and variables from its export (`contract.node_file`).
 
 Celery gets a new interpreter, so that gevent and eventlet patch it before anything else is imported.
 """
@@ -23,7 +23,7 @@ from clusterkit.runtime import __version__
 from clusterkit.runtime._util import probes
 
 if TYPE_CHECKING:
-    from clusterkit.runtime._config.node_file import NodeFile
+    from clusterkit.runtime.contract.node_file import NodeFile
 
 #: The options with which Celery's command loads the app.
 APP: Final = ("--app", "clusterkit.runtime.services.entry:app")
@@ -130,7 +130,7 @@ def _prepare() -> tuple[str, NodeFile | None]:
 
 def _read_export(folder: Path, value: str) -> tuple[str, NodeFile]:
     """Read the export in the variable's ``value`` or else in ``folder``, and point to its cluster file."""
-    from clusterkit.runtime._config import node_file  # noqa: PLC0415 - hosts start 10 ms sooner
+    from clusterkit.runtime.contract import node_file  # noqa: PLC0415 - hosts start 10 ms sooner
 
     names = (node_file.NODE_FILE, node_file.CLUSTER_FILE)
     files = (

@@ -28,7 +28,7 @@ from kombu.utils.imports import symbol_by_name
 from clusterkit.runtime._builtin.drill import DRILL
 from clusterkit.runtime._compat import apps, async_tasks, django_threads, versions
 from clusterkit.runtime._compat.bindings import DESTINATION, Bindings, UnboundKeyError, UnroutableError
-from clusterkit.runtime._config import queues, task_keys
+from clusterkit.runtime._config import task_keys
 from clusterkit.runtime._config.app_choices import SCHEDULER_VARIABLE
 from clusterkit.runtime._config.celery_settings import NO_LOSS
 from clusterkit.runtime._deploy import choices, import_error, settings
@@ -36,6 +36,7 @@ from clusterkit.runtime._deploy.schedule import check as check_schedule
 from clusterkit.runtime._deploy.user_app import load
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime._util.memory import resident
+from clusterkit.runtime.contract import queues
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, report
 from clusterkit.runtime.outbox import database
 

@@ -13,7 +13,7 @@ from clusterkit.runtime._config.celery_settings import MAPPED, OF_BACKEND, OVERR
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from clusterkit.runtime._config.cluster_file import ClusterFile
+    from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 #: The inventory's model, or an object with those of its attributes that an export has.
 Cluster: TypeAlias = Any

@@ -13,9 +13,9 @@ from kombu.utils.encoding import bytes_to_str
 
 import clusterkit.runtime
 from clusterkit.runtime._compat import apps, registry, versions
-from clusterkit.runtime._config import store_keys
 from clusterkit.runtime._config.app_setup import set_up
 from clusterkit.runtime._deploy.launch import EXPORT_AGAIN
+from clusterkit.runtime.contract import store_keys
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, report
 
 

@@ -25,10 +25,10 @@ from kombu.utils.functional import maybe_evaluate
 
 from clusterkit.runtime._compat import internals
 from clusterkit.runtime._compat.publishing import BaseProducer
-from clusterkit.runtime._config import size_limits
 from clusterkit.runtime._publish import argsrepr
 from clusterkit.runtime._publish.pipeline import Message, target
 from clusterkit.runtime._publish.producer import CapturableAMQP, other_pool
+from clusterkit.runtime.contract import size_limits
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ from typing import Any
 
 from clusterkit.runtime._compat import internals
 from clusterkit.runtime._config import capabilities
-from clusterkit.runtime._config.queues import DELAY
+from clusterkit.runtime.contract.queues import DELAY
 
 
 def fitted(priority: int | None, connection: Any, routing_key: str) -> int | None:

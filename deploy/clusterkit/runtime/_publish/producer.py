@@ -22,17 +22,18 @@ from kombu.exceptions import EncodeError
 from clusterkit.runtime._compat import delays
 from clusterkit.runtime._compat.prefetch import TaskConsumer
 from clusterkit.runtime._compat.publishing import BaseAMQP, BaseProducer
-from clusterkit.runtime._config import hidden_arguments, publish_ids, size_limits
-from clusterkit.runtime._config.counters import SENT
+from clusterkit.runtime._config import hidden_arguments
 from clusterkit.runtime._publish import argsrepr, connecting, priorities, refusals, tracing
 from clusterkit.runtime._publish.routes import Router
 from clusterkit.runtime._store import checkpoints
+from clusterkit.runtime.contract import publish_ids, size_limits
+from clusterkit.runtime.contract.counters import SENT
 from clusterkit.runtime.errors import PublishTimeoutError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from clusterkit.runtime._config.cluster_file import ClusterFile
+    from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 #: In seconds.
 RETRY_INTERVAL = 0.5

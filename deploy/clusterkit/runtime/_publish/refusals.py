@@ -5,16 +5,16 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final
 
-from clusterkit.runtime._config.cluster_file import OWN_PRODUCERS
-from clusterkit.runtime._config.queues import named
 from clusterkit.runtime._util.suggest import did_you_mean
+from clusterkit.runtime.contract.cluster_file import OWN_PRODUCERS
+from clusterkit.runtime.contract.queues import named
 from clusterkit.runtime.errors import NotAllowedError
 
 if TYPE_CHECKING:
     from amqp.exceptions import AccessRefused
     from celery import Celery
 
-    from clusterkit.runtime._config.cluster_file import ClusterFile
+    from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 #: RabbitMQ's (3.10 to 4.x) messages for a denied routing key and for a wrong password.
 _TOPIC: Final = re.compile(r"access to topic '([^']*)'")

@@ -18,11 +18,11 @@ from kombu import Queue
 
 from clusterkit.runtime._compat import apps
 from clusterkit.runtime._compat.bindings import DESTINATION, Bindings, UnroutableError
-from clusterkit.runtime._config.queues import DELAY, EXCHANGE, queues
+from clusterkit.runtime.contract.queues import DELAY, EXCHANGE, queues
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
-    from clusterkit.runtime._config.cluster_file import ClusterFile
+    from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 
 class UnknownQueueError(BadInputError, QueueNotFound):

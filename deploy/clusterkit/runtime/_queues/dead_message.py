@@ -10,9 +10,9 @@ from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from clusterkit.runtime._config import x_death
-from clusterkit.runtime._config.counters import SENT
-from clusterkit.runtime._config.failure_record import FAILED, Failure
+from clusterkit.runtime.contract import x_death
+from clusterkit.runtime.contract.counters import SENT
+from clusterkit.runtime.contract.failure_record import FAILED, Failure
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:

@@ -18,9 +18,9 @@ from amqp import serialization
 from amqp.exceptions import AMQPError, MessageNacked, NotFound
 from kombu.transport.native_delayed_delivery import calculate_routing_key
 
-from clusterkit.runtime._config.failure_record import FAILED
-from clusterkit.runtime._config.queues import DELAY_EXCHANGE, EXCHANGE
 from clusterkit.runtime._publish import priorities
+from clusterkit.runtime.contract.failure_record import FAILED
+from clusterkit.runtime.contract.queues import DELAY_EXCHANGE, EXCHANGE
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError, PublishTimeoutError
 
 if TYPE_CHECKING:

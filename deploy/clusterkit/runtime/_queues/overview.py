@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.runtime._config import counters, pauses
-from clusterkit.runtime._config.queues import DELAY_PREFIX
 from clusterkit.runtime._util.durations import duration
+from clusterkit.runtime.contract import counters, pauses
+from clusterkit.runtime.contract.queues import DELAY_PREFIX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -6,7 +6,7 @@ import json
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.runtime._config.pauses import COMMAND, PREFIX, Pause
+from clusterkit.runtime.contract.pauses import COMMAND, PREFIX, Pause
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:

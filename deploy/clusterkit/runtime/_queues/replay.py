@@ -15,19 +15,20 @@ from typing import TYPE_CHECKING, Any, Final, Self
 import redis.exceptions
 
 from clusterkit.runtime._compat.wire import UNREADABLE
-from clusterkit.runtime._config import failure_record, publish_ids, store_keys, task_keys
-from clusterkit.runtime._config.counters import SENT
-from clusterkit.runtime._config.x_death import DEATHS, identity
+from clusterkit.runtime._config import task_keys
 from clusterkit.runtime._queues.dead_message import readable
 from clusterkit.runtime._store import history, rejections, settled
 from clusterkit.runtime._store.connection import store_client
+from clusterkit.runtime.contract import failure_record, publish_ids, store_keys
+from clusterkit.runtime.contract.counters import SENT
+from clusterkit.runtime.contract.x_death import DEATHS, identity
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
-    from clusterkit.runtime._config.cluster_file import ClusterFile
     from clusterkit.runtime._queues.dead_message import DeadLetter
     from clusterkit.runtime._queues.messages import Message, Publisher, Reader
+    from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 #: The number of rejection records to fetch per request.
 _BATCH: Final = 200

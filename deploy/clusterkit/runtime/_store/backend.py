@@ -24,10 +24,11 @@ from kombu.utils.encoding import bytes_to_str
 from clusterkit.runtime._compat import apps
 from clusterkit.runtime._compat.result_backend import backend_setting
 from clusterkit.runtime._compat.result_consumer import ResultConsumer
-from clusterkit.runtime._config import app_choices, hidden_arguments, publish_ids, size_limits
+from clusterkit.runtime._config import app_choices, hidden_arguments
 from clusterkit.runtime._store import revokes
 from clusterkit.runtime._store.connection import retry_timeout_of, store_addresses, store_client
 from clusterkit.runtime._store.encoding import EncodingBackend
+from clusterkit.runtime.contract import publish_ids, size_limits
 from clusterkit.runtime.errors import NotAllowedError
 
 if TYPE_CHECKING:
@@ -35,7 +36,7 @@ if TYPE_CHECKING:
 
     from celery import Celery
 
-    from clusterkit.runtime._config.cluster_file import ClusterFile
+    from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 #: The state of a task that reports its progress, as in the package celery-progress.
 PROGRESS: Final = "PROGRESS"

@@ -22,12 +22,13 @@ from redis.exceptions import RedisError
 
 from clusterkit.runtime._compat.internals import ignores_result, unwrap_proxy
 from clusterkit.runtime._compat.redis_client import CONNECTION_ERRORS
-from clusterkit.runtime._config import app_choices, publish_ids, stops
-from clusterkit.runtime._config.counters import SENT
-from clusterkit.runtime._config.publish_ids import ORIGIN
-from clusterkit.runtime._config.queues import named
+from clusterkit.runtime._config import app_choices, stops
 from clusterkit.runtime._store import backend, history
 from clusterkit.runtime._store.connection import RETRY_INTERVAL, store_client
+from clusterkit.runtime.contract import publish_ids
+from clusterkit.runtime.contract.counters import SENT
+from clusterkit.runtime.contract.publish_ids import ORIGIN
+from clusterkit.runtime.contract.queues import named
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

@@ -35,7 +35,7 @@ from clusterkit.runtime.errors import NotAllowedError
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from clusterkit.runtime._config.cluster_file import ClusterFile
+    from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 logger = get_logger(__name__)
 

@@ -20,11 +20,11 @@ from typing import TYPE_CHECKING, Any, Final
 from celery import states
 from celery.utils.log import get_logger
 
-from clusterkit.runtime._config.counters import SENT
-from clusterkit.runtime._config.failure_record import without_arguments
-from clusterkit.runtime._config.queues import named
-from clusterkit.runtime._config.store_keys import HISTORY
 from clusterkit.runtime._util.backoff import Backoff
+from clusterkit.runtime.contract.counters import SENT
+from clusterkit.runtime.contract.failure_record import without_arguments
+from clusterkit.runtime.contract.queues import named
+from clusterkit.runtime.contract.store_keys import HISTORY
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

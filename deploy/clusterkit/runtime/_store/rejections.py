@@ -18,11 +18,11 @@ from typing import TYPE_CHECKING, Any, Final
 from celery.utils.log import get_logger
 from kombu import Message
 
-from clusterkit.runtime._config import store_keys
-from clusterkit.runtime._config.counters import counters
-from clusterkit.runtime._config.failure_record import without_arguments
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util.backoff import Backoff
+from clusterkit.runtime.contract import store_keys
+from clusterkit.runtime.contract.counters import counters
+from clusterkit.runtime.contract.failure_record import without_arguments
 
 if TYPE_CHECKING:
     import logging

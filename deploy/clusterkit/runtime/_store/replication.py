@@ -6,20 +6,20 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from clusterkit.runtime._compat.result_backend import BaseBackend
-from clusterkit.runtime._config.store_keys import REPLICATED
 from clusterkit.runtime._store.connection import (
     NotConfirmedError,
     RetryPolicy,
     retry_timeout_of,
     store_client,
 )
+from clusterkit.runtime.contract.store_keys import REPLICATED
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     import redis
 
-    from clusterkit.runtime._config.cluster_file import ClusterFile
+    from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 #: Milliseconds in which a replica must confirm a write.
 _CONFIRM_TIMEOUT = 2_000

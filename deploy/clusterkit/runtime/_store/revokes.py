@@ -10,7 +10,7 @@ from celery.contrib.abortable import ABORTED
 from celery.exceptions import TaskRevokedError
 from celery.utils.functional import maybe_list
 
-from clusterkit.runtime._config import store_keys
+from clusterkit.runtime.contract import store_keys
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

@@ -15,7 +15,7 @@ from celery.backends.base import KeyValueStoreBackend
 from kombu.utils.encoding import bytes_to_str
 
 from clusterkit.runtime._compat import internals
-from clusterkit.runtime._config import publish_ids, store_keys
+from clusterkit.runtime.contract import publish_ids, store_keys
 
 if TYPE_CHECKING:
     import redis

@@ -14,17 +14,17 @@ from typing import TYPE_CHECKING, Any, Final
 
 from celery import states
 
-from clusterkit.runtime._config import pauses
-from clusterkit.runtime._config.counters import SENT
-from clusterkit.runtime._config.queues import named
-from clusterkit.runtime._config.store_keys import HISTORY
 from clusterkit.runtime._store import history, revokes, settled
 from clusterkit.runtime._store.history import FAILURES, MAX_STEPS, SPAN
+from clusterkit.runtime.contract import pauses
+from clusterkit.runtime.contract.counters import SENT
+from clusterkit.runtime.contract.queues import named
+from clusterkit.runtime.contract.store_keys import HISTORY
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from clusterkit.runtime._config.cluster_file import ClusterFile
+    from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 Json = dict[str, Any]
 #: The members shown of a group, and the characters shown of a value.

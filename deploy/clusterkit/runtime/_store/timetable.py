@@ -15,9 +15,9 @@ from typing import Any, Final
 
 from redis.exceptions import RedisError
 
-from clusterkit.runtime._config.schedule_keys import ANSWER, LOCK, REPORT, REQUESTS
 from clusterkit.runtime._util.durations import duration
 from clusterkit.runtime._util.suggest import did_you_mean
+from clusterkit.runtime.contract.schedule_keys import ANSWER, LOCK, REPORT, REQUESTS
 from clusterkit.runtime.errors import (
     BadInputError,
     ClusterkitError,

@@ -26,7 +26,6 @@ from clusterkit.runtime._compat.internals import cancel_task, set_socket_timeout
 from clusterkit.runtime._config import profiles, stops
 from clusterkit.runtime._config.app_choices import KEPT
 from clusterkit.runtime._config.celery_settings import weakened
-from clusterkit.runtime._config.node_name import pool_of
 from clusterkit.runtime._store import rejections
 from clusterkit.runtime._util import probes, safeguards
 from clusterkit.runtime._util.watchdog import INTERVAL as WATCHDOG_INTERVAL
@@ -50,6 +49,7 @@ from clusterkit.runtime._worker.node.reporter import Reporter
 from clusterkit.runtime._worker.receive import broker_liveness
 from clusterkit.runtime._worker.receive.redelivery import RequeueLog
 from clusterkit.runtime._worker.settle import failed_tasks
+from clusterkit.runtime.contract.node_name import pool_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable

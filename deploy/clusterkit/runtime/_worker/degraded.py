@@ -22,13 +22,13 @@ from celery.worker import state
 import clusterkit.runtime._worker.node.commands  # noqa: F401 - registers control commands
 from clusterkit.runtime._compat import versions
 from clusterkit.runtime._compat.events import without_confirms
-from clusterkit.runtime._config.counters import counters
 from clusterkit.runtime._util import probes
 from clusterkit.runtime._util.watchdog import INTERVAL, watchdog
 from clusterkit.runtime._worker.node import resize
 from clusterkit.runtime._worker.node.autosize import Bounds
 from clusterkit.runtime._worker.node.notifier_launcher import Notifier
 from clusterkit.runtime._worker.node.reporter import Reporter
+from clusterkit.runtime.contract.counters import counters
 
 if TYPE_CHECKING:
     from kombu import Connection, Message

@@ -37,17 +37,17 @@ from clusterkit.runtime._compat.events import FLUSH_DELAY
 from clusterkit.runtime._compat.ignored_results import Handover
 from clusterkit.runtime._compat.internals import exception_of
 from clusterkit.runtime._compat.request import decoded_body, was_revoked
-from clusterkit.runtime._config import size_limits
-from clusterkit.runtime._config.counters import SENT, counters
-from clusterkit.runtime._config.failure_record import without_arguments
-from clusterkit.runtime._config.pauses import REDELIVERED
-from clusterkit.runtime._config.publish_ids import ORIGIN
 from clusterkit.runtime._store import checkpoints, history, rejections
 from clusterkit.runtime._worker.admit import unique
 from clusterkit.runtime._worker.execute import revokes
 from clusterkit.runtime._worker.receive import duplicates, redelivery, validation
 from clusterkit.runtime._worker.settle import failures, interruptions, requeue
 from clusterkit.runtime._worker.settle.failed_tasks import KeptRequest
+from clusterkit.runtime.contract import size_limits
+from clusterkit.runtime.contract.counters import SENT, counters
+from clusterkit.runtime.contract.failure_record import without_arguments
+from clusterkit.runtime.contract.pauses import REDELIVERED
+from clusterkit.runtime.contract.publish_ids import ORIGIN
 
 if TYPE_CHECKING:
     from collections.abc import Callable

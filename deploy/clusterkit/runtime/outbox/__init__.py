@@ -18,8 +18,8 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Any
 
-from clusterkit.runtime._config import size_limits
 from clusterkit.runtime._publish import frames
+from clusterkit.runtime.contract import size_limits
 from clusterkit.runtime.outbox import database
 
 if TYPE_CHECKING:

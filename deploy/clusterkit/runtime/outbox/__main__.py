@@ -18,8 +18,8 @@ import threading
 from celery.app.utils import find_app
 
 from clusterkit.runtime._config.app_setup import set_up
-from clusterkit.runtime._config.cluster_file import CONFIG_VARIABLE
 from clusterkit.runtime.app import app
+from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, report
 from clusterkit.runtime.outbox import backlog
 from clusterkit.runtime.outbox.database import find

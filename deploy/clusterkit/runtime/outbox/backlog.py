@@ -14,7 +14,7 @@ from clusterkit.runtime.outbox.database import MESSAGES, run
 if TYPE_CHECKING:
     import threading
 
-    from clusterkit.runtime._config.cluster_file import ClusterFile
+    from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 logger = logging.getLogger(__name__)
 

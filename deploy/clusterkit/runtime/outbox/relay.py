@@ -17,9 +17,9 @@ from amqp.exceptions import ChannelError
 from celery import uuid
 
 from clusterkit.runtime._compat.delays import delayed_key
-from clusterkit.runtime._config.queues import DELAY
 from clusterkit.runtime._publish import connecting
 from clusterkit.runtime._publish.pipeline import Message, Pipeline, target
+from clusterkit.runtime.contract.queues import DELAY
 from clusterkit.runtime.errors import NotAllowedError
 from clusterkit.runtime.outbox.database import MESSAGES, RELAY, run
 

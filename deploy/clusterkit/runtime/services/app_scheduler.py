@@ -8,7 +8,7 @@ from celery.utils.log import get_logger
 from redbeat import RedBeatScheduler
 
 from clusterkit.runtime._compat import apps
-from clusterkit.runtime._config.schedule_keys import LOCK
+from clusterkit.runtime.contract.schedule_keys import LOCK
 
 if TYPE_CHECKING:
     from celery import Celery

@@ -13,7 +13,7 @@ from django_celery_beat.schedulers import DatabaseScheduler as Unlocked
 from redbeat.schedulers import ensure_conf
 
 from clusterkit.runtime._compat import beat, registry
-from clusterkit.runtime._config.schedule_keys import CLOCK_TOLERANCE, ClockCheck
+from clusterkit.runtime.contract.schedule_keys import CLOCK_TOLERANCE, ClockCheck
 from clusterkit.runtime.services.app_scheduler import require_entries
 
 if TYPE_CHECKING:

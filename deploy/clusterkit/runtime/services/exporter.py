@@ -24,11 +24,11 @@ from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
 from prometheus_client import CollectorRegistry, make_wsgi_app
 from redis.exceptions import RedisError
 
-from clusterkit.runtime._config.cluster_file import CONFIG_VARIABLE, ClusterFile
-from clusterkit.runtime._config.counters import EXPECTED
-from clusterkit.runtime._config.x_death import DEAD_LETTERS
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util.rabbitmq_api import ERRORS, HttpApi
+from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
+from clusterkit.runtime.contract.counters import EXPECTED
+from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.services.metrics import Metrics
 
 if TYPE_CHECKING:

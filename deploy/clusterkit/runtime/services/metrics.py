@@ -15,18 +15,18 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Protocol
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 
-from clusterkit.runtime._config import counters, pauses, schedule_keys
-from clusterkit.runtime._config.failure_record import FAILED, capacity
-from clusterkit.runtime._config.node_name import ANY_REPLICA, logical
-from clusterkit.runtime._config.x_death import DEAD_LETTERS, REASONS
 from clusterkit.runtime._util import quorum_members
+from clusterkit.runtime.contract import counters, pauses, schedule_keys
+from clusterkit.runtime.contract.failure_record import FAILED, capacity
+from clusterkit.runtime.contract.node_name import ANY_REPLICA, logical
+from clusterkit.runtime.contract.x_death import DEAD_LETTERS, REASONS
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
     import redis
 
-    from clusterkit.runtime._config.counters import Histogram, Report
+    from clusterkit.runtime.contract.counters import Histogram, Report
 
 logger = logging.getLogger(__name__)
 

@@ -18,8 +18,8 @@ from celery.utils.log import get_logger
 from celery.utils.time import maybe_make_aware
 from redbeat import RedBeatScheduler
 
-from clusterkit.runtime._config.schedule_keys import ANSWER, DUE, PREFIX, REPORT, REQUESTS
 from clusterkit.runtime._store.connection import store_client
+from clusterkit.runtime.contract.schedule_keys import ANSWER, DUE, PREFIX, REPORT, REQUESTS
 
 _log = get_logger("celery.beat")
 

@@ -13,7 +13,7 @@ import pytest
 from clusterkit.runtime import _setup
 from clusterkit.runtime._compat import redirect
 from clusterkit.runtime._config.celery_settings import NO_LOSS
-from clusterkit.runtime._config.cluster_file import CONFIG_VARIABLE, ClusterFile
+from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
 from clusterkit.runtime.testing import _command
 
 if TYPE_CHECKING:

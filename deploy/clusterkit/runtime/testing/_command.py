@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import pytest
 
 from clusterkit.runtime import __version__
-from clusterkit.runtime._config.cluster_file import CONFIG_VARIABLE
+from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -15,7 +15,7 @@ from celery.utils.saferepr import saferepr
 from celery.worker.strategy import hybrid_to_proto2
 from kombu.transport import memory, virtual
 
-from clusterkit.runtime._config import size_limits
+from clusterkit.runtime.contract import size_limits
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

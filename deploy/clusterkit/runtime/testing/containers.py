@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Any, Final
 import pytest
 
 from clusterkit.runtime._config.capabilities import fitted
-from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._setup import configure, join
 from clusterkit.runtime._util.rabbitmq_api import HttpApi
 from clusterkit.runtime.client import ScriptApp
+from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.testing import _command
 
 try:

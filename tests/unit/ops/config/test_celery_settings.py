@@ -14,9 +14,9 @@ from clusterkit.ops.compose import plan
 from clusterkit.ops.config import app_settings, topology
 from clusterkit.ops.state import snapshot
 from clusterkit.runtime._config import celery_settings as rules
-from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._deploy import review, settings
 from clusterkit.runtime._setup import configure, join
+from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster

@@ -13,7 +13,7 @@ from clusterkit.ops.config import cluster_files
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.state import secrets
 from clusterkit.ops.state.secrets import FLOWER_ROLES, RESULT_ROLES, ROLES, Secrets
-from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:

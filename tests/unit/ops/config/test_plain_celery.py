@@ -15,8 +15,8 @@ from resultstore import ADDRESSES, Store, cluster_file, wait_until
 from clusterkit.ops.config import cluster_files, plain_celery
 from clusterkit.ops.inventory.model import Producer
 from clusterkit.ops.state import pki
-from clusterkit.runtime._config.cluster_file import ClusterFile
-from clusterkit.runtime._config.counters import SENT
+from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.contract.counters import SENT
 
 READ = """
 from celery import Celery

@@ -8,7 +8,7 @@ import pytest
 
 from clusterkit.ops.config import producer_guide
 from clusterkit.ops.inventory.model import Producer
-from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 TASKS = {
     "clusterkit.call": None,

@@ -20,7 +20,7 @@ from kombu.transport.native_delayed_delivery import (
 
 from clusterkit.ops.config.topology import consumer_timeout_ms, definitions, matrix, password_hash
 from clusterkit.ops.state.secrets import ROLES, Secrets
-from clusterkit.runtime._config.queues import EXCHANGE, REVOKES, queues
+from clusterkit.runtime.contract.queues import EXCHANGE, REVOKES, queues
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster

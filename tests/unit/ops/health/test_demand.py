@@ -9,7 +9,7 @@ import pytest
 
 from clusterkit.ops.health import demand
 from clusterkit.ops.health.demand import Demand, Sample
-from clusterkit.runtime._config.counters import Counts, Histogram, Report
+from clusterkit.runtime.contract.counters import Counts, Histogram, Report
 
 
 def report(started: int, run_time: float, busy: int = 4) -> Report:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from clusterkit.ops.health.failures import Failures
-from clusterkit.runtime._config.counters import Counts, Report
+from clusterkit.runtime.contract.counters import Counts, Report
 
 
 def report(**tasks: Counts) -> dict[str, Report]:

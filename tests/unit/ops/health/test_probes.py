@@ -6,7 +6,7 @@ import pytest
 
 from clusterkit.ops.health.probes import is_busy
 from clusterkit.runtime._builtin.probe import PROBE
-from clusterkit.runtime._config.counters import Counts, Report
+from clusterkit.runtime.contract.counters import Counts, Report
 
 
 def report(task: str, started: int, busy: int) -> Report:

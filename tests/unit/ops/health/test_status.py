@@ -26,11 +26,11 @@ from clusterkit.ops.health.models import Hosts, ServiceStatus
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.remote.management import Node, Queue
 from clusterkit.ops.state import audit, drain_marks, lock, releases
-from clusterkit.runtime._config import pauses
 from clusterkit.runtime._config.capabilities import fitted
 from clusterkit.runtime._util import quorum_members
 from clusterkit.runtime._util.durations import duration
 from clusterkit.runtime._worker.settle.leaks import STATS
+from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.errors import ClusterUnreachableError
 from clusterkit.runtime.outbox import backlog
 

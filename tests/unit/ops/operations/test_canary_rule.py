@@ -14,7 +14,7 @@ import pytest
 
 from clusterkit.ops.operations import canary_rule
 from clusterkit.ops.operations.canary_rule import FALSE_ALARM, Look, Runs, Sample, Trial
-from clusterkit.runtime._config.counters import BAD_OUTCOMES
+from clusterkit.runtime.contract.counters import BAD_OUTCOMES
 
 #: The default `canary.seconds`, at one look per second.
 LOOKS = 60

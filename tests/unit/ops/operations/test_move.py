@@ -20,11 +20,11 @@ from clusterkit.ops.operations.schedule import ScheduleEntry
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.remote.management import Queue
 from clusterkit.ops.state import secrets
-from clusterkit.runtime._config import counters
-from clusterkit.runtime._config.failure_record import FAILED
-from clusterkit.runtime._config.schedule_keys import LOCK, STATICS
 from clusterkit.runtime._store import revokes
 from clusterkit.runtime._store.connection import NotConfirmedError
+from clusterkit.runtime.contract import counters
+from clusterkit.runtime.contract.failure_record import FAILED
+from clusterkit.runtime.contract.schedule_keys import LOCK, STATICS
 from clusterkit.runtime.errors import ClusterkitError, InterruptedByUserError
 from tests.unit.ops.conftest import Inventory
 from tests.unit.ops.operations.test_playbook_variables import QUIET

@@ -24,7 +24,7 @@ from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.remote.playbook import Outcome, Task
 from clusterkit.ops.state import app_environment, audit, pki, variable_changes
 from clusterkit.ops.state.releases import Record
-from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.runtime.contract.cluster_file import ClusterFile
 from tests.unit.ops.inventory.test_inventory import ONE_HOST, PRIVATE
 from tests.unit.ops.operations.playbook_references import ANSIBLE, complaints
 

@@ -34,7 +34,7 @@ from clusterkit.ops.remote.management import Queue
 from clusterkit.ops.remote.playbook import Outcome, Task
 from clusterkit.ops.state import releases
 from clusterkit.ops.state.releases import Record, ReleaseEntry
-from clusterkit.runtime._config.counters import EXPECTED
+from clusterkit.runtime.contract.counters import EXPECTED
 from clusterkit.runtime.errors import BadInputError
 
 ROOT = Path(__file__).resolve().parents[4]

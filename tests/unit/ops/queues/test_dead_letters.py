@@ -21,13 +21,13 @@ from clusterkit.ops.queues import dead_letters, files
 from clusterkit.ops.queues.dead_letters import Survey
 from clusterkit.ops.queues.transport import Message
 from clusterkit.runtime._config import task_keys
-from clusterkit.runtime._config.cluster_file import ClusterFile
-from clusterkit.runtime._config.counters import SENT
-from clusterkit.runtime._config.failure_record import HEADER, Failure
-from clusterkit.runtime._config.publish_ids import ORIGIN
-from clusterkit.runtime._config.x_death import DEATHS
 from clusterkit.runtime._queues.dead_message import FAILURES, Selection
 from clusterkit.runtime._queues.replay import Replayed
+from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.contract.counters import SENT
+from clusterkit.runtime.contract.failure_record import HEADER, Failure
+from clusterkit.runtime.contract.publish_ids import ORIGIN
+from clusterkit.runtime.contract.x_death import DEATHS
 from clusterkit.runtime.errors import (
     BadInputError,
     ClusterUnreachableError,

@@ -9,10 +9,10 @@ import pytest
 from kombu.compression import compress
 
 from clusterkit.ops.queues.transport import Message
-from clusterkit.runtime._config.failure_record import HEADER, Failure
-from clusterkit.runtime._config.x_death import DEATHS, REASONS
 from clusterkit.runtime._queues.dead_message import HIDDEN, DeadLetter, Reason, Selection
 from clusterkit.runtime._store.rejections import Rejection
+from clusterkit.runtime.contract.failure_record import HEADER, Failure
+from clusterkit.runtime.contract.x_death import DEATHS, REASONS
 from clusterkit.runtime.errors import BadInputError
 
 DIED = datetime(2026, 1, 2, 3, 4, 5)  # noqa: DTZ001 - as py-amqp gives it

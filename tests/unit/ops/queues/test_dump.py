@@ -10,7 +10,7 @@ import pytest
 from clusterkit.ops.queues import dump, files
 from clusterkit.ops.queues.dump import _Progress
 from clusterkit.ops.queues.transport import Message
-from clusterkit.runtime._config.x_death import DEAD_LETTERS, NOTIFICATIONS
+from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime.errors import BadInputError, NoClusterError
 from tests.unit.ops.conftest import Inventory
 

@@ -19,11 +19,11 @@ from hypothesis import HealthCheck, given, settings
 
 from clusterkit.ops.cli import dlq, failed
 from clusterkit.ops.queues import files
-from clusterkit.runtime._config.failure_record import HEADER, PRIORITY
-from clusterkit.runtime._config.x_death import DEATHS
 from clusterkit.runtime._queues.dead_message import DeadLetter, Groups, Selection
 from clusterkit.runtime._queues.messages import Message
 from clusterkit.runtime._queues.replay import Destination, Results
+from clusterkit.runtime.contract.failure_record import HEADER, PRIORITY
+from clusterkit.runtime.contract.x_death import DEATHS
 from clusterkit.runtime.services.flower import failures
 from tests.unit.ops.queues.test_dead_letters import FILE, dead_letter
 

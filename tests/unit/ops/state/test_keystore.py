@@ -23,7 +23,7 @@ from clusterkit.ops.state import identity, keystore, pki, secrets, shared
 from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.ops.state.releases import Record
 from clusterkit.ops.state.vault import COMMAND_VARIABLE, PASSWORD_VARIABLE, VAULT_VARIABLE, Vault
-from clusterkit.runtime._config.cluster_file import ClusterFile
+from clusterkit.runtime.contract.cluster_file import ClusterFile
 from tests.unit.ops.conftest import HOSTS
 from tests.unit.ops.inventory.test_inventory import ONE_HOST, PRIVATE
 from tests.unit.ops.operations.test_backup import BACKUP

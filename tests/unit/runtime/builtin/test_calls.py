@@ -16,7 +16,7 @@ from kombu.utils import json
 
 from clusterkit.runtime import configure
 from clusterkit.runtime._builtin import calls
-from clusterkit.runtime._config.size_limits import LARGEST_MESSAGE
+from clusterkit.runtime.contract.size_limits import LARGEST_MESSAGE
 from clusterkit.runtime.errors import BadInputError, NotCallableError
 from tasks.app import app as default_app
 from tasks.compute import fibonacci, tile_pixels

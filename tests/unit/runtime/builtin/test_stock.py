@@ -11,8 +11,8 @@ from celery.app.defaults import DEFAULTS
 from clusterkit.runtime import configure
 from clusterkit.runtime._builtin.drill import DRILL
 from clusterkit.runtime._config.celery_settings import NO_LOSS, weakened
-from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._setup import join
+from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 #: What the app needs to reach the cluster's queues at all.
 SHARED = {"task_default_exchange", "task_default_exchange_type"}

@@ -11,9 +11,9 @@ import pytest
 from celery import Celery
 
 from clusterkit.runtime._compat.delays import MAX_DELAY
-from clusterkit.runtime._config.queues import queues
 from clusterkit.runtime._publish.frames import CapturingProducer
 from clusterkit.runtime._setup import protect
+from clusterkit.runtime.contract.queues import queues
 from clusterkit.runtime.errors import BadInputError
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from clusterkit.runtime._config.counters import BOUNDS, MAX_NAMES, OTHER, Counters, Counts, Histogram
+from clusterkit.runtime.contract.counters import BOUNDS, MAX_NAMES, OTHER, Counters, Counts, Histogram
 
 
 def test_duration_goes_into_the_first_bucket_that_fits() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from clusterkit.runtime._config.node_name import logical, pool_of
+from clusterkit.runtime.contract.node_name import logical, pool_of
 
 
 @pytest.mark.parametrize(

@@ -11,10 +11,10 @@ from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
 from clusterkit.runtime import outbox
-from clusterkit.runtime._config.queues import DELAY, queues
-from clusterkit.runtime._config.size_limits import LARGEST_MESSAGE
 from clusterkit.runtime._publish import frames
 from clusterkit.runtime._setup import protect
+from clusterkit.runtime.contract.queues import DELAY, queues
+from clusterkit.runtime.contract.size_limits import LARGEST_MESSAGE
 from clusterkit.runtime.errors import BadInputError, MessageTooLargeError, PublishTimeoutError
 from clusterkit.runtime.outbox.database import MESSAGES, run
 from clusterkit.runtime.outbox.relay import Row

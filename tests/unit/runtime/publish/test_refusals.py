@@ -7,9 +7,9 @@ from amqp.exceptions import AccessRefused
 from celery import Celery
 
 from clusterkit.runtime import configure
-from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._publish import refusals
 from clusterkit.runtime._setup import join
+from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 #: As RabbitMQ 4.0 words it.
 TOPIC = "ACCESS_REFUSED - write access to topic '{}' in exchange 'celery' in vhost '/' refused for user 'x'"

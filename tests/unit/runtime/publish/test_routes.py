@@ -13,10 +13,10 @@ from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
 from clusterkit.runtime import configure
-from clusterkit.runtime._config.cluster_file import ClusterFile
-from clusterkit.runtime._config.queues import queues
 from clusterkit.runtime._publish.routes import UnknownQueueError
 from clusterkit.runtime._setup import join, protect
+from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.contract.queues import queues
 
 
 @pytest.fixture

@@ -18,9 +18,9 @@ from clusterkit.ops.config.roles import scheduler, worker
 from clusterkit.ops.inventory.loader import load
 from clusterkit.ops.inventory.model import WorkerNode
 from clusterkit.runtime import __version__
-from clusterkit.runtime._config import node_file
-from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._util import capacity
+from clusterkit.runtime.contract import node_file
+from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 CLUSTER = load("local", ROOT).model_copy(update={"celery_app": "shop:app"})
 FILE = ClusterFile(

@@ -12,10 +12,10 @@ import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
-from clusterkit.runtime._config import counters as counts
-from clusterkit.runtime._config.counters import Counters, Report
-from clusterkit.runtime._config.x_death import REASONS
 from clusterkit.runtime._util import host_capacity
+from clusterkit.runtime.contract import counters as counts
+from clusterkit.runtime.contract.counters import Counters, Report
+from clusterkit.runtime.contract.x_death import REASONS
 from clusterkit.runtime.services.metrics import METRICS, Metrics
 
 #: In the order in which the tests name them.

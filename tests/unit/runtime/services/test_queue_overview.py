@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 from resultstore import Store, running
 
-from clusterkit.runtime._config import counters, pauses
-from clusterkit.runtime._config.cluster_file import CONFIG_VARIABLE
-from clusterkit.runtime._config.failure_record import FAILED
 from clusterkit.runtime._queues import overview, pausing
 from clusterkit.runtime._store.connection import store_client
+from clusterkit.runtime.contract import counters, pauses
+from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
+from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.services.flower.site import Site
 

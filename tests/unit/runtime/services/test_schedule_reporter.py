@@ -15,9 +15,9 @@ from harness import WAIT_TIMEOUT
 from redbeat.schedulers import acquire_distributed_beat_lock
 from resultstore import Store, running, wait_until
 
-from clusterkit.runtime._config.schedule_keys import LOCK, PREFIX, REQUESTS
 from clusterkit.runtime._store import backend, timetable
 from clusterkit.runtime._store.connection import store_client
+from clusterkit.runtime.contract.schedule_keys import LOCK, PREFIX, REQUESTS
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, WaitTimeoutError
 from clusterkit.runtime.services import schedule_reporter
 from clusterkit.runtime.services.scheduler import scheduler_of

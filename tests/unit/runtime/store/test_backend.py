@@ -40,9 +40,6 @@ from sqlalchemy import MetaData, StaticPool, create_engine
 
 from clusterkit.ops.state import pki
 from clusterkit.runtime._compat import result_consumer
-from clusterkit.runtime._config import counters as counts
-from clusterkit.runtime._config import schedule_keys
-from clusterkit.runtime._config.size_limits import LARGEST_MESSAGE
 from clusterkit.runtime._store import backend as results
 from clusterkit.runtime._store import chords, connection, revokes, settled
 from clusterkit.runtime._store.connection import (
@@ -53,6 +50,9 @@ from clusterkit.runtime._store.connection import (
     store_client,
 )
 from clusterkit.runtime._worker.admit.rates import ClusterRate
+from clusterkit.runtime.contract import counters as counts
+from clusterkit.runtime.contract import schedule_keys
+from clusterkit.runtime.contract.size_limits import LARGEST_MESSAGE
 from clusterkit.runtime.errors import NotAllowedError, ResultTooLargeError
 from clusterkit.runtime.outbox import backlog
 from clusterkit.runtime.outbox.database import add_tables

@@ -10,10 +10,10 @@ import pytest
 from celery import Celery
 from kombu.message import Message
 
-from clusterkit.runtime._config.cluster_file import ClusterFile
 from clusterkit.runtime._store import rejections
 from clusterkit.runtime._store.rejections import Recorder, fingerprint
 from clusterkit.runtime._util import backoff
+from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 
 def message(body: bytes | str = b"{", **headers: Any) -> Message:

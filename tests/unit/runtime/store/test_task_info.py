@@ -20,14 +20,14 @@ from resultstore import Store, running, unwritable, wait_until
 
 from clusterkit.ops.cli import task as command
 from clusterkit.runtime._compat.delays import delayed_key
-from clusterkit.runtime._config.counters import SENT
-from clusterkit.runtime._config.store_keys import HISTORY
 from clusterkit.runtime._queues.dead_message import DeadLetter
 from clusterkit.runtime._queues.messages import Message
 from clusterkit.runtime._queues.replay import Results
 from clusterkit.runtime._store import history, task_info
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util.backoff import Backoff
+from clusterkit.runtime.contract.counters import SENT
+from clusterkit.runtime.contract.store_keys import HISTORY
 
 Json = dict[str, Any]
 

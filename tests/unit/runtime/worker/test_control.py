@@ -12,10 +12,10 @@ from kombu import Exchange, Queue
 from steppedworker import Start
 
 from clusterkit.runtime._compat.inspection import COMMANDS, REPLIES, ROUTING_KEY
-from clusterkit.runtime._config.queues import REVOKES
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime._worker import control
 from clusterkit.runtime._worker.consumer import Consumer
+from clusterkit.runtime.contract.queues import REVOKES
 
 
 def test_a_worker_nodes_control_queue_is_a_quorum_queue() -> None:

@@ -26,10 +26,10 @@ from pydantic import BaseModel
 from workernode import Node
 
 from clusterkit.runtime._compat import event_loop
-from clusterkit.runtime._config.counters import counters
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime._worker.consumer import Consumer
 from clusterkit.runtime._worker.execute import asyncio_pool, coroutines, custom_call
+from clusterkit.runtime.contract.counters import counters
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

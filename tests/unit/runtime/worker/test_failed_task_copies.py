@@ -10,13 +10,13 @@ import pytest
 from celery import Celery
 from celery.exceptions import MaxRetriesExceededError
 
-from clusterkit.runtime._config.failure_record import Failure
-from clusterkit.runtime._config.publish_ids import ORIGIN
 from clusterkit.runtime._queues.dead_message import DeadLetter
 from clusterkit.runtime._queues.messages import Message
 from clusterkit.runtime._queues.replay import _for_replay
 from clusterkit.runtime._store.rejections import Recorder
 from clusterkit.runtime._worker.settle.failed_tasks import KeptRequest, copy_of
+from clusterkit.runtime.contract.failure_record import Failure
+from clusterkit.runtime.contract.publish_ids import ORIGIN
 from tests.unit.runtime.store.test_rejections import message, recorder
 
 

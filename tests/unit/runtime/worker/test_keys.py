@@ -18,12 +18,12 @@ from kombu.exceptions import OperationalError
 from resultstore import ADDRESSES, Store, running, unwritable
 from steppedworker import Start, Worker
 
-from clusterkit.runtime._config.counters import Counters
 from clusterkit.runtime._config.task_keys import SINCE, TURN
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime._store import backend, leases
 from clusterkit.runtime._worker.admit import keys, rates
 from clusterkit.runtime._worker.settle import republish
+from clusterkit.runtime.contract.counters import Counters
 
 
 @pytest.fixture(scope="module")

@@ -13,10 +13,10 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 from steppedworker import Start, Worker
 
-from clusterkit.runtime._config import pauses
 from clusterkit.runtime._worker.admit import pause
 from clusterkit.runtime._worker.node import resize
 from clusterkit.runtime._worker.settle import republish
+from clusterkit.runtime.contract import pauses
 
 
 class Node:

@@ -19,11 +19,11 @@ from harness import WAIT_TIMEOUT
 from steppedworker import Start, Worker
 from workernode import Node
 
-from clusterkit.runtime._config.counters import SENT, counters
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime._store import history, rejections
 from clusterkit.runtime._worker.consumer import Consumer
 from clusterkit.runtime._worker.lifecycle import Request
+from clusterkit.runtime.contract.counters import SENT, counters
 
 
 class OwnRequest(celery.worker.request.Request):

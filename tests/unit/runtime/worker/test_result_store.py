@@ -21,13 +21,13 @@ from fuzz import Fuzzed
 from resultstore import ADDRESSES, Store, error_count, running, unwritable, wait_until
 from workernode import Node
 
-from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._publish import frames
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime._store import backend
 from clusterkit.runtime._store import revokes as revoked
 from clusterkit.runtime._worker.consumer import Consumer
 from clusterkit.runtime._worker.execute import revokes
+from clusterkit.runtime.contract.counters import SENT
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -9,9 +9,9 @@ from clusterkit.ops.config import cluster_files
 from clusterkit.ops.config.roles.shapes import fingerprint
 from clusterkit.ops.state import app_environment
 from clusterkit.runtime._config import app_setup
-from clusterkit.runtime._config.cluster_file import CONFIG_VARIABLE
-from clusterkit.runtime._config.node_file import NodeFile
 from clusterkit.runtime._deploy import environment
+from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
+from clusterkit.runtime.contract.node_file import NodeFile
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

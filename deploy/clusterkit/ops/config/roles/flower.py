@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.config import cluster_files
 from clusterkit.ops.config.roles.shapes import fingerprint, render, service_set
-from clusterkit.runtime._config.cluster_file import CONFIG_VARIABLE
+from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.config.roles.app import App
     from clusterkit.ops.config.roles.shapes import Service, ServiceSet
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.runtime._config.node_file import NodeFile
+    from clusterkit.runtime.contract.node_file import NodeFile
 
 
 def entries(app: App) -> dict[str, dict[str, Any]]:

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.config.roles.app import App
     from clusterkit.ops.config.roles.shapes import Directory, File, Service
     from clusterkit.ops.inventory.model import Cluster, WorkerNode
-    from clusterkit.runtime._config.node_file import NodeFile
+    from clusterkit.runtime.contract.node_file import NodeFile
 
 _USER: Final = "clusterkit-worker"
 #: The module `services` replaces it with the suffix of the node's slot, such as `.b`.

@@ -10,8 +10,8 @@ from clusterkit.ops.config import advisories
 from clusterkit.ops.health import queue_problems
 from clusterkit.ops.health.doctor.rules import NEARLY, rule
 from clusterkit.ops.health.findings import Finding, Severity
-from clusterkit.runtime._config.failure_record import FAILED
-from clusterkit.runtime._config.x_death import DEAD_LETTERS, NOTIFICATIONS
+from clusterkit.runtime.contract.failure_record import FAILED
+from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

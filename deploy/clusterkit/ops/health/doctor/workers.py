@@ -12,8 +12,8 @@ from clusterkit.ops.health.problems import stop_stray
 from clusterkit.ops.inventory.model import STOP_MARGIN, Sizes
 from clusterkit.runtime._config import capabilities
 from clusterkit.runtime._config.profiles import PROFILES
-from clusterkit.runtime._config.queues import DELAY
 from clusterkit.runtime._worker.node import recycling
+from clusterkit.runtime.contract.queues import DELAY
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -14,9 +14,9 @@ from clusterkit.ops.inventory.model.app_settings import AppSettings
 from clusterkit.ops.inventory.model.producers import BUILTIN_PRODUCERS, Producer
 from clusterkit.ops.inventory.model.settings import Settings
 from clusterkit.ops.inventory.strict import Model
-from clusterkit.runtime._config.cluster_file import DEFAULT_CLUSTER, NODE, SCALER
-from clusterkit.runtime._config.node_name import ANY_REPLICA, logical
 from clusterkit.runtime._deploy.review import batch
+from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER, NODE, SCALER
+from clusterkit.runtime.contract.node_name import ANY_REPLICA, logical
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -8,7 +8,7 @@ from pydantic import Field
 
 from clusterkit.ops.inventory.model.fields import Name, Names
 from clusterkit.ops.inventory.strict import Model
-from clusterkit.runtime._config.cluster_file import user_of
+from clusterkit.runtime.contract.cluster_file import user_of
 
 
 class Producer(Model):

@@ -24,8 +24,7 @@ from celery.worker.state import active_requests, reserved_requests, task_reserve
 from redis.exceptions import RedisError
 
 from clusterkit.runtime._compat.internals import snapshot
-from clusterkit.runtime._config import pauses, stops
-from clusterkit.runtime._config.queues import named
+from clusterkit.runtime._config import stops
 from clusterkit.runtime._store.backend import store_of
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util.backoff import Backoff
@@ -34,6 +33,8 @@ from clusterkit.runtime._worker.node import resize
 from clusterkit.runtime._worker.node.queue_depth import Querying
 from clusterkit.runtime._worker.protocols import ControlState, is_consuming
 from clusterkit.runtime._worker.settle import republish, requeue
+from clusterkit.runtime.contract import pauses
+from clusterkit.runtime.contract.queues import named
 
 logger = get_logger(__name__)
 

@@ -25,11 +25,11 @@ from kombu.serialization import loads
 
 from clusterkit.runtime._compat import custom_properties, prefork, task_log, tracer, wire
 from clusterkit.runtime._compat.events import BufferedDispatcher
-from clusterkit.runtime._config.counters import SENT, Histogram
-from clusterkit.runtime._config.publish_ids import ORIGIN
 from clusterkit.runtime._store import history
 from clusterkit.runtime._worker.protocols import Connected, PoolOwner
 from clusterkit.runtime._worker.receive import validation
+from clusterkit.runtime.contract.counters import SENT, Histogram
+from clusterkit.runtime.contract.publish_ids import ORIGIN
 
 if TYPE_CHECKING:
     from collections.abc import Collection

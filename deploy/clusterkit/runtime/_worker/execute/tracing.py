@@ -20,10 +20,10 @@ from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExportResult
 
-from clusterkit.runtime._config import size_limits
-from clusterkit.runtime._config.node_name import logical
-from clusterkit.runtime._config.queues import named
 from clusterkit.runtime._worker.settle import failures
+from clusterkit.runtime.contract import size_limits
+from clusterkit.runtime.contract.node_name import logical
+from clusterkit.runtime.contract.queues import named
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -16,9 +16,9 @@ from celery import bootsteps
 from celery.utils.log import get_logger
 
 from clusterkit.runtime._config import profiles
-from clusterkit.runtime._config.queues import named
 from clusterkit.runtime._worker.node import resize
 from clusterkit.runtime._worker.settle.requeue import may_requeue, own_consumers, requeue_waiting
+from clusterkit.runtime.contract.queues import named
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -17,9 +17,9 @@ from celery.worker.control import control_command, inspect_command
 
 from clusterkit.runtime._builtin.probe import PROBE
 from clusterkit.runtime._compat import versions
-from clusterkit.runtime._config.counters import BAD_OUTCOMES, OUTCOMES_COMMAND, counters
 from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime._worker.protocols import Connected, ControlState, PoolOwner
+from clusterkit.runtime.contract.counters import BAD_OUTCOMES, OUTCOMES_COMMAND, counters
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

@@ -15,11 +15,11 @@ from celery.worker.state import active_requests
 
 from clusterkit.runtime._compat.internals import snapshot
 from clusterkit.runtime._config import profiles
-from clusterkit.runtime._config.queues import named
 from clusterkit.runtime._worker.node import resize
 from clusterkit.runtime._worker.node.workload import slot_usage
 from clusterkit.runtime._worker.protocols import is_consuming
 from clusterkit.runtime._worker.settle import requeue
+from clusterkit.runtime.contract.queues import named
 
 if TYPE_CHECKING:
     from clusterkit.runtime._worker.node.queue_depth import Querying

@@ -1,4 +1,4 @@
-"""Writes a worker's task counters and pool usage (`_config.counters`) and task histories to the store."""
+"""Writes a worker's task counters and pool usage (`contract.counters`) and task histories to the store."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from celery.utils.log import get_logger
 from celery.worker.state import active_requests
 
 from clusterkit.runtime._compat.internals import snapshot
-from clusterkit.runtime._config import counters as counts
-from clusterkit.runtime._config.counters import Report, counters
-from clusterkit.runtime._config.node_name import logical, pool_of
-from clusterkit.runtime._config.queues import named
 from clusterkit.runtime._store import checkpoints, history
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util import host_capacity
 from clusterkit.runtime._util.backoff import Backoff
 from clusterkit.runtime._worker.node.workload import slot_usage
 from clusterkit.runtime._worker.protocols import Connected, PoolOwner, is_consuming
+from clusterkit.runtime.contract import counters as counts
+from clusterkit.runtime.contract.counters import Report, counters
+from clusterkit.runtime.contract.node_name import logical, pool_of
+from clusterkit.runtime.contract.queues import named
 
 logger = get_logger(__name__)
 

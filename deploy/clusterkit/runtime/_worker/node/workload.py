@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Final, Protocol
 from celery.worker.state import active_requests, reserved_requests
 
 from clusterkit.runtime._compat.internals import snapshot
-from clusterkit.runtime._config.counters import counters
-from clusterkit.runtime._config.node_name import logical
 from clusterkit.runtime._util import memory
 from clusterkit.runtime._util.capacity import cores_of
 from clusterkit.runtime._worker.node.autosize import Load, share
 from clusterkit.runtime._worker.protocols import PoolOwner, Prefetching
+from clusterkit.runtime.contract.counters import counters
+from clusterkit.runtime.contract.node_name import logical
 
 if TYPE_CHECKING:
     from clusterkit.runtime._worker.node.queue_depth import QueueDepths

@@ -14,9 +14,9 @@ from celery.app.task import Context
 from celery.utils.log import get_logger
 
 from clusterkit.runtime._compat import internals
-from clusterkit.runtime._config import publish_ids
-from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._store import backend as results
+from clusterkit.runtime.contract import publish_ids
+from clusterkit.runtime.contract.counters import SENT
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

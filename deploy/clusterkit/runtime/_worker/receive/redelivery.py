@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Any, Final
 from celery.utils.log import get_logger
 from redis.exceptions import RedisError
 
-from clusterkit.runtime._config.counters import SENT
 from clusterkit.runtime._store import backend
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util.backoff import Backoff
+from clusterkit.runtime.contract.counters import SENT
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -26,8 +26,8 @@ from celery.utils.time import maybe_iso8601
 from clusterkit.runtime._compat import custom_properties
 from clusterkit.runtime._compat.wire import UNREADABLE
 from clusterkit.runtime._config import task_keys
-from clusterkit.runtime._config.counters import SENT
-from clusterkit.runtime._config.publish_ids import FIRST_SENT, ORIGIN
+from clusterkit.runtime.contract.counters import SENT
+from clusterkit.runtime.contract.publish_ids import FIRST_SENT, ORIGIN
 
 if TYPE_CHECKING:
     from kombu import Message

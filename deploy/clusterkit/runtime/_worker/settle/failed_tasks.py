@@ -34,12 +34,12 @@ from clusterkit.runtime._builtin.calls import CALL
 from clusterkit.runtime._builtin.probe import PROBE
 from clusterkit.runtime._compat.internals import exception_of
 from clusterkit.runtime._compat.request import BaseRequest, send_ack, send_reject
-from clusterkit.runtime._config import size_limits, x_death
-from clusterkit.runtime._config.failure_record import FAILED, HEADER, PRIORITY, Failure, without_arguments
-from clusterkit.runtime._config.queues import named
 from clusterkit.runtime._publish import connecting, priorities
 from clusterkit.runtime._store import rejections
 from clusterkit.runtime._util.backoff import Backoff
+from clusterkit.runtime.contract import size_limits, x_death
+from clusterkit.runtime.contract.failure_record import FAILED, HEADER, PRIORITY, Failure, without_arguments
+from clusterkit.runtime.contract.queues import named
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -20,7 +20,7 @@ from kombu.utils.encoding import safe_repr
 
 from clusterkit.runtime._compat import green_pools
 from clusterkit.runtime._compat.internals import exception_of, ignores_result, is_process_terminating
-from clusterkit.runtime._config import publish_ids
+from clusterkit.runtime.contract import publish_ids
 
 if TYPE_CHECKING:
     from collections.abc import Callable

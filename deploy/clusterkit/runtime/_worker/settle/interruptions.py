@@ -17,11 +17,11 @@ from redis.exceptions import RedisError
 from clusterkit.runtime._compat.delays import delayed_key
 from clusterkit.runtime._compat.ignored_results import Handover
 from clusterkit.runtime._config import task_keys
-from clusterkit.runtime._config.counters import counters
-from clusterkit.runtime._config.pauses import REDELIVERED
-from clusterkit.runtime._config.queues import DELAY_EXCHANGE, EXCHANGE
 from clusterkit.runtime._store import checkpoints, leases
 from clusterkit.runtime._worker.settle import failed_tasks, failures
+from clusterkit.runtime.contract.counters import counters
+from clusterkit.runtime.contract.pauses import REDELIVERED
+from clusterkit.runtime.contract.queues import DELAY_EXCHANGE, EXCHANGE
 
 if TYPE_CHECKING:
     from clusterkit.runtime._store.checkpoints import Run

@@ -17,11 +17,11 @@ from celery.worker.state import task_ready
 from kombu.exceptions import OperationalError
 
 from clusterkit.runtime._compat.delays import delayed_key
-from clusterkit.runtime._config import x_death
-from clusterkit.runtime._config.counters import counters
-from clusterkit.runtime._config.pauses import REDELIVERED
-from clusterkit.runtime._config.queues import DELAY_EXCHANGE, EXCHANGE, named
 from clusterkit.runtime._config.task_keys import DELIVERIES
+from clusterkit.runtime.contract import x_death
+from clusterkit.runtime.contract.counters import counters
+from clusterkit.runtime.contract.pauses import REDELIVERED
+from clusterkit.runtime.contract.queues import DELAY_EXCHANGE, EXCHANGE, named
 
 if TYPE_CHECKING:
     from clusterkit.runtime._worker.protocols import Boundary

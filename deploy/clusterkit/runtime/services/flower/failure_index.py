@@ -19,12 +19,12 @@ from amqp.exceptions import AMQPError
 from kombu.exceptions import OperationalError
 from redis.exceptions import RedisError
 
-from clusterkit.runtime._config.store_keys import READERS
 from clusterkit.runtime._publish import connecting
 from clusterkit.runtime._queues.dead_message import DEAD, FAILURES, DeadLetter, Source
 from clusterkit.runtime._queues.messages import MAX_PREFETCH, Publisher, SoleReader, declared
 from clusterkit.runtime._queues.replay import Destination, Replayed, Results, announce, with_reasons
 from clusterkit.runtime._store.connection import store_client
+from clusterkit.runtime.contract.store_keys import READERS
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, ClusterUnreachableError
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from celery import Celery
     from kombu import Connection
 
-    from clusterkit.runtime._config.cluster_file import ClusterFile
+    from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 logger = logging.getLogger(__name__)
 

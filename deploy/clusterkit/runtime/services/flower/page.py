@@ -27,8 +27,8 @@ from flower.views import BaseHandler
 from redis.exceptions import RedisError
 from tornado import web
 
-from clusterkit.runtime._config.store_keys import AUDIT, AUDIT_PREFIX
 from clusterkit.runtime._queues.dead_message import readable
+from clusterkit.runtime.contract.store_keys import AUDIT, AUDIT_PREFIX
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
 
 if TYPE_CHECKING:

@@ -9,9 +9,9 @@ from typing import Any, Final
 from flower.views.broker import BrokerView
 from kombu.exceptions import OperationalError
 
-from clusterkit.runtime._config import counters, pauses
 from clusterkit.runtime._queues import overview, pausing
 from clusterkit.runtime._store.replication import wait_for_replica
+from clusterkit.runtime.contract import counters, pauses
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
 from clusterkit.runtime.services.flower.page import Action, Page
 

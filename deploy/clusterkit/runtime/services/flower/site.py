@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from redis.exceptions import RedisError
 
-from clusterkit.runtime._config.cluster_file import CONFIG_VARIABLE, ClusterFile
-from clusterkit.runtime._config.counters import EXPECTED
-from clusterkit.runtime._config.failure_record import FAILED
-from clusterkit.runtime._config.schedule_keys import LOCK
 from clusterkit.runtime._queues import overview
 from clusterkit.runtime._store.connection import store_client
+from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
+from clusterkit.runtime.contract.counters import EXPECTED
+from clusterkit.runtime.contract.failure_record import FAILED
+from clusterkit.runtime.contract.schedule_keys import LOCK
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
 from clusterkit.runtime.services.exporter import Broker, Certificates
 from clusterkit.runtime.services.metrics import SOURCES, Metrics

@@ -19,7 +19,7 @@ from clusterkit.ops.health.facts import Facts
 from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.ops.health.models import Hosts
 from clusterkit.ops.remote.management import Node, Queue
-from clusterkit.runtime._config.pauses import Pause
+from clusterkit.runtime.contract.pauses import Pause
 
 if TYPE_CHECKING:
     from clusterkit.ops.health.doctor.rules import Rule

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from clusterkit.runtime._config.counters import SENT
+from clusterkit.runtime.contract.counters import SENT
 
 #: The name of the dead-letter exchange and queue.
 DEAD_LETTERS: Final = "celery.dead"

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from celery import states
 
-from clusterkit.runtime._config.counters import SENT
+from clusterkit.runtime.contract.counters import SENT
 
 #: Header of a retry: ``SENT`` of the call's first message. It relates the retries of one call to each other
 #: without comparing the clocks of the producer and the worker.

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kombu.utils import json
 
-from clusterkit.runtime._config.failure_record import without_arguments
+from clusterkit.runtime.contract.failure_record import without_arguments
 from clusterkit.runtime.errors import MessageTooLargeError, ResultTooLargeError
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ import json
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.runtime._config.counters import PREFIX as _METRICS
+from clusterkit.runtime.contract.counters import PREFIX as _METRICS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
