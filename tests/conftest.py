@@ -6,13 +6,16 @@ Tests that share servers or ports form a group, which runs in one process, in or
 
 from __future__ import annotations
 
+import contextlib
 import signal
 from collections.abc import Generator, Iterator
 from functools import cache
 from pathlib import Path
 
+import livecluster
 import longruns
 import pytest
+import sharedbroker
 from labcluster import MEASUREMENTS
 from progress import Progress
 from tiers import COLLECTED, TIER, is_selected, may_have_tests
@@ -63,11 +66,25 @@ def pytest_configure(config: pytest.Config) -> None:
     # A shell starts background jobs with SIGINT ignored, and their child processes would inherit that.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+    cleanup = contextlib.ExitStack()
+    config.add_cleanup(cleanup.close)
+    cleanup.enter_context(sharedbroker.for_this_run())
     reporter = config.pluginmanager.getplugin("terminalreporter")
     if reporter and (TIER or config.getoption("numprocesses", None)):
         config.pluginmanager.register(Progress(reporter))
     if TIER == "test-long":
         config.pluginmanager.register(longruns.Recorder(longruns.FILE))
+
+
+@pytest.fixture(scope="module")
+def live(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[livecluster.LiveCluster]:
+    """The test file's own virtual host and result store, with the inventory keys in the file's `LIVE`."""
+    with livecluster.running(
+        tmp_path_factory.mktemp("live"), **getattr(request.module, "LIVE", {})
+    ) as cluster:
+        yield cluster
 
 
 def pytest_ignore_collect(collection_path: Path) -> bool | None:

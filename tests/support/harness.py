@@ -318,13 +318,8 @@ class LocalCluster:
         return "\n".join(parts)
 
     def processes(self) -> list[psutil.Process]:
-        """Return all processes of this cluster, identified by CLUSTERKIT_HOME in their environment."""
-        found = []
-        for process in psutil.process_iter():
-            with contextlib.suppress(psutil.Error):
-                if process.environ().get("CLUSTERKIT_HOME") == str(self.home):
-                    found.append(process)
-        return found
+        """Return all processes of this cluster."""
+        return processes_of(self.home)
 
     def command_lines(self) -> dict[psutil.Process, list[str]]:
         """Return the arguments of `processes`, except for those that exit meanwhile."""
@@ -401,6 +396,26 @@ def kill(processes: Iterable[psutil.Process]) -> None:
     for process in processes:
         with contextlib.suppress(psutil.NoSuchProcess):
             process.kill()
+
+
+def processes_of(home: Path) -> list[psutil.Process]:
+    """Return all processes of a cluster, identified by CLUSTERKIT_HOME in their environment."""
+    found = []
+    for process in psutil.process_iter():
+        with contextlib.suppress(psutil.Error):
+            if process.environ().get("CLUSTERKIT_HOME") == str(home):
+                found.append(process)
+    return found
+
+
+def kill_all(home: Path) -> None:
+    """Kill all processes of a cluster, including those that they start meanwhile."""
+
+    def none_left() -> bool:
+        kill(found := processes_of(home))
+        return not found
+
+    eventually(none_left, what=f"the processes of {home} have exited")
 
 
 def printed_lines(command: list[str], variables: dict[str, str], folder: Path | None = None) -> list[str]:

@@ -2,54 +2,23 @@
 
 from __future__ import annotations
 
-import contextlib
-import importlib
-import io
-import json
 import sys
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-import ansible.module_utils
 import pytest
+import roles
 from brokerapi import ALL, H1, Broker
 
-ANSIBLE = Path(__file__).parents[3] / "ansible"
-
-# Import paths as in Ansible: modules at the top level, shared code under ansible.module_utils.
-sys.path.insert(0, str(ANSIBLE / "library"))
-ansible.module_utils.__path__.append(str(ANSIBLE / "plugins" / "module_utils"))
-
 Call = Callable[..., dict[str, Any]]
-
-#: Result keys for Ansible's own use: ansible-core 2.19 adds the arguments, and 2.22 the secrets to mask.
-_ANSIBLES_OWN = ("invocation", "_ansible_new_secrets")
 
 
 @pytest.fixture
 def call() -> Call:
     """Return a function that runs a module with arguments and returns its result."""
-    from ansible.module_utils.testing import patch_module_args  # noqa: PLC0415 - after the path was extended
-
-    def run(name: str, *, check_mode: bool = False, **arguments: Any) -> dict[str, Any]:
-        module = importlib.import_module(name)
-        output = io.StringIO()
-        arguments["_ansible_check_mode"] = check_mode
-        with (
-            patch_module_args(arguments),
-            contextlib.redirect_stdout(output),
-            contextlib.suppress(SystemExit),
-        ):
-            module.main()
-        result: dict[str, Any] = json.loads(output.getvalue())
-        for key in _ANSIBLES_OWN:
-            result.pop(key, None)
-        result.setdefault("failed", False)
-        return result
-
-    return run
+    return roles.call
 
 
 @pytest.fixture
