@@ -94,9 +94,10 @@ _RAFT_STATES = """
     Member <- rabbit_quorum_queue:status(VHost, Name)].
 """
 _STATE = re.compile(r"""\{<<"([^"]*)">>,\s*'?([^',]+)'?,\s*(\w+)\}""")
-# Removes the registration of this node's member of the queue `_1`: see `Capabilities.keeps_deleted_members`.
+# Removes the registration of this node's member of the queue `_1` in the virtual host `_2`:
+# see `Capabilities.keeps_deleted_members`.
 _UNREGISTER = """
-{ok, Queue} = rabbit_amqqueue:lookup(rabbit_misc:r(<<"/">>, queue, _1)),
+{ok, Queue} = rabbit_amqqueue:lookup(rabbit_misc:r(_2, queue, _1)),
 ok = dets:delete(ra_directory_reverse, element(1, amqqueue:get_pid(Queue))).
 """
 
@@ -195,10 +196,15 @@ def cluster_problems(options: Mapping[str, Any], view: View) -> list[str]:
     ]
 
 
-def _down_members(options: Mapping[str, Any], api: Api) -> dict[str, list[str]]:
+def _down_members(options: Mapping[str, Any], api: Api, only: str = "") -> dict[str, list[str]]:
+    """Map each node to the queues whose member on it is down, in the virtual host `only` or in all."""
     if len(options["members"]) == 1:
         return {}
-    down: dict[str, list[str]] = members_down(Queues(api).quorum, options["members"], api.query)
+    down: dict[str, list[str]] = {}
+    for vhost, queues in Queues(api).by_vhost.items():
+        if only in {"", vhost}:
+            for node, names in members_down(queues, options["members"], api.query, vhost).items():
+                down.setdefault(node, []).extend(names)
     # RabbitMQ 3.10's API does not name the stuck member. If this fails, `quorum_problems` still objects.
     if unknown := down.pop(UNKNOWN, None):
         done = run_cli(options, "rabbitmqctl", *_CLI_OPTIONS, "eval", _MEMBER_STATES)
@@ -256,8 +262,8 @@ def lagging_members(options: Mapping[str, Any], exclude: str = "", via: str = ""
     return [f"queues have members that are out of sync: {abbreviate(names)} ({advice})"]
 
 
-def rebuild(options: Mapping[str, Any], api: Api) -> list[str]:
-    """Delete and re-add the quorum queue members that stay down on this node. Return the list of changes.
+def rebuild(options: Mapping[str, Any], api: Api, vhost: str, queues: list[dict[str, Any]]) -> list[str]:
+    """Delete and re-add the members of `queues` that stay down on this node. Return the list of changes.
 
     A full disk can leave a gap in a member's Raft log, and the member then crashes at every start (RabbitMQ
     4.0.5: `missing_key`). A queue is skipped if it also has a member down on another node.
@@ -266,12 +272,10 @@ def rebuild(options: Mapping[str, Any], api: Api) -> list[str]:
         BrokerError: RabbitMQ refused to delete or add a member.
     """
     node = options["node"]
-    broken = {
-        queue["name"] for queue in Queues(api).quorum if len(queue["members"]) >= _MIN_REDUNDANT_MEMBERS
-    }
+    broken = {queue["name"] for queue in queues if len(queue["members"]) >= _MIN_REDUNDANT_MEMBERS}
 
     def still_down() -> list[str]:
-        down = _down_members(options, api)
+        down = _down_members(options, api, vhost)
         broken.intersection_update(down.pop(node, ()))
         broken.difference_update(*down.values())
         return sorted(broken)
@@ -279,9 +283,9 @@ def rebuild(options: Mapping[str, Any], api: Api) -> list[str]:
     names = sorted(broken.intersection(wait_until(still_down, min(_GRACE, options["timeout"]))))
     for name in names:
         steps = {
-            "delete_member": ("rabbitmq-queues", "delete_member", name, node),
-            "unregister": ("rabbitmqctl", *_CLI_OPTIONS, "eval", _UNREGISTER, name),
-            "add_member": ("rabbitmq-queues", "add_member", name, node),
+            "delete_member": ("rabbitmq-queues", "delete_member", "-p", vhost, name, node),
+            "unregister": ("rabbitmqctl", *_CLI_OPTIONS, "eval", _UNREGISTER, name, vhost),
+            "add_member": ("rabbitmq-queues", "add_member", "-p", vhost, name, node),
         }
         if not capabilities_of(version_of(api)).keeps_deleted_members:
             del steps["unregister"]
@@ -304,7 +308,7 @@ def await_synced(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
         }
         return _describe_down(options, own) or lagging_members(options)
 
-    changes = rebuild(options, api)
+    changes = [line for one in Queues(api).by_vhost.items() for line in rebuild(options, api, *one)]
     left = wait_until(problems, options["timeout"])
     if left:
         raise BrokerError(

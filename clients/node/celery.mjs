@@ -94,6 +94,7 @@ function resultStore(cluster) {
   const tls = cluster.ca && { ca: [cluster.ca] };
   // A producer may not use INFO, CLIENT SETINFO or SENTINEL SENTINELS.
   const options = { username, password, tls, enableReadyCheck: false, disableClientInfo: true, commandTimeout: 5_000 };
+  options.db = Number(urls[0].pathname.slice(1));
   if (!cluster.result_master) return new Redis({ ...options, ...addresses[0] });
   return new Redis({
     ...options,

@@ -21,6 +21,7 @@ from ports import free_ports
 
 from clusterkit.ops.config import client_certificates, cluster_files, plain_celery
 from clusterkit.ops.config.roles import rabbitmq
+from clusterkit.ops.config.servers import CA_FILE
 from clusterkit.ops.health import certificates
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import GROUPS, Cluster
@@ -49,7 +50,7 @@ def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Broker]:
     cluster.state_dir.mkdir(parents=True)
     keys, programs = Credentials.load(cluster), testservers.programs()
     assert keys.pki
-    (cluster.state_dir / cluster_files.CA_FILE).write_text(keys.pki.ca)
+    (cluster.state_dir / CA_FILE).write_text(keys.pki.ca)
     server = str(programs.rabbitmq / "rabbitmq-server")
     wanted = rabbitmq.entries(cluster, keys.secrets, keys.pki, server)["h1"]["service_set"]
     for file in wanted["files"]:

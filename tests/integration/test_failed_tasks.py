@@ -366,8 +366,8 @@ def test_running_tasks_finish_when_their_queue_is_deleted(
         assert "RETRY" not in {one.state for one in sent.values()}
     finally:
         open_gate(store, gate)
-        declared = topology.declared(model)
         broker = session.administrator(model)
+        declared = topology.declared(model, broker.vhost)
         broker.add_definitions({kind: declared[kind] for kind in ("queues", "bindings")})
     assert [sent[queue].get(timeout=WAIT_TIMEOUT) for queue in ("default", "gevent")] == ["finished"] * 2
     assert [one.id for one in wait_for(cluster, gate, 1)] == [sent["batches"].id]
@@ -433,8 +433,8 @@ def test_a_failure_is_acknowledged_and_logged_before_the_queue_is_declared(
         assert (runs(store, result), kept(cluster, gate, DEAD)) == (1, [])
         assert "clusterkit cluster up" in cluster.make("failed-list", code=2).stderr
     finally:
-        declared = topology.declared(cluster.model)
         broker = session.administrator(cluster.model)
+        declared = topology.declared(cluster.model, broker.vhost)
         broker.add_definitions({kind: declared[kind] for kind in ("exchanges", "queues", "bindings")})
     app.send_task(TASK, [gate, []], queue="solo")
     wait_for(cluster, gate, 1)

@@ -30,6 +30,7 @@ from workers import ENTRY, Workers
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import cluster_files, urls
+from clusterkit.ops.config.servers import CA_FILE
 from clusterkit.ops.operations import importing
 from clusterkit.ops.queues.server_url import ServerUrl
 from clusterkit.ops.queues.transport import connected
@@ -169,7 +170,7 @@ def test_imports_from_a_rabbitmq_that_requires_a_client_certificate(
     old, keys = broker
     file, pem = cluster_files.cluster_file(old, keys.secrets, "operator"), tmp_path / "client.pem"
     pem.write_text(file.client_certificate)
-    ca, url = old.state_dir / cluster_files.CA_FILE, file.broker_url
+    ca, url = old.state_dir / CA_FILE, file.broker_url
     url = "amqps://" + url.partition("://")[2]
     with Celery(broker=url, set_as_current=False) as producer:
         producer.conf.broker_use_ssl = {"ca_certs": str(ca), "certfile": str(pem)}

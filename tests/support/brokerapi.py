@@ -18,6 +18,7 @@ def quorum(
     alive = members if online is None else online
     return {
         "name": name,
+        "vhost": "demo",
         "type": "quorum",
         "durable": True,
         "leader": leader,
@@ -63,7 +64,7 @@ class Broker(http.server.ThreadingHTTPServer):
             ]
         if path == "overview":
             return {"rabbitmq_version": self.version, "erlang_version": "27.3.4.1"}
-        if path.startswith("queues/quorum/") and (node := self.stuck.get(path.split("/")[3])):
+        if path.startswith("queues/quorum/demo/") and (node := self.stuck.get(path.split("/")[3])):
             return [{"Node Name": node, "Raft State": "await_condition"}]
         return self.queues if path == "queues" else {"status": "ok"}
 

@@ -28,6 +28,9 @@ class Queues:
         columns = "name,vhost,type,durable,node,leader,members,online,messages"
         self._all = api.request("GET", f"queues?columns={columns}")
         self.quorum = [queue for queue in self._all if queue["type"] == "quorum"]
+        self.by_vhost: dict[str, list[dict[str, Any]]] = {}
+        for queue in self.quorum:
+            self.by_vhost.setdefault(queue["vhost"], []).append(queue)
 
     def lacking(self, nodes: Sequence[str]) -> list[str]:
         """Return the `nodes` on which at least one quorum queue has no member."""

@@ -200,7 +200,8 @@ def _broker_url(cluster: ClusterFile) -> str:
         return ";".join(urls)
     # One name for all brokers, as on hosts: with a list, each new connection would try a dead broker first.
     dead_peers.known_hosts[cluster.broker_name] = [str(urlsplit(url).hostname) for url in urls]
-    return f"{urls[0].rpartition('@')[0]}@{cluster.broker_name}:{urlsplit(urls[0]).port}//"
+    first = urlsplit(urls[0])
+    return f"{urls[0].rpartition('@')[0]}@{cluster.broker_name}:{first.port}{first.path}"
 
 
 def _broker_tls(cluster: ClusterFile) -> dict[str, Any] | bool:

@@ -180,7 +180,10 @@ def test_a_member_that_stays_down_is_rebuilt_only_if_the_other_members_work(
     damage(broker, 1, H1, stuck=False)
     broker.queues[2]["online"] = [H2]
     assert f"members that are down on {H1}: q1, q2" in run_gate("synced")["msg"]
-    assert commands.read_text().splitlines() == [f"delete_member q1 {H1}", f"add_member q1 {H1}"]
+    assert commands.read_text().splitlines() == [
+        f"delete_member -p demo q1 {H1}",
+        f"add_member -p demo q1 {H1}",
+    ]
 
 
 def test_allows_removing_one_of_three_nodes_even_if_dead(run_gate: Call, broker: Broker) -> None:

@@ -402,7 +402,7 @@ def rotate(
       clusterkit cluster rotate --cluster lab --new-ca
       clusterkit cluster rotate --cluster lab --due   # for a timer
     """
-    from clusterkit.ops.config.cluster_files import CA_FILE
+    from clusterkit.ops.config.servers import CA_FILE
     from clusterkit.ops.health import certificates
 
     if if_due and new_ca:

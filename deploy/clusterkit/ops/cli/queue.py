@@ -34,7 +34,8 @@ def list_queues(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -
 
     loaded = load_deployed(cluster, containers=True)
     with session.store(loaded) as store:
-        found = read(session.monitor(loaded).get, store, [*loaded.queues])
+        broker = session.monitor(loaded)
+        found = read(broker.get, store, [*loaded.queues], broker.vhost)
     if as_json:
         print_json(found)
         return

@@ -16,7 +16,8 @@ from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.compose import images as compose_images
 from clusterkit.ops.compose import plan
-from clusterkit.ops.config import app_settings, choices, cluster_files, routes, topology, urls
+from clusterkit.ops.config import app_settings, choices, cluster_files, routes, topology
+from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.health import checks, status
 from clusterkit.ops.health.models import Hosts, ServiceStatus
 from clusterkit.ops.operations import rollout
@@ -351,9 +352,10 @@ def _apply_definitions(cluster: Cluster, secrets: Secrets) -> None:
     Raises:
         DeployError: The broker rejected the definitions or did not respond.
     """
-    url = f"{urls.brokers(cluster)[0]}api"
+    api = Servers(cluster, secrets).api("operator")
+    url = f"{api.origins[0]}/api"
     options: dict[str, Any] = {
-        "auth": ("operator", secrets.broker["operator"]),
+        "auth": (api.user, api.password),
         "timeout": _DEFINITIONS_DEADLINE,
         "trust_env": False,
     }

@@ -17,6 +17,7 @@ from clusterkit.ops.common.errors import InventoryError
 from clusterkit.ops.config import cluster_files as clusterfiles
 from clusterkit.ops.config.roles import flower, rabbitmq, scheduler, valkey, worker
 from clusterkit.ops.config.roles.app import App
+from clusterkit.ops.config.servers import ROLES_ON_HOSTS
 from clusterkit.ops.inventory.model import Host, WorkerNode
 from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.errors import BadInputError
@@ -260,7 +261,7 @@ def cluster_files(cluster: Cluster, secrets: Secrets) -> dict[str, dict[str, Any
     one_broker = _with_one_broker(_by_name(cluster))
     return {
         role: clusterfiles.to_json(clusterfiles.cluster_file(one_broker, secrets, role))
-        for role in clusterfiles.ROLES_ON_HOSTS
+        for role in ROLES_ON_HOSTS
     }
 
 

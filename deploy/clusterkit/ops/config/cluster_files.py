@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 from typing import TYPE_CHECKING, Any, Final
-from urllib.parse import quote
 
+from clusterkit.ops.config.servers import RESULT_MASTER, Servers
 from clusterkit.runtime.contract.cluster_file import NODE, OWN_PRODUCERS, ClusterFile
 
 if TYPE_CHECKING:
@@ -14,14 +14,8 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.state.secrets import Secrets
 
-#: Roles whose cluster file is copied to hosts. Producer and operator files stay on the control machine.
-ROLES_ON_HOSTS: Final = ("worker", "scheduler", "flower", "retry")
 #: Subdirectory of the state directory for the files of the inventory's producers.
 _PRODUCERS: Final = "producers"
-#: Sentinel's master name for the replicated result store.
-RESULT_MASTER: Final = "results"
-#: The CA certificate, in the cluster's home on hosts and in the state directory on the control machine.
-CA_FILE: Final = "ca.pem"
 
 
 def cluster_file(
@@ -32,16 +26,18 @@ def cluster_file(
     ``role`` names a service, such as `worker`, a producer or an external node. ``tasks`` maps task names to
     their queues.
     """
+    servers = Servers(cluster, secrets)
+    broker, store = servers.broker(role), servers.store(role)
     return ClusterFile(
         cluster=cluster.name,
         role=cluster.external_users.get(role, role),
-        broker_url=_broker_url(cluster, secrets, role),
-        result_url=_result_url(cluster, secrets, role),
+        broker_url=broker.url,
+        result_url=store.url,
         queues=tuple(cluster.queues),
         default_queue=cluster.default_queue,
         celery_app=cluster.celery_app,
-        ca_file=_ca_file(cluster, role) if cluster.tls else "",
-        broker_name=cluster.internal_name("brokers") if cluster.tls else "",
+        ca_file=broker.ca_file or store.ca_file,
+        broker_name=cluster.internal_name("brokers") if broker.ca_file else "",
         client_certificate=_client_certificate(cluster, secrets, role),
         result_master=RESULT_MASTER if cluster.sentinel else "",
         result_expires=cluster.result_expires,
@@ -57,46 +53,12 @@ def cluster_file(
     )
 
 
-def _broker_url(cluster: Cluster, secrets: Secrets, role: str) -> str:
-    scheme = "amqps" if cluster.tls else "amqp"
-    login = f"{role}:{quote(secrets.broker[role], safe='')}"
-    return ";".join(
-        f"{scheme}://{login}@{address}:{cluster.ports.amqp}//" for address in _broker_addresses(cluster, role)
-    )
-
-
-def _broker_addresses(cluster: Cluster, role: str) -> list[str]:
-    """Return the broker addresses that the user ``role`` connects to.
-
-    Services on hosts get one DNS name that resolves to all brokers: py-amqp tries each address within
-    milliseconds, whereas a Celery worker given a list of URLs stalls on a dead broker. Other machines
-    cannot resolve that name, so they get a list, which an external node resolves the name from (`join`).
-    """
-    if cluster.tls and role in ROLES_ON_HOSTS:
-        return [cluster.internal_name("brokers")]
-    return [cluster.listen_address(host) for host in cluster.group("brokers")]
-
-
-def _result_url(cluster: Cluster, secrets: Secrets, role: str) -> str:
-    login = f"{role}:{quote(secrets.results[role], safe='')}"
-    scheme, port = ("rediss" if cluster.tls else "redis"), cluster.ports.results
-    if cluster.sentinel:
-        scheme, port = "sentinel", cluster.ports.sentinel
-    return ";".join(
-        f"{scheme}://{login}@{cluster.listen_address(host)}:{port}/0" for host in cluster.group("results")
-    )
-
-
 def _client_certificate(cluster: Cluster, secrets: Secrets, role: str) -> str:
     if cluster.client_certificates == "none":
         return ""
     from clusterkit.ops.config import client_certificates  # noqa: PLC0415 - slow to import
 
     return client_certificates.of(secrets, role)
-
-
-def _ca_file(cluster: Cluster, role: str) -> str:
-    return str((cluster.home if role in ROLES_ON_HOSTS else cluster.state_dir) / CA_FILE)
 
 
 def to_json(file: ClusterFile) -> dict[str, Any]:

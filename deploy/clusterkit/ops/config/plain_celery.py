@@ -7,7 +7,7 @@ from pprint import pformat
 from string import Template
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.ops.config.cluster_files import CA_FILE
+from clusterkit.ops.config.servers import CA_FILE
 from clusterkit.runtime._store.connection import store_addresses
 from clusterkit.runtime.contract.queues import EXCHANGE
 

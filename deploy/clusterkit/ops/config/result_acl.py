@@ -130,11 +130,15 @@ _ROLES: Final = (
 )
 
 
-def matrix(cluster: Cluster) -> tuple[ResultAcl, ...]:
+def matrix(cluster: Cluster, database: int = 0) -> tuple[ResultAcl, ...]:
     """Return the least-privilege ACL of every result store user."""
     like = {one.role: one for one in _ROLES}
     external = (replace(like[one], role=user) for user, one in cluster.external_users.items() if one in like)
-    return (*_ROLES, *(_producer(one) for one in cluster.all_producers), *external)
+    users = (*_ROLES, *(_producer(one) for one in cluster.all_producers), *external)
+    # A client sends no SELECT for database 0.
+    return (
+        tuple(replace(one, rules=f"+select|{database} {one.rules}") for one in users) if database else users
+    )
 
 
 def _producer(producer: Producer) -> ResultAcl:

@@ -15,6 +15,7 @@ import re
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 
+from clusterkit.ops.config.servers import Servers
 from clusterkit.runtime._compat import inspection
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.node_name import SLOT_PATTERN
@@ -27,7 +28,6 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster, Producer
     from clusterkit.ops.state.secrets import Secrets
 
-VHOST: Final = "/"
 #: The topic exchange tasks are published to (`clusterkit.runtime.contract.queues.EXCHANGE`).
 EXCHANGE: Final = "celery"
 #: When the dead-letter queue is full, further messages stay in their source queue. None are dropped.
@@ -81,7 +81,7 @@ class Permissions:
     """The permissions of one broker user. The patterns are PCRE regular expressions."""
 
     role: str
-    """User name: a service role or a producer."""
+    """A service role or a producer. `Servers.user` has the user's name."""
     purpose: str
     """Description for the reference page."""
     tags: tuple[str, ...] = ()
@@ -210,26 +210,30 @@ def definitions(cluster: Cluster, secrets: Secrets) -> dict[str, Any]:
     The document is deterministic and importing it is idempotent. An import never deletes anything, such as
     the `guest` user or a queue that was removed from the inventory.
     """
-    permissions = matrix(cluster)
+    servers = Servers(cluster, secrets)
+    vhost, users = servers.vhost, {servers.user(one.role): one for one in matrix(cluster)}
     return {
         # Without a cluster name, RabbitMQ derives one from the host name and resolves it at every login.
         # That sometimes takes 5 s if the name is not in /etc/hosts (4.0.5).
         "global_parameters": [{"name": "cluster_name", "value": cluster.name}],
-        "vhosts": [{"name": VHOST}],
-        "users": [_user(one, secrets.broker[one.role]) for one in permissions],
-        "permissions": [_permission(one) for one in permissions],
+        "vhosts": [{"name": vhost}],
+        "users": [_user(user, secrets.broker[one.role], one.tags) for user, one in users.items()],
+        "permissions": [
+            {"user": user, "vhost": vhost, "configure": one.configure, "write": one.write, "read": one.read}
+            for user, one in users.items()
+        ],
         "topic_permissions": [
-            {"user": one.role, "vhost": VHOST, "exchange": exchange, "write": keys, "read": _NOTHING}
-            for one in permissions
+            {"user": user, "vhost": vhost, "exchange": exchange, "write": keys, "read": _NOTHING}
+            for user, one in users.items()
             for exchange, keys in one.routing_keys.items()
         ],
-        **declared(cluster),
+        **declared(cluster, vhost),
     }
 
 
-def declared(cluster: Cluster) -> dict[str, list[dict[str, Any]]]:
+def declared(cluster: Cluster, vhost: str = "/") -> dict[str, list[dict[str, Any]]]:
     """Return the cluster's exchanges, queues, bindings and policies in RabbitMQ's definitions format."""
-    return {
+    found = {
         "exchanges": [
             *(_exchange(name) for name in (EXCHANGE, DEAD_LETTERS, FAILED, *_delay_exchanges())),
             _exchange(inspection.REPLIES) | {"type": "direct"},
@@ -276,6 +280,7 @@ def declared(cluster: Cluster) -> dict[str, list[dict[str, Any]]]:
             ),
         ],
     }
+    return {kind: [{**one, "vhost": vhost} for one in items] for kind, items in found.items()}
 
 
 def members(cluster: Cluster) -> list[dict[str, str]]:
@@ -305,12 +310,12 @@ def consumer_timeout_ms(cluster: Cluster, queue: str = "") -> int:
     return max((longest + CONSUMER_TIMEOUT_MARGIN) * 1_000, DEFAULT_CONSUMER_TIMEOUT)
 
 
-def _user(permissions: Permissions, password: str) -> dict[str, Any]:
+def _user(name: str, password: str, tags: Iterable[str]) -> dict[str, Any]:
     return {
-        "name": permissions.role,
-        "password_hash": password_hash(permissions.role, password),
+        "name": name,
+        "password_hash": password_hash(name, password),
         "hashing_algorithm": "rabbit_password_hashing_sha256",
-        "tags": list(permissions.tags),
+        "tags": list(tags),
         "limits": {},
     }
 
@@ -325,20 +330,9 @@ def password_hash(user: str, password: str) -> str:
     return base64.b64encode(salt + hashlib.sha256(salt + password.encode()).digest()).decode()
 
 
-def _permission(permissions: Permissions) -> dict[str, Any]:
-    return {
-        "user": permissions.role,
-        "vhost": VHOST,
-        "configure": permissions.configure,
-        "write": permissions.write,
-        "read": permissions.read,
-    }
-
-
 def _exchange(name: str) -> dict[str, Any]:
     return {
         "name": name,
-        "vhost": VHOST,
         "type": "topic",
         "durable": True,
         "auto_delete": False,
@@ -350,7 +344,6 @@ def _exchange(name: str) -> dict[str, Any]:
 def _queue(name: str, arguments: dict[str, Any] | None = None) -> dict[str, Any]:
     return {
         "name": name,
-        "vhost": VHOST,
         "durable": True,
         "auto_delete": False,
         "arguments": {"x-queue-type": "quorum", **(arguments or {})},
@@ -364,7 +357,6 @@ def _classic_queue(name: str) -> dict[str, Any]:
 def _binding(source: str, destination: str, routing_key: str, kind: str = "queue") -> dict[str, Any]:
     return {
         "source": source,
-        "vhost": VHOST,
         "destination": destination,
         "destination_type": kind,
         "routing_key": routing_key,
@@ -375,7 +367,6 @@ def _binding(source: str, destination: str, routing_key: str, kind: str = "queue
 def _policy(queue: str, definition: dict[str, Any]) -> dict[str, Any]:
     # Match exactly one queue: only one policy applies per queue, and none may match celery_delayed_*.
     return {
-        "vhost": VHOST,
         "name": queue,
         "pattern": f"^{queue.replace('.', '[.]')}$",
         "apply-to": "queues",

@@ -10,12 +10,13 @@ from typing import TYPE_CHECKING, Final
 
 import jinja2
 
-from clusterkit.ops.config import topology, urls
+from clusterkit.runtime.contract.cluster_file import SCALER
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from clusterkit.ops.inventory.model import Cluster, WorkerNode
+    from clusterkit.ops.config.servers import Servers
+    from clusterkit.ops.inventory.model import WorkerNode
 
 #: The examples' CPU limit, from which `concurrency: auto` follows.
 _CORES: Final = 2
@@ -24,18 +25,13 @@ _SCHEDULER_GRACE_PERIOD: Final = 30
 _KEDA: Final = "kubernetes/keda.yaml.j2"
 
 
-def texts(
-    cluster: Cluster,
-    node: WorkerNode | None,
-    files: Mapping[str, str],
-    wheel: str,
-    scaler: tuple[str, str] | None,
-) -> dict[str, str]:
+def texts(servers: Servers, node: WorkerNode | None, files: Mapping[str, str], wheel: str) -> dict[str, str]:
     """Return the examples for ``node`` (None for the scheduler), by path relative to the export's directory.
 
-    ``files`` has the export's other text files by name, ``wheel`` is the file name of the runtime's wheel,
-    and ``scaler`` is KEDA's user name and password. Only `cloud-init.yaml` and `secret.yaml` contain secrets.
+    ``files`` has the export's other text files by name, and ``wheel`` is the name of the runtime's wheel.
+    Only `cloud-init.yaml` and `secret.yaml` contain secrets.
     """
+    cluster, scaler = servers.cluster, servers.api(SCALER + node.name) if node else None
     settings = json.loads(files["node.json"])
     mounted = {name: text for name, text in sorted(files.items()) if name != "worker.env"}
     values = {
@@ -51,8 +47,7 @@ def texts(
         "mounted": mounted,
         "digest": hashlib.sha256(json.dumps(mounted).encode()).hexdigest(),
         "scaler": scaler,
-        "brokers": [url.rstrip("/") for url in urls.brokers(cluster)],
-        "vhost": topology.VHOST,
+        "vhost": servers.vhost,
     }
     templates = jinja2.Environment(  # noqa: S701 - not HTML
         loader=jinja2.FileSystemLoader(Path(__file__).with_name("worker_templates")),

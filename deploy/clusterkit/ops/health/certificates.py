@@ -18,7 +18,7 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.config import cluster_files
+from clusterkit.ops.config.servers import CA_FILE
 from clusterkit.ops.health.findings import Finding
 from clusterkit.ops.state import pki
 from clusterkit.ops.state.pki import DUE_BEFORE, RENEW_BEFORE
@@ -266,7 +266,7 @@ def _issued(certificate: x509.Certificate, ca: x509.Certificate) -> bool:
 
 def _trusted_cas(cluster: Cluster) -> list[x509.Certificate]:
     """Return the trusted CA certificates, the issuing CA first. There are two during a CA rotation."""
-    path = cluster.state_dir / cluster_files.CA_FILE
+    path = cluster.state_dir / CA_FILE
     return x509.load_pem_x509_certificates(path.read_bytes()) if path.exists() else []
 
 

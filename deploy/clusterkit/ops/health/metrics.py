@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any, Final
 import httpx
 from redis.exceptions import RedisError
 
-from clusterkit.ops.config import addresses, alerts, cluster_files, dashboard, monitoring, urls
+from clusterkit.ops.config import addresses, alerts, dashboard, monitoring, urls
+from clusterkit.ops.config.servers import CA_FILE
 from clusterkit.ops.health import certificates
 from clusterkit.ops.state import secrets
 from clusterkit.ops.state.secrets import METRICS_USER
@@ -63,7 +64,7 @@ def read(cluster: Cluster, auth: tuple[str, str]) -> str:
         ClusterUnreachableError: no monitor host replies.
     """
     errors = []
-    ca_file = cluster.state_dir / cluster_files.CA_FILE
+    ca_file = cluster.state_dir / CA_FILE
     verify = ssl.create_default_context(cafile=ca_file) if cluster.tls else False
     for url in urls.metrics(cluster):
         try:
@@ -97,7 +98,7 @@ def export(cluster: Cluster, folder: Path) -> Path:
     }
     if cluster.tls:
         job["tls_config"] = {"ca_file": ca_file.name}
-        files[ca_file] = (cluster.state_dir / cluster_files.CA_FILE).read_text(encoding="utf-8")
+        files[ca_file] = (cluster.state_dir / CA_FILE).read_text(encoding="utf-8")
     contents: dict[Path, dict[str, Any]] = {
         config: {"rule_files": [rules.name], "scrape_configs": [job]},
         scrape: {"scrape_configs": [job]},

@@ -205,7 +205,7 @@ class _Run:
         for line in counted["stdout"].splitlines():
             count, _, queue = line.partition(" ")
             if count.isdecimal():
-                messages[queue] = int(count)
+                messages[queue] = messages.get(queue, 0) + int(count)  # virtual hosts can share a name
         return Holdings(definitions.titles(session.administrator(self._cluster).definitions()), messages)
 
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from clusterkit.ops.config import addresses, cluster_files
+from clusterkit.ops.config.servers import CA_FILE
 from clusterkit.ops.state import keystore, pki, secrets, shared
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 
@@ -52,4 +53,4 @@ class Credentials:
         """Write the CA certificate to the cluster's state directory. Do nothing if TLS is not used."""
         if self.pki:
             with keystore.publishing(cluster):
-                (cluster.state_dir / cluster_files.CA_FILE).write_text(self.pki.ca, encoding="utf-8")
+                (cluster.state_dir / CA_FILE).write_text(self.pki.ca, encoding="utf-8")

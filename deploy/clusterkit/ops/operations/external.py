@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from clusterkit.ops.config import cluster_files, worker_examples
 from clusterkit.ops.config.roles import scheduler, worker
+from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.inventory import omitted
 from clusterkit.ops.operations import producers
 from clusterkit.ops.state import secrets
@@ -41,8 +42,7 @@ def export(cluster: Cluster, name: str, folder: Path) -> list[Path]:
     settings = worker.node_file(cluster, node) if node else scheduler.node_file(cluster)
     texts = producers.connection_texts(file) | {node_file.NODE_FILE: settings.text()}
     texts["worker.env"] = f"{node_file.EXPORT_VARIABLE}={node_file.packed(texts)}\n"
-    scaler = (SCALER + name, secrets.of(cluster).broker[SCALER + name]) if node else None
-    texts |= worker_examples.texts(cluster, node, texts, wheel.name, scaler)
+    texts |= worker_examples.texts(Servers(cluster, secrets.of(cluster)), node, texts, wheel.name)
     return [wheel, *producers.write_texts(folder, texts)]
 
 

@@ -16,12 +16,13 @@ import redis.exceptions
 
 from clusterkit.ops.common.errors import ClusterUnhealthyError, PreflightError
 from clusterkit.ops.common.progress import Progress
+from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.health import queue_problems
 from clusterkit.ops.operations import down, schedule, store_migration
 from clusterkit.ops.queues.shovel import Shovel
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.remote.replies import from_all
-from clusterkit.ops.state import releases
+from clusterkit.ops.state import releases, secrets
 from clusterkit.ops.state.lock import audited, cluster_lock
 from clusterkit.runtime._deploy import review
 from clusterkit.runtime._store import revokes
@@ -159,8 +160,9 @@ def _missing_tasks(old: Cluster, new: Cluster) -> Iterator[str]:
 
 
 def _connected_producers(old: Cluster, new: Cluster, broker: Broker) -> Iterator[str]:
-    names = {producer.user: f"producer {producer.name}" for producer in old.all_producers}
-    names |= {NODE + name: f"external node {name}" for name in old.exported}
+    servers = Servers(old, secrets.of(old))
+    names = {servers.user(one.user): f"producer {one.name}" for one in old.all_producers}
+    names |= {servers.user(NODE + name): f"external node {name}" for name in old.exported}
     connections = broker.items("connections", "user", "peer_host")
     for user, host in sorted(
         {(one["user"], one["peer_host"]) for one in connections if one.get("user") in names}
@@ -318,12 +320,14 @@ def _move_schedule(old: Cluster, new: Cluster, progress: Progress) -> tuple[str,
 
 
 def _disconnect(cluster: Cluster, names: dict[str, str], progress: Progress) -> None:
-    """Delete RabbitMQ users until the next deployment. ``names`` maps each user to its owner's name."""
+    """Delete RabbitMQ users until the next deployment. ``names`` maps each role to its owner's name."""
     broker = session.administrator(cluster)
     users = {user["name"] for user in broker.items("users", "name")}
-    for user in filter(users.__contains__, names):
-        broker.remove_user(user)
-        progress.done(f"disconnected {names[user]}", changed=True)
+    servers = Servers(cluster, secrets.of(cluster))
+    for role, owner in names.items():
+        if servers.user(role) in users:
+            broker.remove_user(servers.user(role))
+            progress.done(f"disconnected {owner}", changed=True)
 
 
 def _move_results(old: Cluster, new: Cluster, progress: Progress) -> int:

@@ -22,7 +22,9 @@ KINDS: Final = (
 )
 _SERVERS: Final = {"rabbitmq": "broker", "valkey": "result store"}
 #: A line of `changes` of the module `rabbitmq_definitions`.
-_DEFINITION: Final = re.compile(r"(.+?)(?: in /)? (is missing|is not in the definitions|has a different .+)")
+_DEFINITION: Final = re.compile(
+    r"(.+?)(?: in \S+)? (is missing|is not in the definitions|has a different .+)"
+)
 #: The service manager's own files, and those of the firewall's units.
 _MANAGER_FILE: Final = re.compile(r"/etc/(systemd|clusterkit)|supervisor/")
 

@@ -12,6 +12,7 @@ from amqp.exceptions import AccessRefused
 
 from clusterkit.ops.build import release
 from clusterkit.ops.config import addresses, cluster_files, plain_celery, producer_guide
+from clusterkit.ops.config.servers import CA_FILE
 from clusterkit.ops.operations import extra_vars, prepare
 from clusterkit.ops.operations.credentials import Credentials
 from clusterkit.ops.operations.prepare import PREFLIGHT
@@ -84,7 +85,7 @@ def start_export(
 
 def connection_texts(file: ClusterFile) -> dict[str, str]:
     """Return the exported cluster file and, with TLS, the CA certificate, by file name."""
-    ca = {cluster_files.CA_FILE: Path(file.ca_file).read_text(encoding="utf-8")} if file.ca_file else {}
+    ca = {CA_FILE: Path(file.ca_file).read_text(encoding="utf-8")} if file.ca_file else {}
     content = replace(file, ca_file=next(iter(ca), "")).to_json()
     return {producer_guide.CLUSTER_FILE: json.dumps(content, indent=1) + "\n", **ca}
 
@@ -94,7 +95,7 @@ def write_texts(folder: Path, texts: dict[str, str]) -> list[Path]:
     for filename, text in texts.items():
         (folder / filename).parent.mkdir(parents=True, exist_ok=True)
         write_private(folder / filename, text.encode())
-        if filename == cluster_files.CA_FILE:
+        if filename == CA_FILE:
             (folder / filename).chmod(0o644)
     return [folder / filename for filename in texts]
 

@@ -617,7 +617,8 @@ def _check_consumer_timeout(deployed: Cluster, wanted: Cluster) -> None:
 
 
 def _check_queues(cluster: Cluster) -> None:
-    bindings = session.administrator(cluster).items("bindings/%2F", "source", "destination")
+    broker = session.administrator(cluster)
+    bindings = broker.items(broker.scoped("bindings"), "source", "destination")
     bound = {binding["destination"] for binding in bindings if binding["source"] == topology.EXCHANGE}
     if missing := sorted(cluster.queues.keys() - bound):
         raise ReleaseError(

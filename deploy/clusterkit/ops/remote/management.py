@@ -127,7 +127,10 @@ class Broker:
     on every URL.
     """
 
-    def __init__(self, urls: Sequence[str], user: str, password: str, ca_file: str = "") -> None:
+    def __init__(
+        self, urls: Sequence[str], user: str, password: str, ca_file: str = "", vhost: str = "/"
+    ) -> None:
+        self.vhost = vhost
         ca = Path(ca_file).read_text(encoding="ascii") if ca_file else ""
         self._nodes = [HttpApi(url, user, password, ca) for url in urls]
         self._deadline: float | None = None
@@ -143,13 +146,17 @@ class Broker:
         finally:
             self._deadline = None
 
+    def scoped(self, kind: str) -> str:
+        """Return the API path of the virtual host's objects of ``kind``, such as "queues"."""
+        return f"{kind}/{quote(self.vhost, safe='')}"
+
     def version(self) -> str:
         """Return RabbitMQ's version."""
         return str(self.get("overview")["rabbitmq_version"])
 
     def queues(self) -> dict[str, Queue]:
-        """Return every queue of the virtual host ``/`` by name."""
-        found = self.get("queues/%2F?disable_stats=false&enable_queue_totals=true")
+        """Return every queue of the virtual host by name."""
+        found = self.get(f"{self.scoped('queues')}?disable_stats=false&enable_queue_totals=true")
         return {item["name"]: Queue.from_api(item) for item in found}
 
     def nodes(self) -> tuple[Node, ...]:
@@ -185,7 +192,7 @@ class Broker:
         """Map each running broker node to the quorum queues that have a stopped replica on that node."""
         running = [node["name"] for node in self.items("nodes", "name", "running") if node.get("running")]
         return quorum_members.members_down(
-            self.items("queues/%2F", "name", "members", "online"), running, self._query
+            self.items(self.scoped("queues"), "name", "members", "online"), running, self._query, self.vhost
         )
 
     def _query(self, path: str) -> Any:
@@ -200,8 +207,8 @@ class Broker:
         return found
 
     def declared(self) -> dict[str, list[dict[str, Any]]]:
-        """Return the exchanges, bindings and policies of the virtual host ``/``, in definitions format."""
-        return {section: self.get(f"{section}/%2F") for section in ("exchanges", "bindings", "policies")}
+        """Return the exchanges, bindings and policies of the virtual host, in definitions format."""
+        return {section: self.get(self.scoped(section)) for section in ("exchanges", "bindings", "policies")}
 
     def definitions(self) -> dict[str, Any]:
         """Return users, permissions, policies, exchanges, queues and bindings. Requires an administrator."""
@@ -214,7 +221,7 @@ class Broker:
 
     def remove_policy(self, name: str) -> None:
         """Delete an existing policy. Requires an administrator."""
-        self._request("DELETE", f"policies/%2F/{quote(name)}")
+        self._request("DELETE", f"{self.scoped('policies')}/{quote(name)}")
 
     def remove_user(self, name: str) -> None:
         """Delete an existing user and close that user's connections. Requires an administrator."""

@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from clusterkit.ops.config import cluster_files, urls
+from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.remote import playbook
 from clusterkit.ops.remote.management import Broker
 from clusterkit.ops.state import audit, secrets
@@ -59,9 +59,9 @@ def administrator(cluster: Cluster) -> Broker:
 
 
 def _broker(cluster: Cluster, role: Role) -> Broker:
-    password = secrets.of(cluster).broker[role]
-    ca_file = str(cluster.state_dir / cluster_files.CA_FILE) if cluster.tls else ""
-    return Broker(urls.brokers(cluster), role, password, ca_file)
+    servers = Servers(cluster, secrets.of(cluster))
+    api = servers.api(role)
+    return Broker(api.origins, api.user, api.password, api.ca_file, servers.vhost)
 
 
 def store_master(cluster: Cluster) -> str:

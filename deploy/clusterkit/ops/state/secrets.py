@@ -36,8 +36,23 @@ _LENGTH = 32
 
 
 @dataclass(frozen=True)
+class Scope:
+    """A cluster's part of the broker and the result store. The defaults are those of clusterkit 0.5.0."""
+
+    vhost: str = "/"
+    user_prefix: str = ""
+    """Precedes the role in the name of each broker user."""
+    database: int = 0
+
+    @classmethod
+    def named(cls, name: str) -> Scope:
+        """Return the scope of the cluster ``name``. No name has a dot, so no prefix starts with another."""
+        return cls(name, f"{name}.")
+
+
+@dataclass(frozen=True)
 class Secrets:
-    """The passwords of one cluster, by service and user name. ``repr`` hides them."""
+    """The passwords of one cluster, by service and role. ``repr`` hides them."""
 
     broker: Mapping[str, str] = field(repr=False)
     """RabbitMQ passwords by user, one per role and producer. ``results`` has those of the result store."""
@@ -46,6 +61,8 @@ class Secrets:
     erlang_cookie: str = field(repr=False)
     """The shared secret with which broker nodes and RabbitMQ's CLI tools authenticate."""
     metrics: Mapping[str, str] = field(repr=False)
+    scope: Scope = field(default=Scope(), repr=False)
+    """Where the broker and result store passwords are valid."""
 
 
 def of(cluster: Cluster) -> Secrets:
@@ -63,13 +80,14 @@ def of(cluster: Cluster) -> Secrets:
     return Secrets(
         **{group: {user: complete[group][user] for user in names} for group, names in users.items()},
         erlang_cookie=complete["erlang_cookie"],
+        scope=Scope(),
     )
 
 
 def generate(producers: Collection[str] = ()) -> Secrets:
     """Return random passwords for the built-in users and ``producers``, without storing them."""
     groups = {group: {user: _password() for user in names} for group, names in _users(producers).items()}
-    return Secrets(**groups, erlang_cookie=_password())
+    return Secrets(**groups, erlang_cookie=_password(), scope=Scope())
 
 
 def forget(cluster: Cluster, *users: str) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import quote
 
 from clusterkit.runtime._util.durations import duration
 from clusterkit.runtime.contract import counters, pauses
@@ -26,14 +27,14 @@ _COLUMNS: Final = (
 )
 
 
-def read(get: Callable[[str], Any], store: redis.Redis, names: Sequence[str]) -> dict[str, Any]:
+def read(get: Callable[[str], Any], store: redis.Redis, names: Sequence[str], vhost: str) -> dict[str, Any]:
     """Return ``queues`` (docs/howto/pages.md has the fields) and the number of ``delayed`` tasks.
 
     ``get`` requests a path of RabbitMQ's HTTP API. Its errors, and those of ``store``, propagate. Delayed
     tasks of all queues share RabbitMQ's delay queues, so the broker cannot count them by queue.
     """
     minute = "lengths_age=60&lengths_incr=5&msg_rates_age=60&msg_rates_incr=5"
-    items = {one["name"]: one for one in get(f"queues/%2F?{minute}&columns={_COLUMNS}")}
+    items = {one["name"]: one for one in get(f"queues/{quote(vhost, safe='')}?{minute}&columns={_COLUMNS}")}
     reports, paused = [*counters.read(store).values()], pauses.read(store, names)
     return {
         "queues": [_row(name, items.get(name, {}), reports, paused.get(name)) for name in names],

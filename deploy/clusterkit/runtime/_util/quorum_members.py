@@ -32,11 +32,11 @@ def critical_queues(query: Query) -> list[str]:
 
 
 def members_down(
-    queues: Iterable[Mapping[str, Any]], running: Collection[str], query: Query
+    queues: Iterable[Mapping[str, Any]], running: Collection[str], query: Query, vhost: str
 ) -> dict[str, list[str]]:
     """Map each ``running`` broker node to the quorum queues whose member (replica) on that node is down.
 
-    ``queues`` is the management API's reply to ``/api/queues``, and ``query`` sends further API requests. A
+    ``queues`` is the HTTP API's list of the queues in ``vhost``, and ``query`` sends further API requests. A
     member that is starting or catching up briefly counts as down, so check again before reporting it.
 
     ``/api/queues`` can list a broken member as online. This function therefore also requests the Raft state
@@ -54,7 +54,7 @@ def members_down(
     if quorum and members.issubset(running):  # otherwise each request may wait for the missing node
         critical = quorum.keys() & (critical_queues(query) if len(members) >= _REDUNDANT else ())
         for name in sorted({min(quorum), *critical} - {name for _, name in down}):
-            states = query(f"queues/quorum/%2F/{quote(name, safe='')}/status")
+            states = query(f"queues/quorum/{quote(vhost, safe='')}/{quote(name, safe='')}/status")
             if isinstance(states, list):
                 down |= {(one["Node Name"], name) for one in states if one.get("Raft State") in BROKEN}
             elif name in critical and len(quorum[name]["members"]) >= _REDUNDANT:

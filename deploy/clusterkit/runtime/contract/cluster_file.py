@@ -13,6 +13,7 @@ import json
 from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
 from typing import Any, Final
+from urllib.parse import unquote, urlsplit
 
 from clusterkit.runtime import __version__
 from clusterkit.runtime.errors import BadInputError, NoClusterError
@@ -123,6 +124,11 @@ class ClusterFile:
     def to_json(self) -> dict[str, Any]:
         """Return the file's content as a JSON-serializable dict."""
         return {key: list(one) if isinstance(one, tuple) else one for key, one in asdict(self).items()}
+
+    @property
+    def vhost(self) -> str:
+        """The virtual host in ``broker_url``."""
+        return unquote(urlsplit(self.broker_url.partition(";")[0]).path[1:]) or "/"
 
     @property
     def producer(self) -> str:

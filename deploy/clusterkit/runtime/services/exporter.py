@@ -18,7 +18,7 @@ import time
 from pathlib import Path
 from socketserver import ThreadingMixIn
 from typing import TYPE_CHECKING, Any, Final
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
 
 from prometheus_client import CollectorRegistry, make_wsgi_app
@@ -45,14 +45,15 @@ _CHECK_INTERVAL, _RETRY_INTERVAL = 300.0, 5.0
 class Broker:
     """Reads RabbitMQ's HTTP API. `url` includes user and password, and ends in `/api/`."""
 
-    def __init__(self, url: str, timeout: float = _TIMEOUT) -> None:
+    def __init__(self, url: str, vhost: str, timeout: float = _TIMEOUT) -> None:
+        self.vhost, self.queues_path = vhost, f"queues/{quote(vhost, safe='')}"
         parts = urlsplit(url)
         address = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}"
         self._api = HttpApi(address, parts.username or "", parts.password or "", timeout=timeout)
 
     def queues(self) -> list[dict[str, Any]]:
-        """Return all queues. Raise one of `rabbitmq_api.ERRORS` if the request fails."""
-        return list(self._api.request("GET", "queues/%2F"))
+        """Return the virtual host's queues. Raise one of `rabbitmq_api.ERRORS` if the request fails."""
+        return list(self._api.request("GET", self.queues_path))
 
     def nodes(self) -> list[dict[str, Any]]:
         """Return the broker nodes with their alarms, disk space and memory use, from the HTTP API."""
@@ -153,7 +154,7 @@ def main() -> None:
     if cluster.ca_file:
         threading.Thread(target=certificates.run, args=(cluster.ca_file,), daemon=True).start()
     registry = CollectorRegistry()
-    broker = Broker(options["broker_api"])
+    broker = Broker(options["broker_api"], cluster.vhost)
     collector: Any = Metrics(store, broker, (*cluster.queues, DEAD_LETTERS), certificates)
     registry.register(collector)
     app = with_basic_auth(make_wsgi_app(registry), options["users"])

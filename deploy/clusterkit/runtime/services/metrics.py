@@ -213,6 +213,8 @@ Value = tuple[str, tuple[str, ...], tuple[Any, ...]]
 class Broker(Protocol):
     """The parts of RabbitMQ's HTTP API that the collector uses."""
 
+    vhost: str
+
     def queues(self) -> list[dict[str, Any]]:
         """Return all queues, as listed by RabbitMQ's HTTP API."""
 
@@ -298,7 +300,7 @@ class Metrics:
     def _of_broker(self) -> Iterator[Value]:
         nodes, queues = self._broker.nodes(), self._broker.queues()
         running = [node["name"] for node in nodes if node.get("running")]
-        down = quorum_members.members_down(queues, running, self._broker.query)
+        down = quorum_members.members_down(queues, running, self._broker.query, self._broker.vhost)
         for name in sorted({*running, *down}):
             yield "clusterkit_broker_replicas_down", (name,), (len(down.get(name, ())),)
         for node in nodes:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from clusterkit.ops.config import cluster_files
+from clusterkit.ops.config.servers import ROLES_ON_HOSTS
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.state import secrets
 from clusterkit.ops.state.secrets import FLOWER_ROLES, RESULT_ROLES, ROLES, Secrets
@@ -61,7 +62,7 @@ def test_one_result_host_needs_no_sentinel(inventory: Inventory) -> None:
     assert file.result_master == ""
 
 
-@pytest.mark.parametrize("role", cluster_files.ROLES_ON_HOSTS)
+@pytest.mark.parametrize("role", ROLES_ON_HOSTS)
 def test_no_role_on_a_host_has_the_operators_password(role: str) -> None:
     file = cluster_files.cluster_file(loader.load("example", ROOT), SECRETS, role)
     text = str(cluster_files.to_json(file))
@@ -115,3 +116,10 @@ def test_a_file_of_another_format_is_refused(version: dict[str, int], said: str,
     (tmp_path / "cluster.json").write_text(json.dumps(content | version))
     with pytest.raises(BadInputError, match=rf"cluster\.json has {said}, but .* reads only format 1"):
         ClusterFile.load(tmp_path / "cluster.json")
+
+
+def test_scope_sets_the_virtual_host_the_broker_user_and_the_database() -> None:
+    scoped = replace(SECRETS, scope=secrets.Scope("my shop", "shop.", 3))
+    file = cluster_files.cluster_file(loader.load("local", ROOT), scoped, "worker")
+    assert file.broker_url == "amqp://shop.worker:b-worker@127.0.0.1:24672/my%20shop"
+    assert (file.vhost, file.role, file.result_url[-2:]) == ("my shop", "worker", "/3")

@@ -10,6 +10,8 @@ import yaml
 
 from clusterkit.ops.config import worker_examples
 from clusterkit.ops.config.roles import scheduler, worker
+from clusterkit.ops.config.servers import Servers
+from clusterkit.ops.state.secrets import Scope, Secrets
 
 if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory
@@ -28,7 +30,8 @@ def examples(inventory: Inventory, keys: str | None = "", name: str = "web") -> 
         "node.json": (worker.node_file(cluster, node) if node else scheduler.node_file(cluster)).text(),
         "worker.env": "CLUSTERKIT_EXPORT=hunter2=\n",
     }
-    texts = worker_examples.texts(cluster, node, files, "kit.whl", ("scaler", "hunter2") if node else None)
+    secrets = Secrets({f"scaler-{name}": "hunter2"}, {}, {}, "", {}, Scope.named("shop"))
+    texts = worker_examples.texts(Servers(cluster, secrets), node, files, "kit.whl")
     return {path.rpartition("/")[2]: text for path, text in texts.items()}
 
 

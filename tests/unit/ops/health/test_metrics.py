@@ -11,7 +11,7 @@ import pytest
 import yaml
 from ports import free_ports
 
-from clusterkit.ops.config import cluster_files
+from clusterkit.ops.config.servers import CA_FILE
 from clusterkit.ops.health import metrics
 from clusterkit.ops.inventory import loader
 from clusterkit.runtime._store.connection import TransientReplyError
@@ -27,7 +27,7 @@ ROOT = Path(__file__).resolve().parents[4]
 def test_promtool_accepts_the_exported_configuration(inventory: Inventory, tmp_path: Path) -> None:
     cluster = inventory.load()
     cluster.state_dir.mkdir(parents=True)
-    (cluster.state_dir / cluster_files.CA_FILE).write_text("a certificate")
+    (cluster.state_dir / CA_FILE).write_text("a certificate")
     written = metrics.export(cluster, tmp_path / "prometheus")
     assert {path.stat().st_mode & 0o777 for path in written.parent.iterdir()} == {0o600}
     command = [prometheus.program("promtool"), "check", "config", "--lint-fatal", str(written)]

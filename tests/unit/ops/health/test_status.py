@@ -267,7 +267,7 @@ def test_reports_critical_queue_without_the_raft_status_api() -> None:
     members = ["rabbit@h1", "rabbit@h2", "rabbit@h3"]
     queues = [{"name": name, "members": members, "online": members} for name in ("cpu", "io")]
     answers = {"health/checks/node-is-quorum-critical": {"queues": [{"name": "io"}]}}
-    ((node, down),) = quorum_members.members_down(queues, members, answers.get).items()
+    ((node, down),) = quorum_members.members_down(queues, members, answers.get, "/").items()
     problem = str(queue_problems.of_members(CLUSTER, node, down))
     assert problem.startswith("all broker nodes run, but a replica of queue io is down")
     assert "run `clusterkit broker restart`, which repairs" in problem

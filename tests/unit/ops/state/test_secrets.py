@@ -226,7 +226,7 @@ def test_ansible_vault_reads_the_file_with_the_generated_password(cluster: Clust
         capture_output=True,
         check=True,
     ).stdout
-    assert yaml.safe_load(shown)["passwords"] == vars(secrets)
+    assert yaml.safe_load(shown)["passwords"] | {"scope": secrets.scope} == vars(secrets)
 
 
 def test_rejects_any_change_to_an_encrypted_file() -> None:

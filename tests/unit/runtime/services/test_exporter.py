@@ -57,11 +57,11 @@ def test_reads_queues_and_nodes_from_the_http_api() -> None:
     with ThreadingHTTPServer(("127.0.0.1", 0), Api) as server:
         threading.Thread(target=server.serve_forever).start()
         place = f"127.0.0.1:{server.server_port}/api/"
-        broker = Broker(f"http://flower:secret@{place}")
+        broker = Broker(f"http://flower:secret@{place}", "/")
         assert broker.queues() == [{"name": "io"}]
         assert broker.nodes() == [{"name": "rabbit@h1"}]
         with pytest.raises(HTTPError, match="401"):
-            Broker(f"http://flower:wrong@{place}").queues()
+            Broker(f"http://flower:wrong@{place}", "/").queues()
         server.shutdown()
 
 

@@ -65,7 +65,7 @@ def samples(
         "disk_free": 5,
     }
     broker: Any = SimpleNamespace(
-        queues=queues, nodes=lambda: [alarmed, {"name": "rabbit@h2", "running": False}], query=None
+        queues=queues, nodes=lambda: [alarmed, {"name": "rabbit@h2", "running": False}], query=None, vhost="/"
     )
     collector: Any = Metrics(store, broker, ["io"], certificates)
     registry.register(collector)

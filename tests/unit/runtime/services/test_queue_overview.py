@@ -30,7 +30,9 @@ def row(store: Store, name: str, *, out: float = 10, growth: float = 0, **more: 
     """Return the overview of a queue with 600 ready messages, as Flower's user reads it."""
     item = {"name": name, "messages_ready": 600, "messages_unacknowledged": 50, "consumers": 1}
     item |= {"message_stats": {"ack_details": {"avg_rate": out}}, "messages_details": {"avg_rate": growth}}
-    found = overview.read(lambda _: [item | more], store_client(store.file("flower"), retry_for=0), [name])
+    found = overview.read(
+        lambda _: [item | more], store_client(store.file("flower"), retry_for=0), [name], "/"
+    )
     return dict(found["queues"][0])
 
 
@@ -56,7 +58,7 @@ def test_estimates_and_problems(store: Store, given: dict[str, Any], expected: d
 
 def test_a_queue_without_statistics_is_unknown_instead_of_empty(store: Store) -> None:
     flower = store_client(store.file("flower"), retry_for=0)
-    new, missing = overview.read(lambda _: [{"name": "new"}], flower, ["new", "missing"])["queues"]
+    new, missing = overview.read(lambda _: [{"name": "new"}], flower, ["new", "missing"], "/")["queues"]
     assert (new["ready"], new["problem"], missing["problem"]) == (None, "", "is not declared")
 
 

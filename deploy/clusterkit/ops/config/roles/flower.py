@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.config import cluster_files
 from clusterkit.ops.config.roles.shapes import fingerprint, render, service_set
+from clusterkit.ops.config.servers import Servers
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
 
 if TYPE_CHECKING:
@@ -78,7 +79,8 @@ def services_in(
     to the app therefore restarts none of them. In a container, the last service is the main process.
     """
     directory, programs = f"{cluster.home}/flower", f"{cluster.home}/releases/{environment}/venv/bin"
-    shared = {"address": address, "broker_api": f"http://flower:{secrets.broker['flower']}@{broker}/api/"}
+    api = replace(Servers(cluster, secrets).api("flower"), scheme="http", addresses=(broker,))
+    shared = {"address": address, "broker_api": api.url}
     own: File = {
         "path": f"{directory}/cluster.json",
         "content": cluster_files.text(cluster, secrets, "flower"),

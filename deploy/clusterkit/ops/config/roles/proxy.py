@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.config.roles import flower
 from clusterkit.ops.config.roles.shapes import render, service_set
+from clusterkit.ops.config.servers import Servers
 
 if TYPE_CHECKING:
     from clusterkit.ops.config.roles.shapes import Directory, File, Service
@@ -24,7 +25,7 @@ def entries(cluster: Cluster, secrets: Secrets, pki: Pki | None) -> dict[str, di
     return {host: _entry(cluster, secrets, pki, host) for host in cluster.group("monitors")} if pki else {}
 
 
-def configuration(cluster: Cluster, host: str) -> str:
+def configuration(cluster: Cluster, host: str, vhost: str) -> str:
     """Return the content of nginx.conf on ``host``."""
     return render(
         "proxy",
@@ -36,6 +37,7 @@ def configuration(cluster: Cluster, host: str) -> str:
         backends=flower.instances(cluster),
         prometheus=cluster.prometheus,
         brokers=[cluster.listen_address(name) for name in cluster.group("brokers")],
+        vhost=vhost,
         broker_name=cluster.internal_name("brokers"),
     )
 
@@ -59,7 +61,7 @@ def _entry(cluster: Cluster, secrets: Secrets, pki: Pki, host: str) -> dict[str,
         {"path": f"{directory}/users", "content": "\n".join(map(":{PLAIN}".join, users)) + "\n"},
         {
             "path": f"{directory}/nginx.conf",
-            "content": configuration(cluster, host),
+            "content": configuration(cluster, host, Servers(cluster, secrets).vhost),
             # As root, to bind the port. Without the pid file, which nginx creates even for a check.
             "validate": f"{_NGINX} -t -c %s -g 'user {USER}; pid /dev/null;'",
         },

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.config import client_certificates, topology
 from clusterkit.ops.config.roles import shapes
+from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.state.servers import SYSTEM_PATHS
 
 if TYPE_CHECKING:
@@ -102,10 +103,11 @@ class _Node:
     def entry(self, documents: dict[str, str]) -> dict[str, Any]:
         """Return the node's entry. The first four keys hold the arguments of modules."""
         cluster, port = self.cluster, self.cluster.ports.amqp
+        operator = Servers(cluster, self.secrets).api("operator")
         connection = {
             "url": self.url,
-            "username": "operator",
-            "password": self.secrets.broker["operator"],
+            "username": operator.user,
+            "password": operator.password,
             "ca": self.pki.ca if self.pki else "",
             "log_file": f"{cluster.home}/log/rabbitmq.log",  # only under supervisord
         }
@@ -286,21 +288,21 @@ class _Node:
         return [epmd, node]
 
     def _healer(self, *sources: str) -> Service:
-        password = self.secrets.broker["monitor"]
+        monitor = Servers(self.cluster, self.secrets).api("monitor")
         return {
             "name": "rabbitmq-heal",
             "command": f"/usr/bin/python3 -B {self.directory}/heal.py",
             "environment": {
                 "NODE": self.name,
                 "URL": self.url,
-                "USER": "monitor",
+                "USER": monitor.user,
                 "CA": f"{self.directory}/tls/ca.pem" if self.pki else "",
                 "COMMAND": f"{self.cluster.home}/bin/rabbitmqctl",
             },
-            "secret_environment": {"PASSWORD": password},
+            "secret_environment": {"PASSWORD": monitor.password},
             "working_directory": self.directory,
             "priority": 120,  # starts after the node and stops before it
             "after": ["rabbitmq"],
             "start_seconds": 0,
-            "fingerprint": shapes.fingerprint(*sources, password),
+            "fingerprint": shapes.fingerprint(*sources, monitor.password),
         }

@@ -79,7 +79,7 @@ def _service_set(cluster: Cluster, secrets: Secrets, address: str, tls: dict[str
         # Debian 12 has only Redis. The scripts choose, because the package may not be installed yet.
         programs=[known] if known else servers.SYSTEM_PATHS["valkey-server"],
     )
-    acls = result_acl.matrix(cluster)
+    acls = result_acl.matrix(cluster, secrets.scope.database)
     settings, start = render("valkey.conf.j2"), render("start.sh.j2")
     texts = {"settings.conf": settings, "start.sh": start}
     texts["users.acl"] = render("users.acl.j2", users={acl.role: acl.rules for acl in acls})

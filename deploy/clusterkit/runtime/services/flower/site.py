@@ -48,7 +48,7 @@ class Site:
         self.file, self.admin_file = map(ClusterFile.load, (os.environ[CONFIG_VARIABLE], retry_file))
         self.store = store_client(self.file, retry_for=0, timeout=_TIMEOUT)
         self.admin_store = store_client(self.admin_file, retry_for=0, timeout=_TIMEOUT)
-        self.broker = Broker(broker_api, _TIMEOUT)
+        self.broker = Broker(broker_api, self.file.vhost, _TIMEOUT)
         self._metrics = Metrics(self.store, self.broker, self.file.queues, Certificates(self.store))
         self._answers: dict[Callable[[], Any], tuple[float, Any]] = {}
         self._lock = threading.RLock()
@@ -102,7 +102,8 @@ class Site:
 
     def queues(self) -> dict[str, Any]:
         """Return `overview.read` of the cluster's queues."""
-        found, recently = overview.read(self._get, self.store, self.file.queues), time.monotonic() - _RESUMING
+        found = overview.read(self._get, self.store, self.file.queues, self.file.vhost)
+        recently = time.monotonic() - _RESUMING
         for one in found["queues"]:
             if one["problem"] == overview.UNSERVED and self.resumed.get(one["name"], recently) > recently:
                 one["problem"] = ""
@@ -110,7 +111,9 @@ class Site:
 
     def last_hour(self) -> dict[str, list[dict[str, int]]]:
         """Return RabbitMQ's samples of each queue's ready messages: one per minute, newest first."""
-        items = self._get("queues/%2F?lengths_age=3600&lengths_incr=60&columns=name,messages_ready_details")
+        items = self._get(
+            f"{self.broker.queues_path}?lengths_age=3600&lengths_incr=60&columns=name,messages_ready_details"
+        )
         return {one["name"]: one.get("messages_ready_details", {}).get("samples", []) for one in items}
 
     def _get(self, path: str) -> Any:

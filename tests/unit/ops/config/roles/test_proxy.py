@@ -30,7 +30,7 @@ def render(address: str = "192.0.2.7", **settings: Any) -> str:
         "hosts": {name: host.model_copy(update={"address": one}) for name, one in addresses.items()},
         "members": {"brokers": ("h1", "h2")},
     }
-    return proxy.configuration(CLUSTER.model_copy(update=changes | settings), "h7")
+    return proxy.configuration(CLUSTER.model_copy(update=changes | settings), "h7", "/")
 
 
 def block(text: str, head: str) -> str:
@@ -85,11 +85,16 @@ def test_proxies_only_the_endpoints_that_the_exporter_reads_to_the_brokers() -> 
     assert block(server, "location = /api/queues/").strip() == "proxy_pass https://brokers/api/queues/%2F;"
     (pattern,) = re.findall(r"location ~ (\S+) \{\s+proxy_pass https://brokers;", server)
     asked = ["nodes"]
-    members_down([{"name": "io", "members": "abc", "online": "abc"}], "abc", asked.append)
+    members_down([{"name": "io", "members": "abc", "online": "abc"}], "abc", asked.append, "/")
     assert [bool(re.search(pattern, f"/api/{path}")) for path in asked] == [True] * 3
     assert not re.search(pattern, "/api/definitions")
     assert block(server, "location /").strip() == "return 404;"
     assert re.findall(r"server (\S+) max_fails", text) == ["192.0.2.1:15671", "192.0.2.2:15671"]
+
+
+def test_forwards_only_the_queues_of_the_clusters_virtual_host() -> None:
+    found = re.findall(r"location = (/api/queues\S*) \{\s+(.*)", proxy.configuration(CLUSTER, "h7", "shop"))
+    assert found == [("/api/queues/shop", "proxy_pass https://brokers/api/queues/shop;")]
 
 
 def test_an_ipv6_address_is_put_in_brackets() -> None:
