@@ -19,7 +19,7 @@ COMMANDS := \
   cluster-import cluster-autoscale cluster-rotate cluster-takeover cluster-down cluster-destroy \
   broker-restart broker-upgrade broker-remove broker-replace \
   task-show failed-list failed-show failed-retry failed-drop \
-  dlq-list dlq-show dlq-replay dlq-drop queue-dump queue-load queue-remove secrets-list \
+  queue-dump queue-load queue-remove secrets-list \
   queue-list queue-pause queue-resume schedule-list schedule-run \
   producer-list producer-export producer-rotate worker-export worker-rotate \
   lab-up lab-status lab-ssh lab-down compose-up compose-status compose-down \

@@ -25,7 +25,7 @@ from rich.console import Console
 
 from clusterkit.ops.queues import dead_letters, transport
 from clusterkit.ops.state import secrets
-from clusterkit.runtime._queues.dead_message import FAILURES
+from clusterkit.runtime._queues.dead_message import FAILURES, Selection
 from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.contract.failure_record import FAILED, HEADER
 
@@ -38,7 +38,7 @@ def fill(cluster: LocalCluster) -> str:
     app = cluster.producer()
     task_id: str = app.send_task("tasks.probes.fail", ["no stock"]).id
     eventually(lambda: cluster.waiting(FAILED), what="the task has failed")
-    (failed,) = dead_letters.show(cluster.model, task_id, print, FAILURES)
+    (failed,) = dead_letters.show(cluster.model, Selection((task_id,), source=FAILURES), print)
     with transport.connected(cluster.model) as connection:
         for number in range(1, _FAILURES):
             record = failed.message.headers[HEADER] | {"traceback": f"{failed.traceback} {number}"}

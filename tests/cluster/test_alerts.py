@@ -174,6 +174,6 @@ def test_each_fault_fires_an_alert_that_resolves_after_the_repair(
             monitored.on(host, f"systemctl start {services}")
         for _ in range(60):
             app.send_task(TASK, (1,), queue="cpu")
-        monitored.make("dlq-drop", "ALL=yes", "YES=yes")
+        monitored.make("failed-drop", "DEAD=1", "ALL=yes", "YES=yes")
 
     hook.assert_notifies(cause, repair, within=ALERT_TIMEOUT)

@@ -206,7 +206,7 @@ def assert_delayed(move: Move, cluster: LocalCluster) -> None:
 
 
 def test_a_dead_letter_keeps_its_reason(move: Move, forky: LabCluster) -> None:
-    shown = forky.make("dlq-show", f"ID={move.ids['dead']}").stdout
+    shown = forky.make("failed-show", "DEAD=1", f"ID={move.ids['dead']}").stdout
     assert all(word in shown for word in ("rejected", "default", "NotRegistered")), shown
     with pytest.raises(DeadLetterError):
         move.result("dead")
@@ -237,4 +237,4 @@ def test_moving_back_to_the_old_cluster_keeps_the_data(
         forky.up()
     assert old.producer().AsyncResult(move.ids["chord"]).get(timeout=WAIT_TIMEOUT) == ["default", PARKED]
     assert_delayed(move, old)
-    assert "NotRegistered" in old.make("dlq-show", f"ID={move.ids['dead']}").stdout
+    assert "NotRegistered" in old.make("failed-show", "DEAD=1", f"ID={move.ids['dead']}").stdout

@@ -65,11 +65,10 @@ def test_status_shows_containers_nodes_and_queues(compose: Any) -> None:
 
 
 @pytest.mark.long
-def test_dlq_list_works_on_a_compose_cluster(compose: Any) -> None:
-    command = ["make", "dlq-list", f"CLUSTER={compose.directory}", "JSON=1"]
+def test_failed_list_works_on_a_compose_cluster(compose: Any) -> None:
+    command = ["make", "failed-list", "DEAD=1", f"CLUSTER={compose.directory}", "JSON=1"]
     assert (
-        json.loads(subprocess.run(command, cwd=ROOT, capture_output=True, check=True).stdout)["dead_letters"]
-        == []
+        json.loads(subprocess.run(command, cwd=ROOT, capture_output=True, check=True).stdout)["failed"] == []
     )
 
 

@@ -79,10 +79,12 @@ def test_a_pickled_dead_letter_fails_its_chain_and_can_be_replayed(
     last = (app.tasks["atelier.reject"].s(THIRD) | app.tasks["atelier.echo"].s()).delay()
     eventually(last.failed, what="the rest of the chain fails", cluster=cluster)
     assert isinstance(last.parent.result, DeadLetterError)
-    listed = json.loads(cluster.make("dlq-list", "JSON=yes", "TASK=atelier.reject").stdout)["dead_letters"]
-    assert [one["arguments"] for one in listed] == ["(1/3,) {}"]
+    listed = json.loads(cluster.make("failed-list", "DEAD=1", "JSON=yes", "TASK=atelier.reject").stdout)[
+        "failed"
+    ]
+    assert [one["arguments"] for one in listed] == ["(1/3,)"]
     (folder / last.parent.id).touch()
-    cluster.make("dlq-replay", f"ID={last.parent.id}")
+    cluster.make("failed-retry", "DEAD=1", f"ID={last.parent.id}")
     eventually(lambda: app.AsyncResult(last.id).result == THIRD, what="the chain finishes", cluster=cluster)
 
 

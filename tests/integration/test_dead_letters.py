@@ -1,4 +1,4 @@
-"""The `dlq` and `queue` commands on a real broker: listing, replaying, dumping and loading without loss."""
+"""`failed --dead` and `queue` on a real broker: listing, replaying, dumping and loading without loss."""
 
 from __future__ import annotations
 
@@ -43,16 +43,16 @@ def clusterkit(cluster: LocalCluster, *arguments: str, code: int = 0) -> subproc
 
 
 def listed(cluster: LocalCluster, *arguments: str) -> list[dict[str, Any]]:
-    done = clusterkit(cluster, "dlq", "list", "--limit", "0", "--json", *arguments)
-    dead_letters: list[dict[str, Any]] = json.loads(done.stdout)["dead_letters"]
-    return dead_letters
+    done = clusterkit(cluster, "failed", "list", "--dead", "--limit", "0", "--json", *arguments)
+    dead_letters: list[dict[str, Any]] = json.loads(done.stdout)["failed"]
+    return dead_letters[::-1]  # in the order of the queue
 
 
 def wait_for_dead_letter(cluster: LocalCluster, name: str) -> dict[str, Any]:
     """Wait for the dead-lettered message with this name, and return it."""
 
     def find() -> dict[str, Any] | None:
-        return next((one for one in listed(cluster) if one["name"] == name), None)
+        return next((one for one in listed(cluster) if one["id"] == name), None)
 
     eventually(lambda: cluster.waiting(DEAD_LETTERS), what="a dead letter", cluster=cluster)  # a cheaper poll
     found: dict[str, Any] = eventually(find, what=f"dead letter {name}", cluster=cluster, every=0.5)
@@ -127,17 +127,19 @@ def test_lists_rejected_messages_with_the_workers_reason(cluster: LocalCluster) 
     for body, headers, _ in BAD.values():
         put(cluster, "default", body, **headers, **({"id": str(uuid.uuid4())} if headers else {}))
     eventually(  # the reason is recorded later if the result store is slow
-        lambda: [bool(one["worker"]) for one in listed(cluster)] == [True] * len(BAD),
+        lambda: [bool(one["node"]) for one in listed(cluster)] == [True] * len(BAD),
         what="all are dead, with a reason",
         every=0.5,
     )
     found = listed(cluster)
-    assert {one["worker"]["node"] for one in found} == {"default@localhost"}
-    assert sorted(one["worker"]["kind"] for one in found) == sorted(kind for *_, kind in BAD.values())
+    assert {one["node"] for one in found} == {"default@localhost"}
+    assert sorted(one["kind"] for one in found) == sorted(kind for *_, kind in BAD.values())
     assert {(one["queue"], one["reason"]) for one in found} == {("default", "rejected")}
-    shown = clusterkit(cluster, "dlq", "show", "old", "--redact")
+    shown = clusterkit(cluster, "failed", "show", "--dead", "old", "--redact")
     assert "MalformedTaskError" not in shown.stdout
     assert "tasks.nobody.knows" in shown.stdout
+    assert len(listed(cluster, "--error", "notregistered")) == 2
+    assert "Dead letters, not listed here: 6." in clusterkit(cluster, "failed", "list").stdout
 
     def counted() -> int:
         return cluster.broker().queues()[DEAD_LETTERS].ready
@@ -153,9 +155,9 @@ def test_delayed_unknown_task_is_dead_lettered_from_its_target_queue(
     sent = app.send_task("tasks.nobody.knows", [1], queue="cpu", countdown=1)
     found = wait_for_dead_letter(cluster, sent.id)
     assert (found["queue"], found["times"], found["arguments"]) == ("cpu", 1, "[1]")
-    error = clusterkit(cluster, "dlq", "replay", sent.id[:8], code=10).stderr
+    error = clusterkit(cluster, "failed", "retry", "--dead", sent.id[:8], code=10).stderr
     assert "has no task 'tasks.nobody.knows'" in error
-    clusterkit(cluster, "dlq", "replay", sent.id[:8], "--force")
+    clusterkit(cluster, "failed", "retry", "--dead", sent.id[:8], "--force")
     assert wait_for_dead_letter(cluster, sent.id)["times"] == 2
 
 
@@ -165,8 +167,8 @@ def test_expired_task_is_dead_lettered_and_replays_only_with_force(
     with without_consumer(cluster, "io"):
         sent = app.send_task("tasks.probes.echo", ["late"], queue="io", expires=1)
         assert wait_for_dead_letter(cluster, sent.id)["reason"] == "expired"
-    clusterkit(cluster, "dlq", "replay", sent.id, code=10)
-    clusterkit(cluster, "dlq", "replay", sent.id, "--force")
+    clusterkit(cluster, "failed", "retry", "--dead", sent.id, code=10)
+    clusterkit(cluster, "failed", "retry", "--dead", sent.id, "--force")
     assert sent.get(timeout=WAIT_TIMEOUT) == "late"
     assert listed(cluster) == []
 
@@ -177,7 +179,7 @@ def test_replay_preserves_body_and_headers(cluster: LocalCluster) -> None:
     headers = {"task": "tasks.probes.echo", "id": str(uuid.uuid4()), "mine": {"deep": [1, "two", None]}}
     put(cluster, DEAD_LETTERS, b'[["x"],{},{}]', **headers, **{"x-death": death})
     with without_consumer(cluster, "io"):
-        clusterkit(cluster, "dlq", "replay", "--task", "tasks.probes.echo")
+        clusterkit(cluster, "failed", "retry", "--dead", "--task", "tasks.probes.echo")
         (message,) = waiting(cluster, "io")
     assert message.body == b'[["x"],{},{}]'
     kept = {key: value for key, value in message.headers.items() if not key.startswith("x-delivery")}
@@ -188,25 +190,27 @@ def test_replay_preserves_body_and_headers(cluster: LocalCluster) -> None:
 def test_refuses_ambiguous_or_unknown_selections(cluster: LocalCluster) -> None:
     for name in ("twin-1", "twin-2"):
         put(cluster, DEAD_LETTERS, b"{}", task="tasks.probes.echo", id=name)
-    assert "twin-1, twin-2" in clusterkit(cluster, "dlq", "replay", "twin", code=2).stderr
-    assert "no dead letter" in clusterkit(cluster, "dlq", "show", "none", code=2).stderr
-    assert "no dead letters selected" in clusterkit(cluster, "dlq", "drop", code=2).stderr
-    missing = clusterkit(cluster, "dlq", "replay", "twin-1", "--to", "nowhere", code=2)
+    assert "twin-1, twin-2" in clusterkit(cluster, "failed", "retry", "--dead", "twin", code=2).stderr
+    assert "no dead letter" in clusterkit(cluster, "failed", "show", "--dead", "none", code=2).stderr
+    assert "no dead letters selected" in clusterkit(cluster, "failed", "drop", "--dead", code=2).stderr
+    missing = clusterkit(cluster, "failed", "retry", "--dead", "twin-1", "--to", "nowhere", code=2)
     assert "no queue 'nowhere'" in missing.stderr
     assert len(listed(cluster)) == 2, "nothing was lost by the refusals"
 
 
-def test_killed_listing_loses_no_message_and_keeps_the_order(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_killed_listing_loses_no_message_and_keeps_the_order(cluster: LocalCluster) -> None:
     put(cluster, DEAD_LETTERS, *(b"[[%d],{},{}]" % number for number in range(MANY)))
     before = [one["arguments"] for one in listed(cluster)]
     assert before == [f"[{number}]" for number in range(MANY)]
-    output = tmp_path / "listing"
-    with output.open("w") as file:
-        arguments = ("dlq", "list", "--limit", "0", "--json", "--cluster", str(cluster.directory))
-        listing = subprocess.Popen(
-            [str(BIN / "clusterkit"), *arguments], cwd=ROOT, env=ENVIRONMENT, stdout=file
-        )
-    eventually(lambda: output.stat().st_size > 0, what="the listing has started", every=0.01)
+    arguments = ("failed", "list", "--dead", "--cluster", str(cluster.directory))
+    with transport.connected(cluster.model) as connection:
+
+        def ready() -> int:
+            return transport.check_queue(connection, DEAD_LETTERS)
+
+        eventually(lambda: ready() == MANY, what="the first listing's messages are requeued")
+        listing = subprocess.Popen([str(BIN / "clusterkit"), *arguments], cwd=ROOT, env=ENVIRONMENT)
+        eventually(lambda: ready() < MANY or listing.poll() == 0, what="the listing has started", every=0.01)
     listing.send_signal(signal.SIGKILL)
     listing.wait()
     eventually(lambda: cluster.waiting(DEAD_LETTERS) == MANY, what="the broker has noticed")
@@ -217,20 +221,20 @@ def test_killed_listing_loses_no_message_and_keeps_the_order(cluster: LocalClust
 def test_dropped_message_can_be_restored_from_its_file(cluster: LocalCluster) -> None:
     put(cluster, "default", b"{", task="tasks.probes.echo", id="dropped-1")
     before = wait_for_dead_letter(cluster, "dropped-1")
-    assert "Drop 1 of 1" in clusterkit(cluster, "dlq", "drop", "dropped-1", code=2).stderr
-    done = json.loads(clusterkit(cluster, "dlq", "drop", "dropped-1", "--yes", "--json").stdout)
+    assert "Drop 1 of 1" in clusterkit(cluster, "failed", "drop", "--dead", "dropped-1", code=2).stderr
+    done = json.loads(clusterkit(cluster, "failed", "drop", "--dead", "dropped-1", "--yes", "--json").stdout)
     assert listed(cluster) == []
     clusterkit(cluster, "queue", "load", done["file"])
     assert wait_for_dead_letter(cluster, "dropped-1") == before
     commands = [entry.command.split()[:2] for entry in audit.entries(cluster.model, 2)]
-    assert commands == [["dlq", "drop"], ["queue", "load"]]
+    assert commands == [["failed", "drop"], ["queue", "load"]]
 
 
 def test_dropping_many_messages_leaves_none_behind(cluster: LocalCluster) -> None:
     """With over 32 acknowledgements pending, RabbitMQ loses some if the connection closes soon after."""
     for _ in range(3):
         put(cluster, DEAD_LETTERS, *[b"{}"] * 300)
-        clusterkit(cluster, "dlq", "drop", "--all", "--yes")
+        clusterkit(cluster, "failed", "drop", "--dead", "--all", "--yes")
         assert cluster.waiting(DEAD_LETTERS) == 0
 
 
@@ -262,7 +266,7 @@ def test_reports_a_full_dead_letter_queue_and_loses_no_message(
     cluster: LocalCluster,
 ) -> None:
     broker = cluster.administrator()
-    (policy,) = (one for one in broker.declared()["policies"] if one["name"] == DEAD_LETTERS)
+    (policy,) = (one for one in broker.declared()["policies"] if one["id"] == DEAD_LETTERS)
     small = {**policy, "definition": {**policy["definition"], "max-length": 1}}
     broker.add_definitions({"policies": [small]})
     try:

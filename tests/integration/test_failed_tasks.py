@@ -298,7 +298,7 @@ def test_malformed_dead_letters_do_not_stop_a_replay(cluster: LocalCluster, app:
         assert (done.number, done.left.total()) == (sent - 1, 1)
     finally:
         wait_for_all()
-        cluster.make("dlq-drop", f"TASK={task}", "YES=1")
+        cluster.make("failed-drop", "DEAD=1", f"TASK={task}", "YES=1")
 
 
 @pytest.mark.parametrize("limit", [{"max-length": 3}, {"max-length-bytes": 3_500}], ids=["length", "bytes"])
@@ -416,7 +416,7 @@ def test_a_failure_during_an_alarm_is_dead_lettered_and_does_not_rerun(
     for queue in queues:
         app.send_task(TASK, [f"after {gate}", []], queue=queue)
     wait_for(cluster, f"after {gate}", len(queues))
-    cluster.make("dlq-drop", f"TASK={TASK}", "YES=1")
+    cluster.make("failed-drop", "DEAD=1", f"TASK={TASK}", "YES=1")
 
 
 @pytest.mark.long

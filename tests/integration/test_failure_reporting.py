@@ -184,7 +184,7 @@ def test_expired_task_is_revoked_and_pending_again_after_replay(cluster: LocalCl
         assert isinstance(error, TaskRevokedError)
         assert "expired while it waited in the queue" in str(error)
         assert late.state == "REVOKED"
-        cluster.make("dlq-replay", f"ID={late.id}", "FORCE=1")
+        cluster.make("failed-retry", "DEAD=1", f"ID={late.id}", "FORCE=1")
         again = app.AsyncResult(late.id)
         assert again.state == "PENDING"
     assert [result.get(timeout=WAIT_TIMEOUT) for result in (first, again)] == ["first", "late"]
@@ -292,4 +292,4 @@ def test_message_is_kept_until_a_deleted_dead_letter_queue_is_recreated(
         )
         channel.queue_bind(DEAD_LETTERS, DEAD_LETTERS, "#")
     eventually(lambda: cluster.waiting(DEAD_LETTERS) == 1, what="the dead letter arrives", cluster=cluster)
-    cluster.make("dlq-drop", "ALL=1", "YES=1")
+    cluster.make("failed-drop", "DEAD=1", "ALL=1", "YES=1")

@@ -261,7 +261,7 @@ def test_failures_page_shows_a_dead_letter_without_its_hidden_arguments(
         assert "s3cret" not in page.content()
         search(page, cluster, f"{result.id} s3cret", 0)
     finally:
-        cluster.make("dlq-drop", f"ID={result.id}", "YES=1")
+        cluster.make("failed-drop", "DEAD=1", f"ID={result.id}", "YES=1")
 
 
 def test_read_only_flower_under_a_prefix_lists_failures_but_refuses_a_retry(
@@ -275,7 +275,7 @@ def test_read_only_flower_under_a_prefix_lists_failures_but_refuses_a_retry(
     assert 'href="/view/kit/kit.css?' in listing
     assert ".kit-table" in viewer.get("kit/kit.css").text
     for action in ("retry", "drop"):
-        for source in ("failed", "dlq"):
+        for source in ("failed", "dead"):
             browser.assert_refused(
                 viewer, f"failures?source={source}", do=action, all="yes", keys="", token=action
             )
@@ -506,14 +506,14 @@ def test_the_command_draws_a_chain_that_stopped_at_a_dead_letter(
     (steps | app.signature("tasks.probes.echo")).apply_async()
     try:
         shows(page, dead, "DEAD-LETTERED")
-        assert "source=dlq" in str(page.locator("header form").get_attribute("action"))
+        assert "source=dead" in str(page.locator("header form").get_attribute("action"))
         shows(page, first, "Stopped at no.such.task (FAILURE).")
         browser.check_layout(page, "task-chain")
         printed = " ".join(cluster.make("task-show", f"ID={first}").stdout.split())
         assert f"✓ SUCCESS tasks.probes.echo {first} ← this task" in printed
         assert f"✕ FAILURE no.such.task {dead}" in printed
     finally:
-        cluster.make("dlq-drop", f"ID={dead}", "YES=1")
+        cluster.make("failed-drop", "DEAD=1", f"ID={dead}", "YES=1")
 
 
 @pytest.mark.long

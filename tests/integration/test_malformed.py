@@ -47,8 +47,9 @@ def held(cluster: LocalCluster) -> dict[str, int]:
 def dead_letters(cluster: LocalCluster) -> list[dict[str, Any]]:
     command = [
         str(BIN / "clusterkit"),
-        "dlq",
+        "failed",
         "list",
+        "--dead",
         "--limit",
         "0",
         "--json",
@@ -56,7 +57,7 @@ def dead_letters(cluster: LocalCluster) -> list[dict[str, Any]]:
         str(cluster.directory),
     ]
     done = subprocess.run(command, cwd=ROOT, env=ENVIRONMENT, capture_output=True, text=True, check=True)
-    found: list[dict[str, Any]] = json.loads(done.stdout)["dead_letters"]
+    found: list[dict[str, Any]] = json.loads(done.stdout)["failed"]
     return found
 
 
@@ -138,7 +139,7 @@ def leaked(cluster: LocalCluster) -> dict[str, int]:
 def test_fuzzed_messages_run_or_are_dead_lettered_without_harming_a_node(
     cluster: LocalCluster, app: Celery, main_pids: dict[str, int], many: int
 ) -> None:
-    cluster.make("dlq-drop", "ALL=1", "YES=1")
+    cluster.make("failed-drop", "DEAD=1", "ALL=1", "YES=1")
     taken = {name: send_fuzzed(app, name, many) for name in POOLS}
     for name in POOLS:
         assert app.send_task(ECHO, [name], queue=name).get(timeout=WAIT_TIMEOUT) == name
@@ -153,8 +154,8 @@ def test_fuzzed_messages_run_or_are_dead_lettered_without_harming_a_node(
     for name, pool in POOLS.items():
         dead = [one for one in found if one["queue"] == name]
         # A node records at most 1,000 reasons per hour, and none while the result store is unreachable.
-        recorded = [one["worker"] for one in dead if one["worker"]]
-        assert all(record["detail"] for record in recorded)
+        recorded = [one for one in dead if one["node"]]
+        assert all(record["error"].partition(f"{record['kind']}: ")[2] for record in recorded)
         kinds = {record["kind"] for record in recorded}
         assert "MalformedTaskError" in kinds
         MEASUREMENTS.append(

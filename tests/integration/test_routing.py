@@ -55,6 +55,6 @@ def test_dead_letter_is_replayed_to_the_bound_queue(
     sent = app.send_task("media.deliver", [str(letter)])
     eventually(sent.failed, what="the dead letter is reported", cluster=cluster)
     letter.write_text("hello")
-    cluster.make("dlq-replay", f"ID={sent.id}")
+    cluster.make("failed-retry", "DEAD=1", f"ID={sent.id}")
     eventually(lambda: app.AsyncResult(sent.id).successful(), what="the replay succeeds", cluster=cluster)
     assert app.AsyncResult(sent.id).queue == "mail"

@@ -45,7 +45,9 @@ def test_roles_and_modules_do_not_mention_kit_commands() -> None:
         for file in files
         if file.suffix not in {".md", ".pyc"}
         and (
-            found := re.findall(r"\bclusterkit (?:cluster|broker|queue|dlq) [a-z]+", file.read_text("utf-8"))
+            found := re.findall(
+                r"\bclusterkit (?:cluster|broker|queue|failed) [a-z]+", file.read_text("utf-8")
+            )
         )
     }
     assert len(files) > len(ROLES)

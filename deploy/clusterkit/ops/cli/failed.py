@@ -1,28 +1,27 @@
-"""The ``clusterkit failed`` commands, which list, show, retry and drop failed tasks.
-
-They select, replay and drop through the code of ``clusterkit dlq``, and differ in the fields that they show.
-"""
+"""The ``clusterkit failed`` commands, which list, show, retry and drop failed tasks and dead letters."""
 
 from __future__ import annotations
 
+import json
 from collections import deque
 from dataclasses import asdict, replace
-from functools import partial
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from rich.text import Text
 
-from clusterkit.ops.cli import dlq
-from clusterkit.ops.cli.console import print_json, print_line, stdout
+from clusterkit.ops.cli.console import confirm, print_json, print_line, single_phase, stderr, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, Yes, command_group, load_deployed
+from clusterkit.ops.common.tables import new_table
 from clusterkit.runtime._queues.dead_message import (
     DEAD,
     FAILURES,
     HIDDEN,
-    DeadLetter,
     Groups,
+    Reason,
     Selection,
+    Source,
     readable,
 )
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
@@ -30,39 +29,53 @@ from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
-    from datetime import datetime
 
     from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.ops.queues.dead_letters import Survey
+    from clusterkit.runtime._queues.replay import Replayed
 
-#: Default number of failed tasks listed.
-_LIMIT = 20
-_failed = partial(Selection, source=FAILURES)
+#: Default number of messages listed, and characters shown of an error or of arguments.
+_LIMIT, _SHORT = 20, 50
 
-commands = command_group("List, retry and drop failed tasks.")
+commands = command_group("List, retry and drop failed tasks and dead letters.")
 
 Names = Annotated[list[str] | None, typer.Argument(metavar="[ID]...", help="Task IDs or ID prefixes.")]
 Error = Annotated[str, typer.Option("--error", help="Filter by text in the exception's class or message.")]
 Release = Annotated[str, typer.Option("--release", help="Filter by the ID of the release that ran the task.")]
-All = Annotated[bool, typer.Option("--all", help="Select all failed tasks.")]
+All = Annotated[bool, typer.Option("--all", help="Select all failed tasks, or all dead letters.")]
+Dead = Annotated[bool, typer.Option("--dead", help="Select dead letters instead of failed tasks.")]
+Task = Annotated[str, typer.Option("--task", help="Filter by task name.")]
+Queue = Annotated[str, typer.Option("--queue", help="Filter by source queue.")]
+Why = Annotated[Reason | None, typer.Option("--reason", help="Filter by dead-letter reason; implies --dead.")]
+Since = Annotated[str, typer.Option("--since", help="Filter by earliest failure: an age (2h) or a UTC time.")]
+Until = Annotated[str, typer.Option("--until", help="Filter by latest failure: an age (2h) or a UTC time.")]
+Kind = Annotated[str, typer.Option("--kind", help="Filter by the exact class name of the error.")]
+Search = Annotated[str, typer.Option("--search", help="Filter by words in any field, as in Flower's search.")]
+To = Annotated[str, typer.Option("--to", help="Publish to this queue instead of the original one.")]
+Force = Annotated[bool, typer.Option("--force", help="Also retry expired and unregistered tasks.")]
+Redact = Annotated[bool, typer.Option("--redact", help="Hide arguments, results and other message content.")]
 
 
 @commands.command("list")
 def list_failed(
     cluster: ClusterName = DEFAULT_CLUSTER,
-    task: dlq.Task = "",
+    dead: Dead = False,
+    reason: Why = None,
+    task: Task = "",
     error: Error = "",
-    queue: dlq.Queue = "",
-    since: dlq.Since = "",
-    until: dlq.Until = "",
+    queue: Queue = "",
+    since: Since = "",
+    until: Until = "",
     release: Release = "",
-    kind: dlq.Kind = "",
-    search: dlq.Search = "",
+    kind: Kind = "",
+    search: Search = "",
     limit: Annotated[int, typer.Option(min=0, help="Maximum number to list; 0 lists all.")] = _LIMIT,
-    redact: dlq.Redact = False,
+    redact: Redact = False,
     as_json: Json = False,
 ) -> None:
-    """Count failed tasks by error, and list the newest.
+    """Count failed tasks or dead letters by error, and list the newest.
 
+    A failed task raised an exception. A dead letter is a message that no worker could run.
     No message is removed, even if the command is killed.
 
     \b
@@ -70,112 +83,120 @@ def list_failed(
       clusterkit failed list
       clusterkit failed list --error TimeoutError --since 2h
       clusterkit failed list --task shop.orders.confirm --limit 0 --json
+      clusterkit failed list --dead
     """
     from clusterkit.ops.queues import dead_letters
 
-    selection = _failed((), task, queue, error=error, release=release, kind=kind, search=search)
-    selection = selection.between(since, until)
-    loaded = _load(cluster)
+    wanted = Selection((), task, queue, reason, error, release=release, kind=kind, search=search)
+    loaded, selection = _select(cluster, wanted.between(since, until), dead=dead)
+    source, totals = selection.source, list[int]()
     groups, newest = Groups(), deque[dict[str, Any]](maxlen=limit or None)
-    for _, failed in dead_letters.read(loaded, selection, dlq.warn):
+    for _, failed in dead_letters.read(loaded, selection, _warn, totals.append):
         groups.add(failed)
-        newest.appendleft(_to_json(failed, redact=redact))
+        newest.appendleft(failed.to_json(redact=redact))
     counted = [asdict(replace(one, error=HIDDEN) if redact else one) for one in groups.largest_first()]
     if as_json:
-        print_json({"groups": counted, "failed": list(newest), "shown": len(newest), "matched": groups.total})
-    elif not newest:
-        print_line("no failed tasks" + ("" if selection == _failed() else " match"))
-    else:
-        _print_table(("count", "kind", "task", "last", "error"), counted)
+        counts = {"shown": len(newest), "matched": groups.total, "total": totals[0]}
+        print_json({"groups": counted, "failed": list(newest), **counts})
+        return
+    if newest:
+        _print_table(("count", "kind", "task", "last", "error"), counted, source)
         print_line("")
-        _print_table(("id", "time", "queue", "task", "kind", "arguments"), newest)
-        print_line(
-            f"The newest {len(newest)} of {groups.total} failed tasks."
-            f" Next: {loaded.command('failed show', 'ID')}, {loaded.command('failed retry')} or"
-            f" {loaded.command('failed drop')}"
-        )
+        deaths = ("reason", "times") if source == DEAD else ()
+        _print_table(("id", "time", "queue", "task", "kind", *deaths, "arguments"), newest, source)
+        steps = [loaded.command(source.command(verb)) for verb in ("show ID", "retry", "drop")]
+        print_line(f"The newest {len(newest)} of {groups.total} {source.noun}s. Next: {', '.join(steps)}")
+    else:
+        print_line(f"no {source.noun}s" + (" match" if totals[0] else ""))
+    if source == FAILURES and (number := dead_letters.count(loaded)):
+        print_line(f"Dead letters, not listed here: {number}. See {loaded.command(DEAD.command('list'))}")
 
 
-def _print_table(columns: Sequence[str], rows: Iterable[dict[str, Any]]) -> None:
-    dlq.print_table(columns, ([_cell(column, str(row[column])) for column in columns] for row in rows))
+def _print_table(columns: Sequence[str], rows: Iterable[dict[str, Any]], source: Source) -> None:
+    # A dead letter's error ends with its cause.
+    shortened = {"arguments"} if source == DEAD else {"arguments", "error"}
 
+    def cell(column: str, text: str) -> str:
+        if column == "id":
+            return text[: len("01234567-89ab")]
+        if column in {"time", "last"}:
+            return text[len("2026-") : len("2026-01-02T03:04:05")].replace("T", " ")
+        return text[: _SHORT - 3] + "..." if column in shortened and len(text) > _SHORT else text
 
-def _cell(column: str, text: str) -> str:
-    if column in {"time", "last"}:
-        return text[len("2026-") : len("2026-01-02T03:04:05")].replace("T", " ")
-    return text
-
-
-def _to_json(failed: DeadLetter, *, redact: bool) -> dict[str, Any]:
-    return {
-        "id": failed.name,
-        "time": failed.died.isoformat() if failed.died else "",
-        "queue": failed.queue,
-        "task": failed.task,
-        "node": failed.node,
-        "release": failed.release,
-        "kind": failed.kind,
-        "error": HIDDEN if redact else failed.error,
-        "arguments": HIDDEN if redact else failed.shown_arguments,
-    }
+    table = new_table("", *columns, right=("times", "count"), whole=("id", "time", "last", "queue"))
+    for row in rows:
+        table.add_row(*(Text(cell(column, readable(str(row.get(column, ""))))) for column in columns))
+    stdout.print(table)
 
 
 @commands.command()
 def show(
     name: Annotated[str, typer.Argument(metavar="ID", help="Task ID or ID prefix.")],
     cluster: ClusterName = DEFAULT_CLUSTER,
-    redact: dlq.Redact = False,
+    dead: Dead = False,
+    redact: Redact = False,
     as_json: Json = False,
 ) -> None:
     """Show a failed task's arguments, error and traceback.
 
-    Arguments that the caller hid with `argsrepr` or `kwargsrepr` stay hidden.
+    Arguments that the caller hid with `argsrepr` or `kwargsrepr` stay hidden, except in the raw body of a
+    dead letter: `--dead` shows the message's properties, headers and body.
 
     \b
     Examples:
       clusterkit failed show 1adc7e9e
-      clusterkit failed show 1adc7e9e --json
+      clusterkit failed show 1adc7e9e --dead --redact
     """
     from clusterkit.ops.queues import dead_letters
 
-    found = [
-        _to_json(one, redact=redact)
-        | {"retries": one.message.headers.get("retries") or 0}
-        | {"traceback": HIDDEN if redact else one.traceback}
-        for one in dead_letters.show(_load(cluster), name, dlq.warn, FAILURES)
-    ]
+    loaded, selection = _select(cluster, Selection((name,)), dead=dead)
+    found = [one.to_json(redact=redact, whole=True) for one in dead_letters.show(loaded, selection, _warn)]
     if as_json:
         print_json({"failed": found})
         return
     for fields in found:
-        traceback = fields.pop("traceback")
-        lines = [f"{key:11}{readable(str(value))}" for key, value in fields.items()]
-        stdout.print(Text("\n".join([*lines, "", *map(readable, traceback.splitlines())])), soft_wrap=True)
+        _show(fields)
+
+
+def _show(fields: dict[str, Any]) -> None:
+    traceback, lines = fields.pop("traceback"), []
+    for key, value in fields.items():
+        if isinstance(value, dict):
+            lines += [
+                key,
+                *(f"  {name}: {json.dumps(one, ensure_ascii=False)}" for name, one in value.items()),
+            ]
+        elif value != "":
+            lines.append(f"{key:11}{readable(str(value))}")
+    stdout.print(Text("\n".join(map(readable, [*lines, "", *traceback.splitlines()]))), soft_wrap=True)
 
 
 @commands.command()
 def retry(
     names: Names = None,
     cluster: ClusterName = DEFAULT_CLUSTER,
-    task: dlq.Task = "",
+    dead: Dead = False,
+    reason: Why = None,
+    task: Task = "",
     error: Error = "",
-    queue: dlq.Queue = "",
-    since: dlq.Since = "",
-    until: dlq.Until = "",
+    queue: Queue = "",
+    since: Since = "",
+    until: Until = "",
     release: Release = "",
-    kind: dlq.Kind = "",
-    search: dlq.Search = "",
+    kind: Kind = "",
+    search: Search = "",
     every: All = False,
-    to: dlq.To = "",
-    force: dlq.Force = False,
+    to: To = "",
+    force: Force = False,
     as_json: Json = False,
 ) -> None:
-    """Run failed tasks again, with their IDs, arguments and callbacks.
+    """Run failed tasks or dead letters again, with their IDs and callbacks.
 
-    A task is removed from the failed tasks once the broker confirms its new message. If the task fails again,
-    it is listed again. Exits with 10 if none of the selected tasks could be sent.
+    A task leaves the list once the broker confirms its new message, so killing the command can make one task
+    run twice. If the task fails again, it is listed again. Tasks that cannot be sent are kept and reported.
+    Exits with 10 if none of the selected tasks could be sent.
 
-    With `--release`, also replays the tasks that were rejected or reached their delivery limit while that
+    With `--release`, also retries the tasks that were rejected or reached their delivery limit while that
     release ran, such as tasks that killed their process.
 
     \b
@@ -184,17 +205,38 @@ def retry(
       clusterkit failed retry --error ConnectionError --since 2h
       clusterkit failed retry --search "timeout tenant-7"
       clusterkit failed retry --release 1f0c2a9b7d3e
-      clusterkit failed retry --all
+      clusterkit failed retry --dead --all --to default
     """
-    selection = _failed(
-        tuple(names or ()), task, queue, error=error, release=release, kind=kind, search=search
-    )
-    selection = dlq.required(selection.between(since, until), every=every)
-    loaded = _load(cluster)
-    dead = (
-        [replace(selection, source=DEAD, periods=_periods(loaded, release))] if release and not names else []
-    )
-    dlq.replay_selected(loaded, selection, *dead, to=to, force=force, as_json=as_json)
+    from clusterkit.ops.queues import dead_letters
+    from clusterkit.ops.state.lock import audited
+
+    ids = tuple(names or ())
+    wanted = Selection(ids, task, queue, reason, error, release=release, kind=kind, search=search)
+    loaded, selection = _select(cluster, wanted.between(since, until), dead=dead, every=every)
+    selections = [selection]
+    if release and not ids and selection.source == FAILURES:
+        selections.append(replace(selection, source=DEAD, periods=_periods(loaded, release)))
+    title = f"cluster {loaded.name}: retry {selection.source.noun}s"
+    with audited(loaded), single_phase(title, "Retry") as doing:
+        done = dead_letters.replay_each(loaded, selections, to=to, force=force, report=doing)
+    for pause in dead_letters.pauses_of(loaded, done.queues):
+        _warn(f"the tasks will wait, because {pause}")
+    if as_json:
+        counts = {"replayed": done.number, "queues": dict(done.queues), "left": dict(done.left)}
+        print_json(counts | {"succeeded": done.succeeded})
+    else:
+        _show_replayed(done, selection.source)
+
+
+def _show_replayed(done: Replayed, source: Source) -> None:
+    for queue, number in sorted(done.queues.items()):
+        print_line(f"{number} replayed to queue {queue}")
+    for why, number in done.left.items():
+        print_line(f"{number} skipped: {why}")
+    if done.succeeded:
+        print_line(f"{done.succeeded} removed without a retry: already succeeded after a redelivery")
+    if not (done.queues or done.left or done.succeeded):
+        print_line(f"no {source.noun}s match")
 
 
 def _periods(cluster: Cluster, release: str) -> tuple[tuple[datetime, datetime], ...]:
@@ -212,19 +254,21 @@ def _periods(cluster: Cluster, release: str) -> tuple[tuple[datetime, datetime],
 def drop(
     names: Names = None,
     cluster: ClusterName = DEFAULT_CLUSTER,
-    task: dlq.Task = "",
+    dead: Dead = False,
+    reason: Why = None,
+    task: Task = "",
     error: Error = "",
-    queue: dlq.Queue = "",
-    since: dlq.Since = "",
-    until: dlq.Until = "",
+    queue: Queue = "",
+    since: Since = "",
+    until: Until = "",
     release: Release = "",
-    kind: dlq.Kind = "",
-    search: dlq.Search = "",
+    kind: Kind = "",
+    search: Search = "",
     every: All = False,
     yes: Yes = False,
     as_json: Json = False,
 ) -> None:
-    """Remove failed tasks and save them to a file.
+    """Remove failed tasks or dead letters, and save them to a file.
 
     `clusterkit queue load` can restore them from that file.
 
@@ -232,20 +276,66 @@ def drop(
     Examples:
       clusterkit failed drop 1adc7e9e
       clusterkit failed drop --error ValueError --until 7d --yes
+      clusterkit failed drop --reason expired
     """
-    selection = _failed(
-        tuple(names or ()), task, queue, error=error, release=release, kind=kind, search=search
-    )
-    selection = dlq.required(selection.between(since, until), every=every)
-    dlq.drop_selected(_load(cluster), selection, yes=yes, as_json=as_json)
+    from clusterkit.ops.queues import dead_letters
+    from clusterkit.ops.state.lock import audited
+
+    ids = tuple(names or ())
+    wanted = Selection(ids, task, queue, reason, error, release=release, kind=kind, search=search)
+    loaded, selection = _select(cluster, wanted.between(since, until), dead=dead, every=every)
+    source = selection.source
+    found = dead_letters.survey(loaded, selection, lambda _: None)
+    if found.matched:
+        _confirm_drop(loaded, found, source, yes=yes)
+    # Microseconds, because a script may run this command twice within a second.
+    path = loaded.state_dir / "dropped" / f"{datetime.now(UTC):%Y%m%d-%H%M%S-%f}.jsonl"
+    dropped = 0
+    if found.matched:
+        title = f"cluster {loaded.name}: drop {source.noun}s"
+        with audited(loaded), single_phase(title, "Drop") as doing:
+            dropped = dead_letters.drop(loaded, selection, found, path, doing)
+    if as_json:
+        print_json({"dropped": dropped, "file": str(path) if dropped else None})
+    elif dropped:
+        print_line(
+            f"{dropped} dropped and saved in {path}. To restore them: {loaded.command('queue load', path)}"
+        )
+    else:
+        print_line(f"no {source.noun}s match")
 
 
-def _load(name: str) -> Cluster:
+def _confirm_drop(cluster: Cluster, found: Survey, source: Source, *, yes: bool) -> None:
+    if yes:
+        return
+    question = f"Drop {found.matched} of {found.total} {source.noun}s of cluster {cluster.name!r}?"
+    refusal = BadInputError(question, next_step="to confirm, repeat the command with --yes")
+    confirm(question, refusal, "nothing was dropped")
+
+
+def _select(name: str, wanted: Selection, *, dead: bool, every: bool = True) -> tuple[Cluster, Selection]:
+    """Load the cluster, and apply ``wanted`` to its dead letters or to its failed tasks.
+
+    Raises:
+        BadInputError: ``wanted`` has no filter and ``every`` is false, or the cluster keeps no failed tasks.
+    """
+    source = DEAD if dead or wanted.reason else FAILURES
+    if wanted == Selection() and not every:
+        raise BadInputError(
+            f"no {source.noun}s selected",
+            next_step="pass IDs, a filter such as --task, --error or --search, or --all for all of them",
+        )
     cluster = load_deployed(name, containers=True)
-    if cluster.stock:
+    if source == FAILURES and cluster.stock:
         raise BadInputError(
             f"cluster {cluster.name!r} has `celery_settings: stock`, so its workers use Celery's defaults"
             " and keep no failed tasks",
-            next_step=f"remove `celery_settings` from the inventory, and run {cluster.command('cluster up')}",
+            next_step="pass --dead for its dead letters; or remove `celery_settings` from the inventory, and"
+            f" run {cluster.command('cluster up')}",
         )
-    return cluster
+    periods = _periods(cluster, wanted.release) if source == DEAD and wanted.release else ()
+    return cluster, replace(wanted, source=source, periods=periods)
+
+
+def _warn(text: str) -> None:
+    stderr.print(Text(f"warning: {text}"), soft_wrap=True)

@@ -23,7 +23,6 @@ from clusterkit.ops.cli import (
     compose,
     dev,
     diagnostics,
-    dlq,
     drain,
     drills,
     failed,
@@ -135,7 +134,6 @@ app.add_typer(cluster_commands, name="cluster")
 app.add_typer(broker.commands, name="broker")
 app.add_typer(task.commands, name="task")
 app.add_typer(failed.commands, name="failed")
-app.add_typer(dlq.commands, name="dlq")
 app.add_typer(queue.commands, name="queue")
 app.add_typer(schedule.commands, name="schedule")
 app.add_typer(secrets.commands, name="secrets")

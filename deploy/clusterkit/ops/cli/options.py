@@ -26,7 +26,7 @@ ROOT = project_root.find()
 
 #: The most recently loaded cluster. `main` passes it to `advice` for errors.
 loaded: list[Cluster] = []
-_GROUPS_WITH_CLUSTER = ("cluster", "broker", "queue", "dlq", "failed", "producer", "worker")
+_GROUPS_WITH_CLUSTER = ("cluster", "broker", "queue", "failed", "producer", "worker")
 
 
 def _complete(incomplete: str) -> list[str]:

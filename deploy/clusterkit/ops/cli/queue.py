@@ -88,7 +88,7 @@ def dump(
 @commands.command("load")
 def load_file(
     file: Annotated[
-        Path, typer.Argument(exists=True, dir_okay=False, help="A file from `queue dump` or `dlq drop`.")
+        Path, typer.Argument(exists=True, dir_okay=False, help="A file from `queue dump` or `failed drop`.")
     ],
     queue: Annotated[str, typer.Option("--queue", help="Destination. Default: the original queue.")] = "",
     force: Annotated[bool, typer.Option("--force", help="Accept a truncated file.")] = False,

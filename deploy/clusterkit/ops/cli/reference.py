@@ -70,7 +70,7 @@ Everyday targets
   cluster-logs      Show the services' logs; FOLLOW=yes follows them.
   cluster-release   Roll out a new version of the app, one canary host first.
   cluster-rollback  Return to the previous release.
-  dlq-list          List the tasks that no worker could run (dead letters).
+  failed-list       List failed tasks; DEAD=yes lists those that no worker could run.
   cluster-down      Stop the cluster and keep its data.
   cluster-destroy   Stop the cluster and delete its data.
   test              Run the unit tests and the core tests on a local cluster.
@@ -84,8 +84,7 @@ _TITLES = {
     "cluster": "Clusters",
     "broker": "Brokers",
     "task": "Task details",
-    "failed": "Failed tasks",
-    "dlq": "Dead letters",
+    "failed": "Failed tasks and dead letters",
     "queue": "Queues",
     "schedule": "Periodic tasks",
     "secrets": "Secrets",
@@ -120,7 +119,7 @@ These commands deploy and operate a cluster. The table uses these terms:
 
 - A *worker node* is one Celery worker. A *producer* is a program that submits tasks.
 - A *release* is one built version of your app. The *canary* is the first host to get a new release.
-- A *dead letter* is a message that could not be processed, and is kept in the dead-letter queue (DLQ).
+- A *dead letter* is a message that could not be processed, and is kept in the dead-letter queue.
 - A *lab* is a set of Docker containers that act as test hosts.
 
 Most commands take `--cluster NAME` to select the cluster, and `--json` to print JSON. `--help` explains every

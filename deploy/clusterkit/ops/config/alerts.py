@@ -156,7 +156,7 @@ def _queue_alerts(cluster: Cluster) -> Iterator[Alert]:
         "1m",
         "tasks from queue {{ $labels.queue }} were dead-lettered",
         "Reason: {{ $labels.reason }}. These tasks will not run unless you replay them.",
-        cluster.command("dlq list"),
+        cluster.command("failed list --dead"),
     )
     yield Alert(
         "ClusterkitFailedTasksNearlyFull",

@@ -86,7 +86,7 @@ _SECTIONS: Final = (
         ),
         _Panel(
             "Dead-lettered tasks",
-            "Tasks that will not run unless they are replayed. Run clusterkit dlq list to see the reasons.",
+            "Tasks that will not run unless they are retried. To see why: clusterkit failed list --dead.",
             {"": 'sum(clusterkit_queue_messages_ready{cluster="$cluster", queue="celery.dead"})'},
             thresholds={1: "orange"},
         ),

@@ -43,15 +43,15 @@ def check(facts: Facts, consumed: Collection[str]) -> Iterator[Finding]:
     for name, held in facts.blocked.items():
         yield Finding(
             f"{held} dead letters cannot leave queue {name}",
-            f"run `{up(cluster)}` to declare missing queues, or `{cluster.command('dlq drop')}` if the"
-            " dead-letter queue is full",
+            f"run `{up(cluster)}` to declare missing queues, or `{cluster.command('failed drop --dead')}`"
+            " if the dead-letter queue is full",
         )
     yield from (of_members(cluster, node, names) for node, names in facts.members_down.items())
     if facts.unchecked:
         yield Finding(f"the queues' replicas could not be checked: {facts.unchecked}", "try again")
     if DEAD_LETTERS in queues and (dead := queues[DEAD_LETTERS].ready):
         what = f"{dead} dead letters, which no worker could run"
-        yield Finding(what, cluster.command("dlq list"), Severity.REMARK)
+        yield Finding(what, cluster.command("failed list --dead"), Severity.REMARK)
     yield from _obsolete(cluster, queues, declared["bindings"])
 
 
@@ -153,7 +153,7 @@ def _full(cluster: Cluster, queues: dict[str, Queue], policies: list[dict[str, A
             continue
         if queue.name == DEAD_LETTERS:
             what = "new dead letters stay in their source queues"
-            advice = f"inspect them with `{cluster.command('dlq list')}`, then replay or drop them"
+            advice = f"inspect them with `{cluster.command('failed list --dead')}`, then retry or drop them"
         else:
             what = "publishers are refused"
             advice = f"add worker processes, or raise max_length in the inventory and run `{up(cluster)}`"

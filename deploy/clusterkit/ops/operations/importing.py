@@ -219,7 +219,7 @@ class Import:
         if report.missing_tasks:
             report.warnings.append(
                 f"the cluster's app lacks tasks: {_names(report.missing_tasks)}; their messages are"
-                f" dead-lettered: {cluster.command('dlq list')}"
+                f" dead-lettered: {cluster.command('failed list --dead')}"
             )
         return report
 

@@ -26,6 +26,7 @@ from clusterkit.ops.queues.transport import (
     interruptible,
 )
 from clusterkit.runtime._queues.dead_message import DEAD, FAILURES, DeadLetter, Selection, Source
+from clusterkit.runtime._queues.messages import MAX_PREFETCH
 from clusterkit.runtime._queues.replay import Destination, Replayed, Report, Results, announce, with_reasons
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.contract import pauses
@@ -76,9 +77,18 @@ def read(
     """
     with connected(cluster) as connection, sole_reader(cluster, connection, selection.source.queue) as reader:
         on_total(reader.ready)
+        if reader.ready > MAX_PREFETCH:
+            warn(f"reading only the first {MAX_PREFETCH:,} of {reader.ready:,} {selection.source.noun}s")
         matching = filter(selection.matches, _parsed(cluster, reader, selection))
         for dead in with_reasons(_file(cluster), matching, warn):
             yield reader.ready, dead
+
+
+def count(cluster: Cluster) -> int:
+    """Return the number of dead letters without reading any; 0 if their queue is missing."""
+    with connected(cluster) as connection, contextlib.suppress(BadInputError):
+        return check_queue(connection, DEAD.queue)
+    return 0
 
 
 def _file(cluster: Cluster) -> ClusterFile:
@@ -97,7 +107,8 @@ def _parsed(cluster: Cluster, reader: Reader, selection: Selection) -> Iterator[
         raise ClusterUnreachableError(problem, next_step="try again later, or select by ID, task or time")
 
     found = map(DeadLetter.of, reader.messages(reader.ready))
-    return with_reasons(_file(cluster), found, refuse) if selection.kind or selection.search else found
+    needs_reasons = selection.kind or selection.error or selection.search
+    return with_reasons(_file(cluster), found, refuse) if needs_reasons else found
 
 
 def survey(
@@ -291,13 +302,12 @@ def _remove(reader: Reader, file: Writer, written: list[Message]) -> None:
     written.clear()
 
 
-def show(cluster: Cluster, name: str, warn: Report, source: Source = DEAD) -> list[DeadLetter]:
-    """Return the dead letters whose task id (or content hash) is ``name`` or starts with ``name``.
+def show(cluster: Cluster, selection: Selection, warn: Report) -> list[DeadLetter]:
+    """Return the dead letters whose task id (or content hash) is or starts with a name of ``selection``.
 
     Raises:
-        BadInputError: ``name`` matches no dead letter, or is a prefix of several different ids.
+        BadInputError: a name matches no dead letter, or is a prefix of several different ids.
     """
-    selection = Selection(names=(name,), source=source)
     found = [dead for _, dead in read(cluster, selection, warn)]
     selection.check(dead.name for dead in found)
     exact = selection.exact(dead.name for dead in found)

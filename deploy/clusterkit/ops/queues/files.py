@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 FORMAT: Final = "clusterkit messages 1"
 _CHECKSUM, _MESSAGES = "sha256", "messages"
 _USE_INTACT: Final = (
-    "use an unmodified copy of the file that clusterkit queue dump or clusterkit dlq drop wrote"
+    "use an unmodified copy of the file that clusterkit queue dump or clusterkit failed drop wrote"
 )
 
 
@@ -136,7 +136,7 @@ def check(path: Path) -> Summary:
     if head is None or head.get("format") != FORMAT:
         raise BadInputError(
             f"{path} is not a message dump",
-            next_step="use a file from clusterkit queue dump or clusterkit dlq drop",
+            next_step="use a file from clusterkit queue dump or clusterkit failed drop",
         )
     if end not in (None, count):
         raise BadInputError(

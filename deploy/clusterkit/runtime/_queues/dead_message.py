@@ -44,11 +44,15 @@ class Source:
 
     queue: str
     noun: str
-    command: str
-    """Its command group, as in `clusterkit dlq list`."""
+    name: str
+    """Its name in the URL of Flower's Failures page."""
+
+    def command(self, verb: str) -> str:
+        """Return the subcommand that applies ``verb`` to these messages, such as "failed list --dead"."""
+        return f"failed {verb} --dead" if self == DEAD else f"failed {verb}"
 
 
-DEAD: Final = Source(x_death.DEAD_LETTERS, "dead letter", "dlq")
+DEAD: Final = Source(x_death.DEAD_LETTERS, "dead letter", "dead")
 FAILURES: Final = Source(FAILED, "failed task", "failed")
 
 
@@ -99,6 +103,7 @@ class DeadLetter:
     times: int
     """The number of times that the message was dead-lettered, including before replays."""
     arguments: str
+    """The `argsrepr` and `kwargsrepr` headers as one text, or the body's arguments if both are missing."""
     expires: datetime | None
     worker: Rejection | None = None
     """The record of the worker that rejected the message, if the result store still has it."""
@@ -130,7 +135,7 @@ class DeadLetter:
             reason=_X_DEATH_REASONS.get(_text(death.get("reason")), Reason.UNKNOWN),
             died=_datetime(death.get("time")),
             times=x_death.times(headers),
-            arguments=_described_arguments(message, payload) or _arguments(payload, decoded.body),
+            arguments=_shown_arguments(headers, payload, decoded.body),
             expires=_datetime(headers.get("expires", old.get("expires"))),
             failure=failure,
         )
@@ -158,7 +163,12 @@ class DeadLetter:
     @property
     def error(self) -> str:
         """The task's error text, or why its message was dead-lettered. May contain task arguments."""
-        return self.failure.error if self.failure else self.why()
+        if self.failure:
+            return self.failure.error
+        if self.worker is None:
+            return self.reason.description
+        detail = f": {self.worker.detail}" if self.worker.detail else ""
+        return f"{self.reason.description} {self.worker.node}: {self.worker.kind}{detail}"
 
     @property
     def traceback(self) -> str:
@@ -170,14 +180,6 @@ class DeadLetter:
         """The worker node that ran or rejected the message, if known."""
         record = self.failure or self.worker
         return record.node if record else ""
-
-    @property
-    def shown_arguments(self) -> str:
-        """The `argsrepr` and `kwargsrepr` headers as one text, or the arguments if both are missing."""
-        shown = [self.message.headers.get(name) for name in _ARGUMENT_HEADERS]
-        if shown == [None, None]:
-            return self.arguments[:_LONGEST_ARGUMENTS]
-        return _joined(one for one in shown if one not in ("()", "[]", "{}"))
 
     @property
     def has_expired(self) -> bool:
@@ -197,56 +199,47 @@ class DeadLetter:
     def summary(self, shared: Callable[[str], str]) -> Self:
         """Return a copy with only what a list shows. ``shared`` returns one object for equal texts."""
         sent = self.message.headers.get(SENT)
-        headers = {"argsrepr": shared(self.shown_arguments), SENT: shared(str(sent or ""))}
+        headers = {SENT: shared(str(sent or ""))}
         message = type(self.message)(b"", {}, headers)
         failure = self.failure and Failure(**{name: shared(one) for name, one in vars(self.failure).items()})
         texts: dict[str, Any] = {
-            name: shared(getattr(self, name)) for name in ("name", "task", "id", "queue")
+            name: shared(getattr(self, name)) for name in ("name", "task", "id", "queue", "arguments")
         }
-        return replace(self, message=message, arguments="", failure=failure, **texts)
-
-    def why(self, *, redact: bool = False) -> str:
-        """Describe why the message was dead-lettered. ``redact`` omits the error's details."""
-        if self.worker is None:
-            return self.reason.description
-        # Only the error type is guaranteed not to contain message data.
-        detail = "" if redact or not self.worker.detail else f": {self.worker.detail}"
-        return f"{self.reason.description} {self.worker.node}: {self.worker.kind}{detail}"
+        return replace(self, message=message, failure=failure, **texts)
 
     def to_json(self, *, redact: bool, whole: bool = False) -> dict[str, Any]:
-        """Return a JSON-serializable dict. ``whole`` adds the headers, properties and body."""
-        data: dict[str, Any] = {
-            "name": self.name,
-            "died": self.died.isoformat() if self.died else None,
-            "queue": self.queue,
-            "reason": self.reason.value,
-            "worker": None
-            if self.worker is None
-            else {
-                "node": self.worker.node,
-                "kind": self.worker.kind,
-                "detail": HIDDEN if redact else self.worker.detail,
-            },
-            "task": self.task,
-            "id": self.id,
-            "times": self.times,
-            "arguments": HIDDEN if redact else self.arguments,
-            "expires": self.expires.isoformat() if self.expires else None,
-        }
-        if whole:
-            data |= {
-                "properties": {key: _json_value(value) for key, value in self.message.properties.items()},
-                "headers": self.headers(redact=redact),
-                "body": HIDDEN if redact else readable(self.message.body),
-            }
-        return data
+        """Return a JSON-serializable dict. ``whole`` adds the traceback, or a dead letter's raw message.
 
-    def headers(self, *, redact: bool) -> dict[str, Any]:
-        """Return the message headers as a JSON-serializable dict."""
-        return {
-            str(key): HIDDEN if redact and key in _ARGUMENT_HEADERS else _json_value(value)
-            for key, value in self.message.headers.items()
+        ``redact`` hides every field that can contain message data.
+        """
+        data: dict[str, Any] = {
+            "id": self.name,
+            "time": self.died.isoformat() if self.died else "",
+            "queue": self.queue,
+            "task": self.task,
+            "node": self.node,
+            "release": self.release,
+            "kind": self.kind,
+            "error": self.error,
+            "arguments": self.arguments,
         }
+        if not self.failure:
+            expires = self.expires.isoformat() if self.expires else ""
+            data |= {"reason": self.reason.value, "times": self.times, "expires": expires}
+        if whole:
+            headers = _json_value(self.message.headers)
+            data |= {"retries": headers.get("retries") or 0, "traceback": self.traceback}
+        if whole and not self.failure:
+            data |= {
+                "properties": _json_value(self.message.properties),
+                "headers": _hidden(headers, _ARGUMENT_HEADERS) if redact else headers,
+                "body": readable(self.message.body),
+            }
+        return _hidden(data, ("error", "arguments", "traceback", "body")) if redact else data
+
+
+def _hidden(fields: dict[str, Any], names: Iterable[str]) -> dict[str, Any]:
+    return fields | {name: HIDDEN for name in names if fields.get(name)}
 
 
 def _followers(chain: Any) -> Iterator[str]:
@@ -291,22 +284,11 @@ def _payload(body: Any) -> Any:
         return None
 
 
-def _described_arguments(message: Message, payload: Any) -> str:
-    """Return substitute text for task arguments that must not be displayed. Return "" for other arguments.
-
-    Arguments are not displayed if the producer hid them, or if the body is not JSON (decoding a pickle could
-    run code). The substitute text comes from the message's `argsrepr` and `kwargsrepr` headers.
-    """
-    from clusterkit.runtime._config.hidden_arguments import mask  # noqa: PLC0415 - imports Celery
-
-    shown = [message.headers.get(name) for name in _ARGUMENT_HEADERS]
-    described = _joined(shown)
-    try:
-        if isinstance(payload, list) and any(text is not None for text in map(mask, payload, shown)):
-            return described or HIDDEN
-    except RecursionError:  # the message may be malformed
-        return described
-    return "" if message.properties.get("content_type") in {None, "application/json"} else described
+def _shown_arguments(headers: dict[str, Any], payload: Any, body: bytes | str) -> str:
+    shown = [headers.get(name) for name in _ARGUMENT_HEADERS]
+    if shown == [None, None]:
+        return _arguments(payload, body)[:_LONGEST_ARGUMENTS]
+    return _joined(one for one in shown if one not in ("()", "[]", "{}"))
 
 
 def _arguments(payload: Any, body: bytes | str) -> str:
@@ -430,7 +412,7 @@ class Selection:
         )
 
     def _is_found(self, dead: DeadLetter) -> bool:
-        fields = dead.name, dead.task, dead.queue, dead.node, dead.kind, dead.error, dead.shown_arguments
+        fields = dead.name, dead.task, dead.queue, dead.node, dead.kind, dead.error, dead.arguments
         text = " ".join([*fields, dead.traceback]).casefold()
         return all(word in text for word in self.search.casefold().split())
 
@@ -453,7 +435,8 @@ class Selection:
             if not hits:
                 raise BadInputError(
                     f"there is no {noun} {name!r}" + (" that matches the filters" if has_filters else ""),
-                    next_step=f"run clusterkit {self.source.command} list to list {noun}s",
+                    next_step=f"run clusterkit {self.source.command('list')} to list {noun}s"
+                    + ("" if self.source == DEAD else "; for a dead letter, add --dead"),
                 )
             if len(hits) > 1 and name not in hits:
                 raise BadInputError(

@@ -1,4 +1,4 @@
-"""Records in the result store why a worker rejected a message, for `dlq list` to show.
+"""Records in the result store why a worker rejected a message, for `failed list` to show.
 
 RabbitMQ records only that a message was rejected, and a worker cannot attach a reason (docs/decisions/0010).
 Writing must not stall the worker's main process, so it has a short timeout, backoff and a rate limit.
@@ -131,7 +131,7 @@ class Recorder:
             self._backoff.reset()
         except Exception as error:  # noqa: BLE001 - must never harm the worker
             logger.warning(
-                "Cannot record why a message was rejected (for `dlq list`); retrying in %d s: %s",
+                "Cannot record why a message was rejected (for `failed list`); retrying in %d s: %s",
                 self._backoff.start(),
                 error,
             )

@@ -99,10 +99,7 @@ def test_every_command_has_help_with_examples(command: str) -> None:
 @pytest.mark.parametrize(
     ("group", "first"),
     [("", "cluster broker"), ("cluster", "preflight up status"), ("broker", "restart")]
-    + [
-        (group, "")
-        for group in ("failed", "dlq", "queue", "schedule", "secrets", "producer", "lab", "compose")
-    ],
+    + [(group, "") for group in ("failed", "queue", "schedule", "secrets", "producer", "lab", "compose")],
 )
 def test_help_lists_common_commands_first_and_truncates_no_summary(group: str, first: str) -> None:
     output = clusterkit(*group.split(), "--help").stdout

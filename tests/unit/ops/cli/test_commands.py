@@ -13,7 +13,7 @@ import pytest
 import vaults
 from typer.testing import CliRunner, Result
 
-from clusterkit.ops.cli import backup, console, dlq, options, release
+from clusterkit.ops.cli import backup, console, failed, options, release
 from clusterkit.ops.cli.main import app
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.health.models import NodeStatus
@@ -54,10 +54,10 @@ def refused(done: Result, kind: type[ClusterkitError]) -> ClusterkitError:
         "failed show 1adc",
         "failed retry --all",
         "failed drop --all --yes",
-        "dlq list",
-        "dlq show 1adc",
-        "dlq replay --all",
-        "dlq drop --all --yes",
+        "failed list --dead",
+        "failed show --dead 1adc",
+        "failed retry --dead --all",
+        "failed drop --dead --all --yes",
         "queue dump cpu cpu.jsonl",
         "queue pause cpu --reason outage",
         "queue resume cpu",
@@ -90,9 +90,9 @@ def test_commands_reject_undeployed_cluster_without_creating_secrets(
     assert not (inventory.root / ".cluster").exists()
 
 
-@pytest.mark.parametrize("command", ["replay", "drop"])
-def test_dlq_commands_require_a_selection(command: str, call: Call) -> None:
-    error = refused(call("dlq", command), BadInputError)
+@pytest.mark.parametrize("command", ["retry", "drop"])
+def test_dead_alone_is_not_a_selection(command: str, call: Call) -> None:
+    error = refused(call("failed", command, "--dead"), BadInputError)
     assert "--all for all of them" in error.next_step
 
 
@@ -111,11 +111,11 @@ def test_failed_commands_refuse_a_missing_or_invalid_selection(
     assert message in str(refused(call("failed", *arguments.split()), BadInputError))
 
 
-def test_dlq_drop_requires_yes_without_a_terminal(inventory: Inventory) -> None:
+def test_failed_drop_requires_yes_without_a_terminal(inventory: Inventory) -> None:
     with pytest.raises(BadInputError, match="Drop 3 of 9 dead letters of cluster 'test'") as refusal:
-        dlq._confirm_drop(inventory.load(), Survey(9, matched=3), DEAD, yes=False)
+        failed._confirm_drop(inventory.load(), Survey(9, matched=3), DEAD, yes=False)
     assert "repeat the command with --yes" in refusal.value.next_step
-    dlq._confirm_drop(inventory.load(), Survey(9, matched=3), DEAD, yes=True)
+    failed._confirm_drop(inventory.load(), Survey(9, matched=3), DEAD, yes=True)
 
 
 def test_drill_requires_drills_enabled(call: Call) -> None:
@@ -139,31 +139,20 @@ def dead_letter(**headers: Any) -> DeadLetter:
     return DeadLetter.of(Message(b'[["secret of Ann"], {}, {}]', {}, headers, tag=1))
 
 
-@pytest.mark.parametrize("number", [0, 1, 3])
-def test_dlq_list_streams_one_json_document(number: int, capsys: pytest.CaptureFixture[str]) -> None:
-    dlq._print_list((dead_letter() for _ in range(number)), lambda: 7, redact=True)
-    printed = capsys.readouterr().out
-    found = json.loads(printed)
-    assert (len(found["dead_letters"]), found["shown"], found["total"]) == (number, number, 7)
-    assert "Ann" not in printed
-
-
-def test_dlq_shows_arguments_unless_redacted(
+def test_failed_shows_arguments_unless_redacted(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     one = dead_letter(argsrepr="('secret of Ann',)")
-    dlq._show(one, redact=False)
+    failed._show(one.to_json(redact=False, whole=True))
     assert "secret of Ann" in capsys.readouterr().out
-    dlq._show(one, redact=True)
+    failed._show(one.to_json(redact=True, whole=True))
     shown = capsys.readouterr().out
     assert "shop.ping" in shown
     assert "Ann" not in shown
-    assert dlq._row(one, redact=True)[:3] == [one.name, "?", "cpu"]
-    assert not any("Ann" in cell for cell in dlq._row(one, redact=True))
 
 
-def test_dlq_replay_reports_skipped_messages_with_reason(capsys: pytest.CaptureFixture[str]) -> None:
-    dlq._show_replayed(
+def test_failed_retry_reports_skipped_messages_with_reason(capsys: pytest.CaptureFixture[str]) -> None:
+    failed._show_replayed(
         Replayed(Counter(cpu=2), Counter({"queue old is not in the inventory: --to QUEUE": 1})), DEAD
     )
     assert capsys.readouterr().out.splitlines() == [

@@ -108,7 +108,7 @@ def test_passes_values_verbatim(typed: Typed, value: str) -> None:
         (["cluster-drain", "HOST=h4", "FORCE=1", "JSON=true"], ["cluster", "drain", "--force", "--json"]),
         (["cluster-drain", "HOST=h4", "FORCE=0", "REASON="], ["cluster", "drain", "h4"]),
         (["cluster-scale", "N=8", "NODE=cpu"], ["cluster", "scale", "cpu", "8"]),
-        (["dlq-replay", "ID=a1 b2"], ["dlq", "replay", "a1", "b2"]),
+        (["failed-retry", "ID=a1 b2"], ["failed", "retry", "a1", "b2"]),
         (["compare", "N=4", "TASK=m:f"], ["compare", "-n", "4", "m:f"]),
         (["submit", "TASK=t", "WAIT=0"], ["submit", "--no-wait", "t"]),
         (["drill", "DRILL=random", "SEED=7"], ["drill", "--seed", "7", "random"]),
@@ -124,7 +124,7 @@ def test_variables_are_options_and_arguments(typed: Typed, words: list[str], arg
 def test_ignores_environment_variables(typed: Typed) -> None:
     environment = {"HOST": "laptop", "FORCE": "1", "TASK": "x", "N": "4", "ALL": "1", "REASON": "full"}
     assert typed("lab-down", environment=environment) == [["lab", "down"]]
-    assert typed("dlq-replay", environment=environment) == [["dlq", "replay"]]
+    assert typed("failed-retry", environment=environment) == [["failed", "retry"]]
     assert typed("compare", environment=environment) == [["compare"]]
 
 
@@ -146,7 +146,7 @@ def test_make_e_passes_variables_or_fails(typed: Typed, capsys: pytest.CaptureFi
         (["queue-dump", "FILE=x.q"], "QUEUE is missing"),
         (["cluster-drain", "HOST=h4", "FORCE=perhaps"], "FORCE=perhaps is neither yes nor no"),
         (["submit", "ARGS=[30]"], "ARGS needs TASK"),
-        (["dlq-replay", "ID=it's"], "No closing quotation"),
+        (["failed-retry", "ID=it's"], "No closing quotation"),
     ],
 )
 def test_rejects_invalid_variables(

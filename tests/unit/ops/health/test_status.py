@@ -423,7 +423,7 @@ def test_reports_full_queue() -> None:
     full = replace(QUEUES["celery.dead"], ready=topology.DEAD_LETTERS_MAX_LENGTH)
     (problem,) = collect(queues={**QUEUES, "celery.dead": full}).problems
     assert "celery.dead is full" in problem
-    assert "clusterkit dlq list" in problem
+    assert "clusterkit failed list --dead" in problem
 
 
 @pytest.mark.parametrize(

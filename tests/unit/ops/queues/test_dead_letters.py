@@ -15,13 +15,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from clusterkit.ops.cli import dlq, failed
+from clusterkit.ops.cli import failed
 from clusterkit.ops.inventory.model import Cluster
 from clusterkit.ops.queues import dead_letters, files
 from clusterkit.ops.queues.dead_letters import Survey
 from clusterkit.ops.queues.transport import Message
 from clusterkit.runtime._config import task_keys
-from clusterkit.runtime._queues.dead_message import FAILURES, Selection
+from clusterkit.runtime._queues.dead_message import FAILURES, Reason, Selection
 from clusterkit.runtime._queues.replay import Replayed
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.counters import SENT
@@ -227,12 +227,13 @@ def test_search_and_kind_select_by_what_is_shown(
     assert tags(dead.queued) == [1]
 
 
+@pytest.mark.parametrize("selection", [Selection(search="NotRegistered"), Selection(error="NotRegistered")])
 def test_refuses_to_search_dead_letters_without_the_workers_reasons(
-    cluster: Cluster, dead: DeadLetters
+    selection: Selection, cluster: Cluster, dead: DeadLetters
 ) -> None:
     dead.queued = [dead_letter(1)]
     with pytest.raises(ClusterUnreachableError, match="result store is not responding"):
-        dead_letters.replay(cluster, Selection(search="NotRegistered"), report=lambda _: None)
+        dead_letters.replay(cluster, selection, report=lambda _: None)
 
 
 @pytest.mark.parametrize("to", ["celery.dead", "celery.failed", "celery.dead.notices", "celery_delayed_3"])
@@ -245,17 +246,34 @@ def test_replay_refuses_an_internal_destination(to: str, cluster: Cluster, dead:
 def test_json_list_reports_the_total_when_nothing_matches(
     cluster: Cluster, dead: DeadLetters, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(dlq, "load_deployed", Mock(return_value=cluster))
+    monkeypatch.setattr(failed, "load_deployed", Mock(return_value=cluster))
     dead.queued = [dead_letter(1), dead_letter(2)]
-    dlq.list_dead_letters(task="shop.other", as_json=True)
-    assert json.loads(capsys.readouterr().out) == {"dead_letters": [], "shown": 0, "total": 2}
+    failed.list_failed(dead=True, task="shop.other", as_json=True)
+    found = json.loads(capsys.readouterr().out)
+    assert found == {"groups": [], "failed": [], "shown": 0, "matched": 0, "total": 2}
+
+
+def test_reason_lists_dead_letters_and_redact_hides_their_arguments(
+    cluster: Cluster, dead: DeadLetters, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(failed, "load_deployed", Mock(return_value=cluster))
+    dead.queued = [dead_letter(number, argsrepr="('Ann',)") for number in range(3)]
+    failed.list_failed(reason=Reason.REJECTED, limit=2, redact=True)
+    table = capsys.readouterr().out
+    assert re.search(r"id-2\s+cpu", table)
+    assert "The newest 2 of 3 dead letters. Next: clusterkit failed show ID --dead" in table
+    failed.list_failed(dead=True, limit=2, redact=True, as_json=True)
+    printed = capsys.readouterr().out
+    found = json.loads(printed)
+    assert (len(found["failed"]), found["shown"], found["total"]) == (2, 2, 3)
+    assert "Ann" not in table + printed
 
 
 def test_json_list_prints_nothing_when_the_broker_is_unreachable(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(dlq, "load_deployed", Mock(return_value=cluster))
+    monkeypatch.setattr(failed, "load_deployed", Mock(return_value=cluster))
     monkeypatch.setattr(dead_letters, "connected", Mock(side_effect=ClusterUnreachableError("down")))
     with pytest.raises(ClusterUnreachableError):
-        dlq.list_dead_letters(as_json=True)
+        failed.list_failed(dead=True, as_json=True)
     assert capsys.readouterr().out == ""

@@ -9,7 +9,7 @@ import pytest
 from kombu.compression import compress
 
 from clusterkit.ops.queues.transport import Message
-from clusterkit.runtime._queues.dead_message import HIDDEN, DeadLetter, Reason, Selection
+from clusterkit.runtime._queues.dead_message import DeadLetter, Reason, Selection
 from clusterkit.runtime._store.rejections import Rejection
 from clusterkit.runtime.contract.failure_record import HEADER, Failure
 from clusterkit.runtime.contract.x_death import DEATHS, REASONS
@@ -41,10 +41,10 @@ def test_counts_deaths_before_a_replay(before: Any, times: int) -> None:
 @pytest.mark.parametrize(
     ("args", "kwargs", "listed"),
     [
-        ("('pin',)", "{'key': 1}", '["pin"] {"key": 1}'),
+        ("('pin',)", "{'key': 1}", "('pin',) {'key': 1}"),
         ("(***)", "{'key': 1}", "(***) {'key': 1}"),
         ("('pin',)", "{***}", "('pin',) {***}"),
-        ("", "", HIDDEN),
+        ("", "", ""),
     ],
 )
 def test_lists_no_arguments_that_the_caller_hid(args: str, kwargs: str, listed: str) -> None:
@@ -71,15 +71,15 @@ def test_prefers_the_last_death_header() -> None:
 def test_maps_the_brokers_reasons(reason: str, expected: Reason) -> None:
     found = dead_letter(deaths=[{**DEATH, "reason": reason}])
     assert found.reason is expected
-    assert found.why() == expected.description
+    assert found.error == expected.description
 
 
 def test_adds_the_workers_reason_and_redacts_message_data() -> None:
     rejected = DeadLetter(
         **{**vars(dead_letter()), "worker": Rejection("DecodeError", "near: secret", "cpu@h1")}
     )
-    assert rejected.why() == "rejected by the worker cpu@h1: DecodeError: near: secret"
-    assert "secret" not in rejected.why(redact=True)
+    assert rejected.error == "rejected by the worker cpu@h1: DecodeError: near: secret"
+    assert "secret" not in str(rejected.to_json(redact=True))
     shown = DeadLetter(
         **{**vars(rejected), "message": Message(b"secret", {}, {"argsrepr": "secret", "task": "t"})}
     )
@@ -94,7 +94,7 @@ def test_adds_the_workers_reason_and_redacts_message_data() -> None:
         (b"{", {}, "{"),
         (b"[[], {}, {}]", {}, "none"),
         (b"\x1b[2J", {}, r"'\x1b[2J'"),
-        (b"[" * 100_000, {}, "[" * 100_000),
+        (b"[" * 100_000, {}, "[" * 1_024),
         (b'[["\\ud800"], {}, {}]', {}, r"""'["\ud800"]'"""),
         (b"not gzip", {"compression": "application/x-gzip"}, "not gzip"),
     ],

@@ -17,9 +17,9 @@ import fuzz
 import pytest
 from hypothesis import HealthCheck, given, settings
 
-from clusterkit.ops.cli import dlq, failed
+from clusterkit.ops.cli import failed
 from clusterkit.ops.queues import files
-from clusterkit.runtime._queues.dead_message import DeadLetter, Groups, Selection
+from clusterkit.runtime._queues.dead_message import DEAD, DeadLetter, Groups, Selection
 from clusterkit.runtime._queues.messages import Message
 from clusterkit.runtime._queues.replay import Destination, Results
 from clusterkit.runtime.contract.failure_record import HEADER, PRIORITY
@@ -88,9 +88,10 @@ def handle(message: Message) -> bool:
     dead = DeadLetter.of(message)
     Groups().add(dead)
     assert Selection().matches(dead)
-    json.dumps([dead.to_json(redact=False, whole=True), failed._to_json(dead, redact=False)])
-    dlq.print_table("abcdefg", [dlq._row(dead, redact=False)])
-    dlq._show(dead, redact=False)
+    row, whole = dead.to_json(redact=False), dead.to_json(redact=False, whole=True)
+    json.dumps(whole)
+    failed._print_table(list(row), [row], DEAD)
+    failed._show(whole)
     summary = dead.summary(str)
     assert failures._row(summary) == failures._row(dead)
     assert not Selection(search="no-such-word").matches(summary)

@@ -98,7 +98,7 @@ def queue_nearly_full(facts: Facts) -> Iterator[Finding]:
         if queue.name == FAILED:  # it drops its oldest messages, and refuses none
             continue
         if queue.name == DEAD_LETTERS:
-            fix = f"{facts.cluster.command('dlq list')}, then `dlq replay` or `dlq drop`"
+            fix = f"{facts.cluster.command('failed list --dead')}, then retry or drop them"
         elif queue.name in facts.paused:
             fix = facts.cluster.command("queue resume", queue.name)
         else:

@@ -133,7 +133,7 @@ class Index:
         self.messages, self._error, self._read_at = None, None, 0.0
 
     def _too_large(self, what: str) -> ClusterkitError:
-        advice = f"use clusterkit {self.source.command} list, and the other commands of that group"
+        advice = f"use clusterkit {self.source.command('list')}, and the other commands of that group"
         return ClusterkitError(f"this page cannot list {what}", next_step=advice)
 
     def _last_reader(self, file: ClusterFile) -> Any:

@@ -38,7 +38,7 @@ class FailuresPage(Page):
 
     name, path, tab = "failures", "/failures", "Failures"
     action_timeout, late_outcome = 1.0, ""  # the page shows a job's progress
-    sources: ClassVar = {source.command: source for source in (FAILURES, DEAD)}
+    sources: ClassVar = {source.name: source for source in (FAILURES, DEAD)}
 
     @property
     def source(self) -> Source:
@@ -53,7 +53,7 @@ class FailuresPage(Page):
 
     def link(self, **changes: object) -> str:
         """Return the URL of the first page of this search, with ``changes`` to its query."""
-        query = {"source": self.source.command, **self.filters, **changes}
+        query = {"source": self.source.name, **self.filters, **changes}
         return f"{self.reverse_url('failures')}?{urlencode({key: one for key, one in query.items() if one})}"
 
     def _matching(self, messages: list[DeadLetter] | None) -> list[DeadLetter]:
@@ -82,7 +82,7 @@ class FailuresPage(Page):
         groups = Groups(found).largest_first()
         is_running = any(one["is_running"] for one in jobs)
         return {
-            "counts": {source.command: one.length for source, one in INDEXES.items()},
+            "counts": {source.name: one.length for source, one in INDEXES.items()},
             "jobs": [one for one in jobs if one["is_running"] or not one["is_ok"] or one is jobs[-1]],
             "is_busy": is_running or (messages is None and not problem),
             "is_listed": messages is not None and not problem,
@@ -101,7 +101,7 @@ class FailuresPage(Page):
         """Describe the retry or deletion. The confirmation fixes its messages in the field `keys`."""
         source, is_retry = self.source, self.get_body_argument("do", "") != "drop"
         verb = "Retry" if is_retry else "Delete"
-        command = [source.command, ("retry" if source == FAILURES else "replay") if is_retry else "drop"]
+        command = source.command("retry" if is_retry else "drop").split()
         command += [f"--{name}={value}" for name, value in self.filters.items() if name != "id"]
         if self.get_body_argument("confirmed", ""):
             self._job = Job(is_retry, frozenset(self.get_body_argument("keys").split()))
@@ -180,6 +180,6 @@ def _row(dead: DeadLetter) -> dict[str, str]:
     return {name: readable(text) for name, text in (texts | {"release": dead.release}).items()} | {
         "key": dead.key,
         "time": f"{dead.died:%Y-%m-%d %H:%M:%S}" if dead.died else "",
-        "arguments": dead.shown_arguments,
+        "arguments": dead.arguments,
         "traceback": "\n".join(map(readable, _ENVIRONMENT.sub("", dead.traceback).splitlines())),
     }
