@@ -27,7 +27,8 @@ from clusterkit.ops.queues import dead_letters, transport
 from clusterkit.ops.state import secrets
 from clusterkit.runtime._queues.dead_message import FAILURES, Selection
 from clusterkit.runtime.bulk import submit_many
-from clusterkit.runtime.contract.failure_record import FAILED, HEADER
+from clusterkit.runtime.contract.failure_record import FAILED
+from clusterkit.runtime.contract.headers import FAILURE
 
 _BEFORE, _FAILURES, _BACKLOG, _ROUNDS = "a9dcd34a", 10_000, 100_000, 5
 _say = Console().out
@@ -41,8 +42,8 @@ def fill(cluster: LocalCluster) -> str:
     (failed,) = dead_letters.show(cluster.model, Selection((task_id,), source=FAILURES), print)
     with transport.connected(cluster.model) as connection:
         for number in range(1, _FAILURES):
-            record = failed.message.headers[HEADER] | {"traceback": f"{failed.traceback} {number}"}
-            headers = failed.message.headers | {"id": str(uuid.uuid4()), HEADER: record}
+            record = failed.message.headers[FAILURE] | {"traceback": f"{failed.traceback} {number}"}
+            headers = failed.message.headers | {"id": str(uuid.uuid4()), FAILURE: record}
             connection.default_channel.basic_publish(
                 replace(failed.message, headers=headers).to_publish(), FAILED, FAILED
             )

@@ -30,7 +30,7 @@ from clusterkit.runtime.bulk import (
     arguments,
     submit_many,
 )
-from clusterkit.runtime.contract.counters import SENT
+from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.contract.size_limits import LARGEST_MESSAGE
 from clusterkit.runtime.errors import MessageTooLargeError, PublishTimeoutError
 

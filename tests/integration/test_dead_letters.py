@@ -19,8 +19,8 @@ from clusterkit.ops.config.topology import DELAY_BITS, DELAY_ENTRY, DELAY_EXCHAN
 from clusterkit.ops.queues import transport
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.ops.state import audit
-from clusterkit.runtime.contract.publish_ids import ORIGIN
-from clusterkit.runtime.contract.x_death import DEAD_LETTERS, DEATHS
+from clusterkit.runtime.contract.headers import DEATHS, ORIGIN
+from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 
 #: Enough dead-lettered messages that a listing can be interrupted.
 MANY = 1_500
@@ -336,7 +336,6 @@ KILLED = """
 import os, signal
 from clusterkit.ops.cli.main import main
 from clusterkit.ops.queues import dump
-from clusterkit.runtime.contract.x_death import DEATHS
 
 class Killed(dump._Progress):
     def keep(self, confirmed):

@@ -37,7 +37,8 @@ from clusterkit.runtime._worker.execute.fast_path import STATS
 from clusterkit.runtime._worker.settle import failed_tasks
 from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.contract.cluster_file import ClusterFile
-from clusterkit.runtime.contract.failure_record import FAILED, HEADER, Failure
+from clusterkit.runtime.contract.failure_record import FAILED, Failure
+from clusterkit.runtime.contract.headers import FAILURE
 from clusterkit.runtime.contract.size_limits import LARGEST_MESSAGE
 from clusterkit.runtime.errors import BadInputError
 
@@ -329,7 +330,7 @@ def test_the_status_and_a_metric_show_that_failures_are_being_dropped(
             def overflow() -> bool:  # the queue applies the policy asynchronously
                 for _ in range(5):
                     publisher.publish(
-                        transport.Message(b"x" * 1_000, {}, {HEADER: failure.to_header()}), FAILED
+                        transport.Message(b"x" * 1_000, {}, {FAILURE: failure.to_header()}), FAILED
                     )
                 return cluster.waiting(FAILED) == 3
 

@@ -37,6 +37,7 @@ from clusterkit.runtime._builtin import drill
 from clusterkit.runtime._store import leases
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.queues import DELAY_LEVELS, DELAY_PREFIX
+from clusterkit.runtime.contract.store_keys import LEASES
 from clusterkit.runtime.errors import ClusterkitError
 
 SETTINGS = everypool.SETTINGS
@@ -208,10 +209,10 @@ def test_a_lease_lasts_through_a_warm_shutdown_and_ends_with_a_cold_one(workers:
     workers.send("one", "cold", 1_000)
     eventually(lambda: workers.runs("cold"), what="the task has started")
     admin = workers.store.admin(workers.store.master())
-    assert admin.keys(f"{leases.PREFIX}*:leases")
+    assert admin.keys(f"{LEASES}*:leases")
     node.send_signal(signal.SIGQUIT)
     node.wait(WAIT_TIMEOUT)
-    assert not admin.keys(f"{leases.PREFIX}*:leases")
+    assert not admin.keys(f"{LEASES}*:leases")
 
 
 #: Prints each confirmed call: its id, its key, and the time just before it. Its own clock is an hour slow.

@@ -24,9 +24,9 @@ from clusterkit.ops.inventory.model import WorkerNode
 from clusterkit.ops.queues import transport
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime import __version__
-from clusterkit.runtime._config.task_keys import DELIVERIES
 from clusterkit.runtime.contract import node_file, store_keys
 from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.contract.headers import DELIVERIES
 
 SETTINGS = everypool.SETTINGS
 QUEUE = "default"

@@ -26,7 +26,7 @@ from clusterkit.runtime._compat.events import BufferedDispatcher
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime._worker.consumer import Consumer
 from clusterkit.runtime._worker.execute import batches
-from clusterkit.runtime.contract.publish_ids import ORIGIN
+from clusterkit.runtime.contract.headers import ORIGIN
 
 TIMEOUT = 60
 #: Task name -> its options. All tasks run `step`.

@@ -27,7 +27,6 @@ from celery.result import AsyncResult, GroupResult, ResultSet
 from kombu.exceptions import OperationalError
 
 from clusterkit.runtime._compat import internals
-from clusterkit.runtime._config.app_choices import COPY_RESULT
 from clusterkit.runtime._publish import connecting
 from clusterkit.runtime._setup import configure, is_configured, join
 from clusterkit.runtime._store import backend
@@ -39,6 +38,7 @@ from clusterkit.runtime.contract.cluster_file import (
     STATE_DIRECTORY,
     ClusterFile,
 )
+from clusterkit.runtime.contract.headers import COPY_RESULT
 from clusterkit.runtime.errors import (
     IN_CHECKOUT,
     BadInputError,

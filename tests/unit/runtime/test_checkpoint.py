@@ -25,13 +25,13 @@ from clusterkit.ops.common.progress import task_bar
 from clusterkit.runtime import checkpoint, client
 from clusterkit.runtime._compat import result_consumer
 from clusterkit.runtime._compat.ignored_results import Handover
-from clusterkit.runtime._config import app_choices, stops, task_keys
+from clusterkit.runtime._config import stops, task_keys
 from clusterkit.runtime._publish import producer
 from clusterkit.runtime._store import backend, checkpoints
 from clusterkit.runtime._worker.admit import unique
 from clusterkit.runtime._worker.lifecycle import Lifecycle
 from clusterkit.runtime.checkpoint import CheckpointError
-from clusterkit.runtime.contract.counters import SENT
+from clusterkit.runtime.contract.headers import COPY_RESULT, SENT
 from clusterkit.runtime.testing import TaskQueue, _queue
 
 
@@ -282,7 +282,7 @@ def test_progress_goes_to_the_apps_own_backend_and_on_request_to_the_store(
 
     for copied in (None, True):
         runs.id = uuid.uuid4().hex
-        runs.run(lambda: (numbers(2, look), look()), {app_choices.COPY_RESULT: copied}, backend=own)
+        runs.run(lambda: (numbers(2, look), look()), {COPY_RESULT: copied}, backend=own)
     assert [state for state, _ in seen] == ["PROGRESS", "SUCCESS"] * 2
     assert [state for _, state in seen] == ["PENDING"] * 2 + [backend.PROGRESS] * 2
 

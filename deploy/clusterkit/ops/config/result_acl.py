@@ -22,13 +22,11 @@ _SCHEDULE: Final = f"{schedule_keys.PREFIX}*"
 #: The scheduler's report and its lock. The report has no task arguments.
 _TIMETABLE: Final = f"~{schedule_keys.REPORT} ~{schedule_keys.LOCK}"
 #: Reserved for the workers' records of task executions.
-_EXECUTIONS: Final = "clusterkit:executions:*"
+_EXECUTIONS: Final = f"{store_keys.EXECUTIONS}*"
 #: The ids of revoked and aborted tasks.
 _REVOKED: Final = store_keys.REVOKED
 #: The workers' counters, the list of expected nodes and the scheduler's lock.
 _METRICS: Final = f"~{counters.INDEX}* ~{counters.EXPECTED} ~{schedule_keys.LOCK}"
-#: Size of the app's outbox backlog (`clusterkit.runtime.outbox.backlog`).
-_OUTBOX: Final = "clusterkit:outbox"
 
 _CONNECTION: Final = "+ping +client|setname"
 _TRANSACTION: Final = "+multi +exec +discard"
@@ -92,7 +90,7 @@ _ROLES: Final = (
         f"{_CLIENT} {_CHORDS} {_READER} +script|load +script|exists"
         f" (~{_SCHEDULE} +get +set +del +exists +pttl +pexpire +hget +hset +hsetnx +sadd +srem +smembers"
         " +zadd +zrem +zrank +zscore +zrangebyscore +eval +evalsha)"
-        f" (~{_OUTBOX} +set) {_VERSION}",
+        f" (~{store_keys.OUTBOX} +set) {_VERSION}",
         _FIND_MASTER,
     ),
     ResultAcl(

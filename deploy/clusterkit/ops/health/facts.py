@@ -28,6 +28,7 @@ from clusterkit.runtime.contract import counters, pauses
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.contract.schedule_keys import PREFIX
+from clusterkit.runtime.contract.store_keys import WRITE_TEST
 from clusterkit.runtime.errors import ClusterUnreachableError
 from clusterkit.runtime.outbox import backlog
 
@@ -59,7 +60,6 @@ _FOLLOW_UP_TIMEOUT: Final = 3.0
 STORE_TIMEOUT: Final = 1.3
 #: Seconds to wait for each request if there is no deadline.
 _TIMEOUT: Final = 5.0
-_WRITE_TEST_KEY: Final = "clusterkit:trial"
 
 
 @dataclass(frozen=True)
@@ -367,7 +367,7 @@ def _query_store(cluster: Cluster, store: Any, *, doctor: bool) -> Response:
         why = str(error).partition(" : <")[0]  # redis-py appends its connections
         raise ClusterUnreachableError(f"the result store did not answer: {why}") from error
     try:  # a store that is out of memory still answers reads, but tasks cannot save their results
-        store.set(_WRITE_TEST_KEY, "", px=1)
+        store.set(WRITE_TEST, "", px=1)
     except RedisError as error:
         found["write_error"] = str(error)
     return found

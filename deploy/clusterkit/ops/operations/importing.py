@@ -25,11 +25,11 @@ from clusterkit.ops.queues.transport import Publisher, connected, interruptible
 from clusterkit.ops.remote import session
 from clusterkit.ops.state import releases
 from clusterkit.ops.state.lock import audited
-from clusterkit.runtime._compat.wire import UNREADABLE
 from clusterkit.runtime._queues.dead_message import readable
 from clusterkit.runtime._store.connection import RETRY_TIMEOUT, store_client
 from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.contract.headers import UNREADABLE
 from clusterkit.runtime.contract.size_limits import LARGEST_MESSAGE
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError, InterruptedByUserError
 

@@ -20,8 +20,8 @@ from clusterkit.ops.config.topology import DELAY_BITS, EXCHANGE
 from clusterkit.ops.queues.transport import Publisher, Reader, connected, interruptible
 from clusterkit.ops.remote import session
 from clusterkit.ops.remote.management import STATS_DELAY
-from clusterkit.runtime._config.task_keys import TURN
 from clusterkit.runtime.contract.failure_record import FAILED
+from clusterkit.runtime.contract.headers import TURN
 from clusterkit.runtime.contract.queues import DELAY
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError, WaitTimeoutError

@@ -23,6 +23,7 @@ from clusterkit.runtime import checkpoint
 from clusterkit.runtime._compat import event_loop
 from clusterkit.runtime._store.backend import BUILT_IN
 from clusterkit.runtime._store.connection import NotConfirmedError, RetryPolicy, store_client
+from clusterkit.runtime.contract.store_keys import EXECUTIONS
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -59,7 +60,7 @@ _CONFIRM_TIMEOUT: Final = 2_000
 
 def key(drill: str) -> str:
     """Return the key of the Redis list in which the tasks of the drill `drill` record their runs."""
-    return f"clusterkit:executions:{drill}"
+    return f"{EXECUTIONS}{drill}"
 
 
 class ExecutionLog:

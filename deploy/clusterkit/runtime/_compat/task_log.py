@@ -23,7 +23,7 @@ from celery.app import trace
 from celery.utils.log import ColorFormatter
 from celery.worker import strategy
 
-from clusterkit.runtime.contract.counters import SENT
+from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.contract.queues import named
 
 #: Characters of a result in the log. Celery's own limit of 1,024 still applies to Flower.

@@ -28,13 +28,13 @@ from amqp import serialization, spec
 from amqp.exceptions import RecoverableConnectionError
 from amqp.serialization import _read_item, decode_properties_basic, loads
 
+from clusterkit.runtime.contract.headers import UNREADABLE
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterator
 
     from kombu import Connection, Consumer, Message
 
-#: The only header of a message whose headers could not be decoded. Its value is the error.
-UNREADABLE: Final = "clusterkit-unreadable"
 #: AMQP 0-9-1: the length prefix, and the type tags of long strings, void, and fixed-size values.
 _LENGTH: Final = Struct(">I")
 _STRING, _VOID = b"SV"
@@ -419,7 +419,7 @@ def _is_special(data: bytes) -> bool:
         b"\x03etaS" in data
         or b"\x07expiresS" in data
         or b"\x0bcompressionS" in data
-        or b"\x16clusterkit-redeliveredt" in data  # `pauses.REDELIVERED`
+        or b"\x16clusterkit-redeliveredt" in data  # `headers.REDELIVERED`
         or data.count(b"\x09timelimitA") != data.count(b"\x09timelimitA\0\0\0\x02VV")
     )
 

@@ -18,8 +18,6 @@ GUIDE: Final = "docs/howto/app-settings.md"
 SERIALIZER_SETTINGS: Final = ("task_serializer", "result_serializer")
 #: The setting that lists the settings for which the app's value replaces clusterkit's.
 KEPT: Final = "clusterkit_kept"
-#: The header of a message whose sender cannot read the app's own result backend.
-COPY_RESULT: Final = "clusterkit-copy-result"
 #: Has `ClusterFile.app_scheduler` where there is no cluster file, as in an image.
 SCHEDULER_VARIABLE: Final = "CLUSTERKIT_APP_SCHEDULER"
 _BACKEND_SETTINGS: Final = ("result_expires", "redis_backend_use_ssl")

@@ -30,12 +30,6 @@ from clusterkit.runtime.errors import BadInputError
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-#: Header: when a worker first saw the message, as a Unix time on the result store's clock.
-SINCE: Final = "clusterkit-waiting-since"
-#: Header: the start time that a rate limit reserved for the task (its turn), as a Unix timestamp.
-TURN: Final = "clusterkit-turn"
-#: Header: the redeliveries of the task's earlier messages. The broker counts each message from zero.
-DELIVERIES: Final = "clusterkit-deliveries"
 #: Request field that the worker sets: the name and token of a unique run's lease, or the shared result.
 UNIQUE: Final = "clusterkit-unique"
 PREFIX: Final = "clusterkit_"

@@ -27,7 +27,7 @@ from clusterkit.runtime._publish import argsrepr, connecting, priorities, refusa
 from clusterkit.runtime._publish.routes import Router
 from clusterkit.runtime._store import checkpoints
 from clusterkit.runtime.contract import publish_ids, size_limits
-from clusterkit.runtime.contract.counters import SENT
+from clusterkit.runtime.contract.headers import FIRST_SENT, ORIGIN, SENT
 from clusterkit.runtime.errors import PublishTimeoutError
 
 if TYPE_CHECKING:
@@ -232,8 +232,8 @@ class AMQP(CapturableAMQP, BaseAMQP):
             carried = options.get("headers") or {}
             headers = options["headers"] = {**carried, SENT: time.time()}
             if SENT in carried:
-                headers[publish_ids.FIRST_SENT] = publish_ids.called_at(carried)
-            if publish_ids.ORIGIN in carried and (run := checkpoints.latest()):
+                headers[FIRST_SENT] = publish_ids.called_at(carried)
+            if ORIGIN in carried and (run := checkpoints.latest()):
                 headers |= run.retry_headers(message.body)
             delays.round_up(self.app, message, options)
             try:

@@ -11,8 +11,8 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from clusterkit.runtime.contract import x_death
-from clusterkit.runtime.contract.counters import SENT
 from clusterkit.runtime.contract.failure_record import FAILED, Failure
+from clusterkit.runtime.contract.headers import SENT, UNREADABLE
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
@@ -271,8 +271,6 @@ def _without_deep_headers(message: Message) -> Message:
     """Return ``message`` without the headers that are nested too deeply to display, save or publish."""
     if not _is_too_deep(message.headers):
         return message
-    from clusterkit.runtime._compat.wire import UNREADABLE  # noqa: PLC0415 - importing py-amqp is slow
-
     kept = {name: value for name, value in message.headers.items() if not _is_too_deep([value])}
     return replace(message, headers=kept | {UNREADABLE: f"a header has over {_MAX_DEPTH} levels"})
 

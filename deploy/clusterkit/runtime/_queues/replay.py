@@ -14,14 +14,21 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 import redis.exceptions
 
-from clusterkit.runtime._compat.wire import UNREADABLE
-from clusterkit.runtime._config import task_keys
 from clusterkit.runtime._queues.dead_message import readable
 from clusterkit.runtime._store import history, rejections, settled
 from clusterkit.runtime._store.connection import store_client
-from clusterkit.runtime.contract import failure_record, publish_ids, store_keys
-from clusterkit.runtime.contract.counters import SENT
-from clusterkit.runtime.contract.x_death import DEATHS, identity
+from clusterkit.runtime.contract import publish_ids, store_keys
+from clusterkit.runtime.contract.headers import (
+    DEATHS,
+    DELIVERIES,
+    FAILURE,
+    ORIGIN,
+    PRIORITY,
+    SENT,
+    SINCE,
+    UNREADABLE,
+)
+from clusterkit.runtime.contract.x_death import identity
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
@@ -34,7 +41,7 @@ if TYPE_CHECKING:
 _BATCH: Final = 200
 _STORE_TIMEOUT: Final = 2.0  # seconds
 #: Headers that a replay removes. With its old `SINCE`, a unique task would reuse an earlier run's result.
-_NOT_REPLAYED: Final = frozenset({failure_record.HEADER, task_keys.SINCE, task_keys.DELIVERIES})
+_NOT_REPLAYED: Final = frozenset({FAILURE, SINCE, DELIVERIES})
 
 Report = Callable[[str], None]
 
@@ -207,11 +214,11 @@ def _for_replay(dead: DeadLetter) -> Message:
     kept = {name: value for name, value in message.headers.items() if name not in _NOT_REPLAYED}
     headers: dict[str, Any] = {} if dead.failure else {DEATHS: dead.times}
     with contextlib.suppress(TypeError, ValueError):  # the message may be malformed
-        headers[publish_ids.ORIGIN] = publish_ids.origin(kept)  # the task resumes from its checkpoint
+        headers[ORIGIN] = publish_ids.origin(kept)  # the task resumes from its checkpoint
     if dead.has_expired:
         headers["expires"] = None
     if SENT in message.headers:
         headers[SENT] = time.time()
-    priority = kept.pop(failure_record.PRIORITY, None)
+    priority = kept.pop(PRIORITY, None)
     properties = {"priority": priority} if isinstance(priority, int) else {}
     return replace(message, properties=message.properties | properties, headers=kept | headers)

@@ -24,11 +24,12 @@ from kombu.utils.encoding import bytes_to_str
 from clusterkit.runtime._compat import apps
 from clusterkit.runtime._compat.result_backend import backend_setting
 from clusterkit.runtime._compat.result_consumer import ResultConsumer
-from clusterkit.runtime._config import app_choices, hidden_arguments
+from clusterkit.runtime._config import hidden_arguments
 from clusterkit.runtime._store import revokes
 from clusterkit.runtime._store.connection import retry_timeout_of, store_addresses, store_client
 from clusterkit.runtime._store.encoding import EncodingBackend
 from clusterkit.runtime.contract import publish_ids, size_limits
+from clusterkit.runtime.contract.headers import COPY_RESULT
 from clusterkit.runtime.errors import NotAllowedError
 
 if TYPE_CHECKING:
@@ -100,7 +101,7 @@ def _copy_result(task: Any, task_id: str, retval: Any, state: str, **_: Any) -> 
 
     Senders such as `clusterkit submit` set that header, because they cannot read the app's result backend.
     """
-    wanted = task.request.get(app_choices.COPY_RESULT) and not isinstance(task.backend, Backend)
+    wanted = task.request.get(COPY_RESULT) and not isinstance(task.backend, Backend)
     if isinstance(retval, Reject) and not retval.requeue:
         state = states.FAILURE
     if wanted and state in states.READY_STATES and (store := store_of(task.app)):

@@ -22,13 +22,13 @@ from redis.exceptions import RedisError
 
 from clusterkit.runtime._compat.internals import ignores_result, unwrap_proxy
 from clusterkit.runtime._compat.redis_client import CONNECTION_ERRORS
-from clusterkit.runtime._config import app_choices, stops
+from clusterkit.runtime._config import stops
 from clusterkit.runtime._store import backend, history
 from clusterkit.runtime._store.connection import RETRY_INTERVAL, store_client
 from clusterkit.runtime.contract import publish_ids
-from clusterkit.runtime.contract.counters import SENT
-from clusterkit.runtime.contract.publish_ids import ORIGIN
+from clusterkit.runtime.contract.headers import CHECKPOINT, COPY_RESULT, ORIGIN, SENT
 from clusterkit.runtime.contract.queues import named
+from clusterkit.runtime.contract.store_keys import CHECKPOINTS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -37,8 +37,6 @@ if TYPE_CHECKING:
 
 logger = get_logger(__name__)
 
-#: Message header: the task's position when the message was published.
-HEADER: Final = "clusterkit-checkpoint"
 #: The reason for an interruption if a later run has taken over.
 SUPERSEDED: Final = "another run of the task has started"
 #: Seconds between writes within a step.
@@ -233,7 +231,7 @@ class StoredRun(Run):
         self._is_superseded = self._is_over = False
         self._last, self._longest = time.monotonic(), 0.0
         self._write_at = self._warn_at = 0.0
-        carried = json.loads(self._fields.get(HEADER) or "{}")
+        carried = json.loads(self._fields.get(CHECKPOINT) or "{}")
         if carried.get("key") == self._key:  # a task may pass its headers on to other tasks
             self._resume(carried)
         self.request.headers = {**(self.request.headers or {}), ORIGIN: publish_ids.origin(self._fields)}
@@ -269,7 +267,7 @@ class StoredRun(Run):
         """Pass on the position, because the retry may start before this run has ended, or start afresh."""
         call = (body["args"], body["kwargs"]) if isinstance(body, dict) else body[:2]  # protocol 1 or 2
         resumes = is_same_call(vars(self.request), *call)
-        return {HEADER: self.dump()} if resumes else {ORIGIN: time.time()}
+        return {CHECKPOINT: self.dump()} if resumes else {ORIGIN: time.time()}
 
     def refuse_transaction(self) -> None:
         """Raise `CheckpointError` inside Django's ``atomic()``."""
@@ -333,7 +331,7 @@ class StoredRun(Run):
         is_own = not isinstance(own, backend.Backend)
         if is_own and own.get_task_meta(self.request.id)["status"] not in states.READY_STATES:
             own.store_result(self.request.id, progress, backend.PROGRESS, request=self.request)
-        if store and (not is_own or self._fields.get(app_choices.COPY_RESULT)):
+        if store and (not is_own or self._fields.get(COPY_RESULT)):
             store.write_progress(self.store, self.request, progress)
 
     def _warn(self, what: str, error: Exception) -> None:
@@ -352,7 +350,7 @@ def is_same_call(request: Mapping[str, Any], args: Any, kwargs: Any) -> bool:
 
 def key_of(fields: Mapping[str, Any]) -> str:
     """Return the store's key for the position of the task call with the request ``fields``."""
-    return f"clusterkit:executions:checkpoint:{fields['id']}:{publish_ids.origin(fields)!r}"
+    return f"{CHECKPOINTS}{fields['id']}:{publish_ids.origin(fields)!r}"
 
 
 @functools.cache

@@ -21,8 +21,8 @@ from celery import states
 from celery.utils.log import get_logger
 
 from clusterkit.runtime._util.backoff import Backoff
-from clusterkit.runtime.contract.counters import SENT
 from clusterkit.runtime.contract.failure_record import without_arguments
+from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.contract.queues import named
 from clusterkit.runtime.contract.store_keys import HISTORY
 

@@ -24,13 +24,13 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from clusterkit.runtime._config.task_keys import digest
+from clusterkit.runtime.contract.store_keys import LEASES
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
     from clusterkit.runtime._config.task_keys import Rules
 
-PREFIX: Final = "clusterkit:executions:key:"
 #: Seconds until a lease expires. The watchdog restarts a main process that has hung for 40 s.
 LIFETIME: Final = 45.0
 
@@ -191,7 +191,7 @@ class Lease:
         `concurrency_key`. At most ``limit`` calls with that key run at once. ``waits`` is the task's
         `debounce` and `debounce_max_wait`.
         """
-        return cls(f"{PREFIX}{task}:{option}:{digest(key)}", limit, waits=waits)
+        return cls(f"{LEASES}{task}:{option}:{digest(key)}", limit, waits=waits)
 
 
 def wanted(task: str, rules: Rules, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Lease]:

@@ -17,7 +17,7 @@ from celery import states
 from clusterkit.runtime._store import history, revokes, settled
 from clusterkit.runtime._store.history import FAILURES, MAX_STEPS, SPAN
 from clusterkit.runtime.contract import pauses
-from clusterkit.runtime.contract.counters import SENT
+from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.contract.queues import named
 from clusterkit.runtime.contract.store_keys import HISTORY
 

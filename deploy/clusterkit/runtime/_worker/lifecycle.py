@@ -44,10 +44,9 @@ from clusterkit.runtime._worker.receive import duplicates, redelivery, validatio
 from clusterkit.runtime._worker.settle import failures, interruptions, requeue
 from clusterkit.runtime._worker.settle.failed_tasks import KeptRequest
 from clusterkit.runtime.contract import size_limits
-from clusterkit.runtime.contract.counters import SENT, counters
+from clusterkit.runtime.contract.counters import counters
 from clusterkit.runtime.contract.failure_record import without_arguments
-from clusterkit.runtime.contract.pauses import REDELIVERED
-from clusterkit.runtime.contract.publish_ids import ORIGIN
+from clusterkit.runtime.contract.headers import CHECKPOINT, ORIGIN, REDELIVERED, SENT
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -467,7 +466,7 @@ class Request(KeptRequest):
         self._counted = True
         waited, sent = None, self.request_dict.get(SENT)
         # The copy of an interrupted task has the original's publish time, and is flagged as redelivered.
-        is_copy = checkpoints.HEADER in self.request_dict and not self.request_dict.get("x-delivery-count")
+        is_copy = CHECKPOINT in self.request_dict and not self.request_dict.get("x-delivery-count")
         if sent is not None and not is_copy:
             due = max(sent, self.eta.timestamp()) if self.eta else sent
             waited = max(self.time_start - due, 0.0)  # clocks differ

@@ -16,6 +16,8 @@ from copy import deepcopy
 from dataclasses import asdict, dataclass, field, fields
 from typing import TYPE_CHECKING, Any, Final
 
+from clusterkit.runtime.contract.store_keys import EXECUTIONS
+
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
@@ -27,14 +29,12 @@ KEPT: Final = 60
 #: A running node has reported within this many seconds, even if its clock is a little slow.
 _RECENT: Final = 3 * INTERVAL
 #: A sorted set of node names by report time, and the key prefix of each node's report.
-INDEX: Final = "clusterkit:executions:counts"
+INDEX: Final = f"{EXECUTIONS}counts"
 PREFIX: Final = f"{INDEX}:"
 #: Key prefix of the dead-letter counters, followed by `queue:reason`.
 DIED: Final = f"{INDEX}:died:"
 #: Written by each deployment: the inventory's nodes with their queues, and the servers with certificates.
 EXPECTED: Final = "clusterkit:expected"
-#: Message header: the publish time in seconds since the epoch.
-SENT: Final = "clusterkit-sent"
 
 #: Upper bounds of the histogram buckets in seconds. A final bucket holds the rest.
 BOUNDS: Final = (0.01, 0.05, 0.25, 1.0, 5.0, 30.0, 120.0, 600.0, 3600.0)

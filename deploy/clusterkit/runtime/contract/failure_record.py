@@ -6,6 +6,8 @@ import re
 from dataclasses import asdict, dataclass, fields
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from clusterkit.runtime.contract.headers import FAILURE
+
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
@@ -13,10 +15,6 @@ if TYPE_CHECKING:
 FAILED: Final = "celery.failed"
 #: The fraction of `capacity` from which the status and an alert report the queue as nearly full.
 NEARLY_FULL: Final = 0.8
-#: The header of a failed task's copy. Its value is a table with the fields of `Failure`.
-HEADER: Final = "clusterkit-failure"
-#: The header with the task's priority. As a property, it would reorder the queue on RabbitMQ 4.
-PRIORITY: Final = "clusterkit-failure-priority"
 #: The message of Celery's `MaxRetriesExceededError`, to the end of the text or the next chained exception.
 #: A `repr` may escape the apostrophe. `(?!{)` skips the format string, which a traceback can quote.
 _RETRY_ARGUMENTS: Final = re.compile(
@@ -62,7 +60,7 @@ class Failure:
 
         Also return None if there is an `x-death` header, which means that RabbitMQ dead-lettered the message.
         """
-        found = headers.get(HEADER)
+        found = headers.get(FAILURE)
         if not isinstance(found, dict) or "x-death" in headers:
             return None
         return cls(**{one.name: str(found.get(one.name) or "") for one in fields(cls)})

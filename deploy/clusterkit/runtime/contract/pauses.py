@@ -22,8 +22,6 @@ PREFIX: Final = f"{_METRICS}paused:"
 #: The control command, and the key in ``inspect stats``. Both give `_worker.admit.pause.Pauses.state`.
 COMMAND: Final = "sync_pauses"
 STATS: Final = "clusterkit_pauses"
-#: Header of a message that a node republished: the original message was a redelivery.
-REDELIVERED: Final = "clusterkit-redelivered"
 
 
 @dataclass(frozen=True)

@@ -10,17 +10,11 @@ record in the result backend.
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any
 
 from celery import states
 
-from clusterkit.runtime.contract.counters import SENT
-
-#: Header of a retry: ``SENT`` of the call's first message. It relates the retries of one call to each other
-#: without comparing the clocks of the producer and the worker.
-FIRST_SENT: Final = "clusterkit-first-sent"
-#: Header of a replay, and of the retry of a task with checkpoints: `origin` of the earlier message.
-ORIGIN: Final = "clusterkit-origin"
+from clusterkit.runtime.contract.headers import FIRST_SENT, ORIGIN, SENT
 
 
 def marks(request: Any) -> dict[str, float]:

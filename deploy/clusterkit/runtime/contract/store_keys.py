@@ -1,6 +1,6 @@
-"""Names of result store keys that the store's ACL rules refer to.
+"""The names of clusterkit's keys in the result store. `schedule_keys` has those of the scheduler.
 
-They are defined here so that a deployment can build those rules without importing Celery and redis-py.
+A deployment builds the store's ACL rules from these names, so do not import Celery or redis-py here.
 """
 
 from __future__ import annotations
@@ -15,11 +15,26 @@ AUDIT, AUDIT_PREFIX = "clusterkit:audit", "page: "
 VERSION: Final = "clusterkit:version"
 #: Written before a WAIT, so that a replica has something to confirm.
 REPLICATED: Final = "clusterkit:moved"
-#: Prefix of the records of why a worker rejected a message.
-REJECTIONS: Final = "clusterkit:executions:rejected:"
-#: Prefix of the records of dead letters that were already reported to the caller, or replayed.
-SETTLED: Final = "clusterkit:executions:deaths:"
+#: Written by the status, to test whether the store accepts writes.
+WRITE_TEST: Final = "clusterkit:trial"
+#: The size of the app's outbox backlog (`outbox.backlog`).
+OUTBOX: Final = "clusterkit:outbox"
 #: Followed by a queue's name. The value changes whenever a command is about to read that queue.
 READERS: Final = "clusterkit:readers:"
+
+#: Prefix of the records that workers may write: those below, and those of `counters` and `pauses`.
+EXECUTIONS: Final = "clusterkit:executions:"
+#: Prefix of the records of why a worker rejected a message.
+REJECTIONS: Final = f"{EXECUTIONS}rejected:"
+#: Prefix of the records of dead letters that were already reported to the caller, or replayed.
+SETTLED: Final = f"{EXECUTIONS}deaths:"
 #: Prefix of the records of attempts and workflows (`_store.history`).
-HISTORY: Final = "clusterkit:executions:history:"
+HISTORY: Final = f"{EXECUTIONS}history:"
+#: Prefix of the positions of tasks (`_store.checkpoints`).
+CHECKPOINTS: Final = f"{EXECUTIONS}checkpoint:"
+#: Prefix of the leases on task keys (`_store.leases`).
+LEASES: Final = f"{EXECUTIONS}key:"
+#: Prefix of the schedules of cluster-wide rate limits. `Rate.name_of` follows.
+RATES: Final = f"{EXECUTIONS}rate:"
+#: Prefix of the lists of a message's deliveries that a worker requeued.
+REQUEUED: Final = f"{EXECUTIONS}requeued:"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from clusterkit.runtime.contract.counters import SENT
+from clusterkit.runtime.contract.headers import DEATHS, SENT
 
 #: The name of the dead-letter exchange and queue.
 DEAD_LETTERS: Final = "celery.dead"
@@ -12,9 +12,6 @@ DEAD_LETTERS: Final = "celery.dead"
 NOTIFICATIONS: Final = "celery.dead.notices"
 #: RabbitMQ's dead-letter reasons.
 REASONS: Final = ("rejected", "delivery_limit", "expired", "maxlen")
-#: Header with the number of dead-letterings before a replay, which removes `x-death`. Like any custom header,
-#: it appears in `request.headers` and survives a retry.
-DEATHS: Final = "clusterkit-deaths"
 #: The headers that RabbitMQ adds when it dead-letters a message, which includes each step of a delay.
 HEADERS: Final = frozenset(
     {"x-death"}

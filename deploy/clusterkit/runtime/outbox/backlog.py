@@ -9,6 +9,7 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.runtime._store.connection import store_client
+from clusterkit.runtime.contract.store_keys import OUTBOX
 from clusterkit.runtime.outbox.database import MESSAGES, run
 
 if TYPE_CHECKING:
@@ -18,7 +19,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-KEY: Final = "clusterkit:outbox"
 #: Seconds until the key expires; longer than a restart of the relay takes.
 _TTL: Final = 60
 #: Seconds between counts. Each count scans the whole table.
@@ -44,7 +44,7 @@ def report(cluster: ClusterFile, using: Any, stop: threading.Event) -> None:
     store = store_client(cluster, retry_for=0)
     while not stop.is_set():
         try:
-            store.set(KEY, json.dumps(asdict(count(using))), ex=_TTL)
+            store.set(OUTBOX, json.dumps(asdict(count(using))), ex=_TTL)
         except Exception as error:  # noqa: BLE001 - any database or store error; the status shows the gap
             logger.warning("cannot report the outbox backlog to the result store: %s", error)
         stop.wait(_INTERVAL)
@@ -52,5 +52,5 @@ def report(cluster: ClusterFile, using: Any, stop: threading.Event) -> None:
 
 def read(store: Any) -> Backlog | None:
     """Return the latest outbox backlog report from the result store, or None if it is over a minute old."""
-    found = store.get(KEY)
+    found = store.get(OUTBOX)
     return Backlog(**json.loads(found)) if found else None

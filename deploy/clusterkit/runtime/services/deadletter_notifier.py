@@ -39,7 +39,8 @@ from clusterkit.runtime._store import backend as results
 from clusterkit.runtime._store import history, rejections, settled
 from clusterkit.runtime._worker.receive import validation
 from clusterkit.runtime.app import app
-from clusterkit.runtime.contract import counters, publish_ids, x_death
+from clusterkit.runtime.contract import counters, x_death
+from clusterkit.runtime.contract.headers import FIRST_SENT, SENT
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.errors import DeadLetterError, NotAllowedError
 
@@ -74,7 +75,7 @@ _THIRD_PART: Final = b'{"callbacks": '
 _REQUEST_FIELDS: Final = (
     *("root_id", "parent_id", "group", "taskset", "group_index", "retries", "ignore_result"),
     *("stamps", "stamped_headers", "errbacks", "chain", "chord"),
-    *("argsrepr", "kwargsrepr", counters.SENT, publish_ids.FIRST_SENT),
+    *("argsrepr", "kwargsrepr", SENT, FIRST_SENT),
 )
 #: The index of the `channel` argument of the executor task (`_builtin.calls`).
 _CHANNEL: Final = 2

@@ -16,7 +16,7 @@ from clusterkit.ops.config import cluster_files, plain_celery
 from clusterkit.ops.inventory.model import Producer
 from clusterkit.ops.state import pki
 from clusterkit.runtime.contract.cluster_file import ClusterFile
-from clusterkit.runtime.contract.counters import SENT
+from clusterkit.runtime.contract.headers import SENT
 
 READ = """
 from celery import Celery

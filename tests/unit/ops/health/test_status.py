@@ -31,8 +31,8 @@ from clusterkit.runtime._util import quorum_members
 from clusterkit.runtime._util.durations import duration
 from clusterkit.runtime._worker.settle.leaks import STATS
 from clusterkit.runtime.contract import pauses
+from clusterkit.runtime.contract.store_keys import OUTBOX
 from clusterkit.runtime.errors import ClusterUnreachableError
-from clusterkit.runtime.outbox import backlog
 
 if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory
@@ -94,7 +94,7 @@ class Store(dict[str, str | None]):
     """A result store that contains only the outbox backlog."""
 
     def __init__(self, outbox: str | None = None) -> None:
-        super().__init__({backlog.KEY: outbox})
+        super().__init__({OUTBOX: outbox})
 
     def ping(self) -> None:
         pass

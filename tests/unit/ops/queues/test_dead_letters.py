@@ -20,14 +20,11 @@ from clusterkit.ops.inventory.model import Cluster
 from clusterkit.ops.queues import dead_letters, files
 from clusterkit.ops.queues.dead_letters import Survey
 from clusterkit.ops.queues.transport import Message
-from clusterkit.runtime._config import task_keys
 from clusterkit.runtime._queues.dead_message import FAILURES, Reason, Selection
 from clusterkit.runtime._queues.replay import Replayed
 from clusterkit.runtime.contract.cluster_file import ClusterFile
-from clusterkit.runtime.contract.counters import SENT
-from clusterkit.runtime.contract.failure_record import HEADER, Failure
-from clusterkit.runtime.contract.publish_ids import ORIGIN
-from clusterkit.runtime.contract.x_death import DEATHS
+from clusterkit.runtime.contract.failure_record import Failure
+from clusterkit.runtime.contract.headers import DEATHS, DELIVERIES, FAILURE, ORIGIN, SENT, SINCE
 from clusterkit.runtime.errors import (
     BadInputError,
     ClusterUnreachableError,
@@ -179,7 +176,7 @@ def test_replay_fails_if_it_skips_every_message(only: Message, cluster: Cluster,
 
 def test_replay_restores_the_original_headers_and_counts_deaths(cluster: Cluster, dead: DeadLetters) -> None:
     before: dict[str, Any] = {"expires": "2020-01-01T00:00:00+00:00", DEATHS: 3}
-    sent: dict[str, Any] = {SENT: 1.0, task_keys.SINCE: 1.0, task_keys.DELIVERIES: 21}
+    sent: dict[str, Any] = {SENT: 1.0, SINCE: 1.0, DELIVERIES: 21}
     dead.queued = [dead_letter(1, mine=1), dead_letter(2, **before), dead_letter(3, **sent)]
     replay(cluster, force=True)
     *_, (_, last) = dead.replayed
@@ -211,7 +208,7 @@ def test_search_and_kind_select_by_what_is_shown(
 ) -> None:
     def failure(number: int, kind: str, shown: str) -> Message:
         record = Failure(kind, "no stock", "in reserve_items", "cpu@h1", "cpu", "2026-01-02T03:04:05")
-        headers = {"task": "shop.ping", "id": f"id-{number}", "argsrepr": shown, HEADER: record.to_header()}
+        headers = {"task": "shop.ping", "id": f"id-{number}", "argsrepr": shown, FAILURE: record.to_header()}
         return Message(json.dumps([[f"tenant-{number}"], {}, {}]).encode(), {}, headers, tag=number)
 
     def listed(**options: Any) -> list[str]:

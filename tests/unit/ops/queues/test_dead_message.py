@@ -11,8 +11,9 @@ from kombu.compression import compress
 from clusterkit.ops.queues.transport import Message
 from clusterkit.runtime._queues.dead_message import DeadLetter, Reason, Selection
 from clusterkit.runtime._store.rejections import Rejection
-from clusterkit.runtime.contract.failure_record import HEADER, Failure
-from clusterkit.runtime.contract.x_death import DEATHS, REASONS
+from clusterkit.runtime.contract.failure_record import Failure
+from clusterkit.runtime.contract.headers import DEATHS, FAILURE
+from clusterkit.runtime.contract.x_death import REASONS
 from clusterkit.runtime.errors import BadInputError
 
 DIED = datetime(2026, 1, 2, 3, 4, 5)  # noqa: DTZ001 - as py-amqp gives it
@@ -142,7 +143,7 @@ def test_selects_failed_tasks_by_their_release_and_dead_letters_by_its_period() 
 
     def failed(release: str) -> DeadLetter:
         failure = Failure("KeyError", "", "", "cpu@h1", "cpu", died.isoformat(), release)
-        return DeadLetter.of(Message(b"", {}, {HEADER: failure.to_header()}))
+        return DeadLetter.of(Message(b"", {}, {FAILURE: failure.to_header()}))
 
     assert [during.matches(failed(one)) for one in ("r1", "r2", "")] == [False, True, False]
     reasons = [one for one in REASONS if during.matches(dead_letter(deaths=[DEATH | {"reason": one}]))]

@@ -22,8 +22,7 @@ from clusterkit.ops.queues import files
 from clusterkit.runtime._queues.dead_message import DEAD, DeadLetter, Groups, Selection
 from clusterkit.runtime._queues.messages import Message
 from clusterkit.runtime._queues.replay import Destination, Results
-from clusterkit.runtime.contract.failure_record import HEADER, PRIORITY
-from clusterkit.runtime.contract.x_death import DEATHS
+from clusterkit.runtime.contract.headers import DEATHS, FAILURE, PRIORITY
 from clusterkit.runtime.services.flower import failures
 from tests.unit.ops.queues.test_dead_letters import FILE, dead_letter
 
@@ -61,7 +60,9 @@ REPLAYED = {
     "deeply nested arguments": with_body([nested(600), {}, {}], argsrepr="[]"),
     "control characters in a header's name": with_headers({"\x1b[2J": 1}),
     "unknown compression": dead_letter(1, compression=["x"]),
-    "a forged failure": replace(dead_letter(1), headers={HEADER: {"time": 1, "kind": b"\xff", "queue": [1]}}),
+    "a forged failure": replace(
+        dead_letter(1), headers={FAILURE: {"time": 1, "kind": b"\xff", "queue": [1]}}
+    ),
     "a forged death": with_headers({"x-death": [1, {"count": "x", "time": Decimal(1), "queue": {}}]}),
 }
 SKIPPED = {

@@ -26,7 +26,7 @@ from clusterkit.runtime._queues.replay import Results
 from clusterkit.runtime._store import history, task_info
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util.backoff import Backoff
-from clusterkit.runtime.contract.counters import SENT
+from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.contract.store_keys import HISTORY
 
 Json = dict[str, Any]

@@ -16,7 +16,7 @@ from clusterkit.runtime._queues.replay import _for_replay
 from clusterkit.runtime._store.rejections import Recorder
 from clusterkit.runtime._worker.settle.failed_tasks import KeptRequest, copy_of
 from clusterkit.runtime.contract.failure_record import Failure
-from clusterkit.runtime.contract.publish_ids import ORIGIN
+from clusterkit.runtime.contract.headers import ORIGIN
 from tests.unit.runtime.store.test_rejections import message, recorder
 
 

@@ -18,12 +18,13 @@ from kombu.exceptions import OperationalError
 from resultstore import ADDRESSES, Store, running, unwritable
 from steppedworker import Start, Worker
 
-from clusterkit.runtime._config.task_keys import SINCE, TURN
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime._store import backend, leases
 from clusterkit.runtime._worker.admit import keys, rates
 from clusterkit.runtime._worker.settle import republish
 from clusterkit.runtime.contract.counters import Counters
+from clusterkit.runtime.contract.headers import SINCE, TURN
+from clusterkit.runtime.contract.store_keys import LEASES
 
 
 @pytest.fixture(scope="module")
@@ -73,7 +74,7 @@ def copies(monkeypatch: pytest.MonkeyPatch) -> list[dict[str, Any]]:
 
 
 def held(admin: Any) -> int:
-    return sum(admin.zcard(name) for name in admin.keys(f"{leases.PREFIX}*:leases"))
+    return sum(admin.zcard(name) for name in admin.keys(f"{LEASES}*:leases"))
 
 
 def block(worker: Worker, name: str = "gate") -> None:

@@ -16,7 +16,7 @@ from steppedworker import Start, Worker
 from clusterkit.runtime._worker.admit import pause
 from clusterkit.runtime._worker.node import resize
 from clusterkit.runtime._worker.settle import republish
-from clusterkit.runtime.contract import pauses
+from clusterkit.runtime.contract.headers import REDELIVERED
 
 
 class Node:
@@ -61,16 +61,16 @@ def test_republishes_unstarted_tasks_and_lets_running_tasks_finish(
     worker.release()
     assert worker.settled("gate first second") == ["ack"] * 3
     assert worker.runs == ["gate"]
-    assert {one["id"]: one.get(pauses.REDELIVERED) for one in node.copies} == {"first": None, "second": True}
+    assert {one["id"]: one.get(REDELIVERED) for one in node.copies} == {"first": None, "second": True}
 
 
 def test_a_republished_redelivery_still_counts_as_redelivered(start_worker: Start) -> None:
     worker = start_worker("threads")
     worker.occupy()
     call = worker._call("copy", "short")
-    message = worker.receive(Fuzzed({**call.headers, pauses.REDELIVERED: True}, call.body))
+    message = worker.receive(Fuzzed({**call.headers, REDELIVERED: True}, call.body))
     assert message.delivery_info["redelivered"]
-    assert pauses.REDELIVERED not in message.headers
+    assert REDELIVERED not in message.headers
     worker.release()
 
 

@@ -14,8 +14,8 @@ import steppedworker
 from fuzz import Fuzzed
 from steppedworker import Start, Worker
 
-from clusterkit.runtime._config import task_keys
 from clusterkit.runtime._worker.admit.rates import Rate, Rates, Schedule
+from clusterkit.runtime.contract.headers import DELIVERIES
 
 START = 1_000_000_000.0
 
@@ -129,7 +129,7 @@ def test_gives_up_on_a_rate_limited_task_after_too_many_redeliveries(
     worker.consumer.rates._can_delay = True
     worker.send("first", "rare")
     call = worker._call("second", "rare")
-    headers = {**call.headers, task_keys.DELIVERIES: 20, "x-delivery-count": 1}
+    headers = {**call.headers, DELIVERIES: 20, "x-delivery-count": 1}
     worker.tags["second"] = worker.receive(Fuzzed(headers, call.body)).delivery_tag
     assert worker.settled("first second") == ["ack", "dead"]
     assert "the task was redelivered 21 times, and the limit is 20; search the worker logs" in caplog.text

@@ -23,7 +23,8 @@ from clusterkit.runtime._setup import protect
 from clusterkit.runtime._store import history, rejections
 from clusterkit.runtime._worker.consumer import Consumer
 from clusterkit.runtime._worker.lifecycle import Request
-from clusterkit.runtime.contract.counters import SENT, counters
+from clusterkit.runtime.contract.counters import counters
+from clusterkit.runtime.contract.headers import SENT
 
 
 class OwnRequest(celery.worker.request.Request):

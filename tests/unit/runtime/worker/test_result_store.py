@@ -27,7 +27,7 @@ from clusterkit.runtime._store import backend
 from clusterkit.runtime._store import revokes as revoked
 from clusterkit.runtime._worker.consumer import Consumer
 from clusterkit.runtime._worker.execute import revokes
-from clusterkit.runtime.contract.counters import SENT
+from clusterkit.runtime.contract.headers import SENT
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -17,7 +17,7 @@ from kombu.transport import pyamqp
 from clusterkit.runtime._compat import registry, wire
 from clusterkit.runtime._worker.execute import fast_path
 from clusterkit.runtime._worker.receive import validation
-from clusterkit.runtime.contract.pauses import REDELIVERED
+from clusterkit.runtime.contract.headers import REDELIVERED
 
 HEARTBEAT = b"\x08\0\0\0\0\0\0\xce"
 

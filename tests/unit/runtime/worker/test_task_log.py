@@ -17,7 +17,7 @@ from celery.worker import strategy
 from kombu import Message
 
 from clusterkit.runtime._compat import task_log
-from clusterkit.runtime.contract.counters import SENT
+from clusterkit.runtime.contract.headers import SENT
 
 #: Celery's default format, and one with the source location.
 FORMATS = (

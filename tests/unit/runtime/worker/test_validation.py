@@ -13,9 +13,9 @@ from celery import Celery
 from celery.concurrency import solo
 from workernode import Node
 
-from clusterkit.runtime._compat.wire import UNREADABLE
 from clusterkit.runtime._worker.receive import validation
 from clusterkit.runtime._worker.receive.validation import MalformedTaskError, check
+from clusterkit.runtime.contract.headers import UNREADABLE
 
 HEADERS = {"task": "shop.ping", "id": "1"}
 EMBED = {"callbacks": None, "errbacks": None, "chain": None, "chord": None}

@@ -24,13 +24,13 @@ from redis.exceptions import RedisError
 
 from clusterkit.runtime._compat import prefork
 from clusterkit.runtime._config import task_keys
-from clusterkit.runtime._config.task_keys import DELIVERIES, SINCE
 from clusterkit.runtime._store import leases
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._worker.admit.step import Answer, Policy
 from clusterkit.runtime._worker.receive import redelivery
 from clusterkit.runtime._worker.settle.republish import Delay
 from clusterkit.runtime.contract.counters import counters
+from clusterkit.runtime.contract.headers import DELIVERIES, SINCE
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:

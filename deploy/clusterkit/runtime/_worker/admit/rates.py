@@ -27,11 +27,12 @@ from kombu.utils.functional import LRUCache
 
 from clusterkit.runtime._compat.delays import broker_can_delay
 from clusterkit.runtime._config import task_keys
-from clusterkit.runtime._config.task_keys import DELIVERIES, TURN
 from clusterkit.runtime._store import backend
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._worker.admit.step import Answer, Policy
 from clusterkit.runtime._worker.settle.republish import Delay
+from clusterkit.runtime.contract.headers import DELIVERIES, TURN
+from clusterkit.runtime.contract.store_keys import RATES
 
 if TYPE_CHECKING:
     from clusterkit.runtime._worker.settle.requeue import Backlog
@@ -51,8 +52,6 @@ _TURN_EXPIRY: Final = 5.0
 #: Seconds after which a task returns early, in case the rate has changed or earlier tasks were revoked. With
 #: a long backlog, the second number applies for each earlier task.
 _RECHECK, _RECHECK_PER_TASK = 30.0, 0.5
-#: Key prefix of the cluster-wide schedules in the result store. `Rate.name_of` follows.
-PREFIX: Final = "clusterkit:executions:rate:"
 #: The number of keys for which a worker applies a limit by itself while the result store is down.
 _MAX_SCHEDULES: Final = 10_000
 #: Seconds to wait for the result store, and to skip it after a failure.
@@ -143,7 +142,7 @@ class ClusterRate(Rate):
         return super().reserve(name, **task)
 
     def _reserve_in_store(self, name: str, **task: Any) -> tuple[float, bool, float]:
-        key = PREFIX + name
+        key = RATES + name
         while True:
             with self.store.pipeline(transaction=False) as commands:
                 (seconds, micros), found = commands.time().get(key).execute()

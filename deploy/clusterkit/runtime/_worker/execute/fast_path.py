@@ -28,8 +28,8 @@ from clusterkit.runtime._compat.events import BufferedDispatcher
 from clusterkit.runtime._store import history
 from clusterkit.runtime._worker.protocols import Connected, PoolOwner
 from clusterkit.runtime._worker.receive import validation
-from clusterkit.runtime.contract.counters import SENT, Histogram
-from clusterkit.runtime.contract.publish_ids import ORIGIN
+from clusterkit.runtime.contract.counters import Histogram
+from clusterkit.runtime.contract.headers import ORIGIN, SENT
 
 if TYPE_CHECKING:
     from collections.abc import Collection

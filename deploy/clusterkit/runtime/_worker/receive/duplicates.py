@@ -16,7 +16,7 @@ from celery.utils.log import get_logger
 from clusterkit.runtime._compat import internals
 from clusterkit.runtime._store import backend as results
 from clusterkit.runtime.contract import publish_ids
-from clusterkit.runtime.contract.counters import SENT
+from clusterkit.runtime.contract.headers import SENT
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -18,7 +18,8 @@ from redis.exceptions import RedisError
 from clusterkit.runtime._store import backend
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util.backoff import Backoff
-from clusterkit.runtime.contract.counters import SENT
+from clusterkit.runtime.contract.headers import SENT
+from clusterkit.runtime.contract.store_keys import REQUEUED
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -28,8 +29,6 @@ if TYPE_CHECKING:
 
 logger = get_logger(__name__)
 
-#: Key prefix of the lists of delivery numbers; within the workers' permissions at the store.
-PREFIX: Final = "clusterkit:executions:requeued:"
 #: Seconds until a record expires. A requeued message returns to the head of its queue.
 _EXPIRES: Final = 86_400
 #: Seconds that the main process waits for the store.
@@ -91,7 +90,7 @@ def has_uncounted_delivery(message: Message) -> bool:
 
 
 def _key(request: Mapping[str, Any]) -> str:
-    return f"{PREFIX}{request['id']}:{request.get('retries')}:{request.get(SENT)}"
+    return f"{REQUEUED}{request['id']}:{request.get('retries')}:{request.get(SENT)}"
 
 
 def _earlier_deliveries(request: Mapping[str, Any]) -> int:

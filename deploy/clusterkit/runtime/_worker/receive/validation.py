@@ -24,10 +24,8 @@ from celery.canvas import Signature
 from celery.utils.time import maybe_iso8601
 
 from clusterkit.runtime._compat import custom_properties
-from clusterkit.runtime._compat.wire import UNREADABLE
 from clusterkit.runtime._config import task_keys
-from clusterkit.runtime.contract.counters import SENT
-from clusterkit.runtime.contract.publish_ids import FIRST_SENT, ORIGIN
+from clusterkit.runtime.contract.headers import DELIVERIES, FIRST_SENT, ORIGIN, SENT, SINCE, TURN, UNREADABLE
 
 if TYPE_CHECKING:
     from kombu import Message
@@ -237,9 +235,9 @@ FIELDS: Final[dict[str, _Rule]] = {
     "chord": _empty_or(_signature),
     "x-delivery-count": _none_or(_number),
     "x-acquired-count": _none_or(_number),
-    task_keys.SINCE: _none_or(_seconds),
-    task_keys.TURN: _none_or(_seconds),
-    task_keys.DELIVERIES: _none_or(_number),
+    SINCE: _none_or(_seconds),
+    TURN: _none_or(_seconds),
+    DELIVERIES: _none_or(_number),
     SENT: _none_or(_seconds),
     FIRST_SENT: _none_or(_seconds),
     ORIGIN: _none_or(_seconds),

@@ -38,7 +38,8 @@ from clusterkit.runtime._publish import connecting, priorities
 from clusterkit.runtime._store import rejections
 from clusterkit.runtime._util.backoff import Backoff
 from clusterkit.runtime.contract import size_limits, x_death
-from clusterkit.runtime.contract.failure_record import FAILED, HEADER, PRIORITY, Failure, without_arguments
+from clusterkit.runtime.contract.failure_record import FAILED, Failure, without_arguments
+from clusterkit.runtime.contract.headers import FAILURE, PRIORITY
 from clusterkit.runtime.contract.queues import named
 
 if TYPE_CHECKING:
@@ -170,7 +171,7 @@ class _Entry:
 
 def copy_of(message: Message, failure: Failure) -> amqp.Message:
     """Return ``message`` as it was published, with ``failure`` in a header and the body unchanged."""
-    headers = {**message.headers, HEADER: failure.to_header()}
+    headers = {**message.headers, FAILURE: failure.to_header()}
     if (priority := message.properties.get("priority")) is not None:
         headers[PRIORITY] = priority
     return _copy(message, headers, None)

@@ -17,10 +17,9 @@ from celery.worker.state import task_ready
 from kombu.exceptions import OperationalError
 
 from clusterkit.runtime._compat.delays import delayed_key
-from clusterkit.runtime._config.task_keys import DELIVERIES
 from clusterkit.runtime.contract import x_death
 from clusterkit.runtime.contract.counters import counters
-from clusterkit.runtime.contract.pauses import REDELIVERED
+from clusterkit.runtime.contract.headers import DELIVERIES, REDELIVERED
 from clusterkit.runtime.contract.queues import DELAY_EXCHANGE, EXCHANGE, named
 
 if TYPE_CHECKING:

@@ -1,0 +1,54 @@
+"""The headers that clusterkit adds to a task's message. `custom_properties` defines one more."""
+
+from __future__ import annotations
+
+from typing import Final, TypedDict
+
+#: The publish time.
+SENT: Final = "clusterkit-sent"
+#: On a retry: `SENT` of the call's first message. It relates the retries of one call to each other without
+#: comparing the clocks of the producer and the worker.
+FIRST_SENT: Final = "clusterkit-first-sent"
+#: On a replay, and on the retry of a task with checkpoints: `publish_ids.origin` of the earlier message.
+ORIGIN: Final = "clusterkit-origin"
+#: The sender cannot read the app's own result backend.
+COPY_RESULT: Final = "clusterkit-copy-result"
+#: When a worker first saw the message, by the result store's clock.
+SINCE: Final = "clusterkit-waiting-since"
+#: The start time that a rate limit reserved for the task.
+TURN: Final = "clusterkit-turn"
+#: The redeliveries of the task's earlier messages. The broker counts each message from zero.
+DELIVERIES: Final = "clusterkit-deliveries"
+#: On a message that a node republished: the original message was a redelivery.
+REDELIVERED: Final = "clusterkit-redelivered"
+#: The task's position when the message was published, as JSON.
+CHECKPOINT: Final = "clusterkit-checkpoint"
+#: The number of dead-letterings before a replay, which removes `x-death`. It survives a retry.
+DEATHS: Final = "clusterkit-deaths"
+#: On a failed task's copy: the fields of `failure_record.Failure`.
+FAILURE: Final = "clusterkit-failure"
+#: On a failed task's copy: its priority. As a property, it would reorder the queue on RabbitMQ 4.
+PRIORITY: Final = "clusterkit-failure-priority"
+#: The only header of a message whose headers could not be decoded: the error.
+UNREADABLE: Final = "clusterkit-unreadable"
+
+#: The values that clusterkit writes; times are Unix times. A received message may hold anything.
+Headers = TypedDict(
+    "Headers",
+    {
+        "clusterkit-sent": float,
+        "clusterkit-first-sent": float | None,
+        "clusterkit-origin": float,
+        "clusterkit-copy-result": bool,
+        "clusterkit-waiting-since": float,
+        "clusterkit-turn": float,
+        "clusterkit-deliveries": int,
+        "clusterkit-redelivered": bool,
+        "clusterkit-checkpoint": str,
+        "clusterkit-deaths": int,
+        "clusterkit-failure": dict[str, str],
+        "clusterkit-failure-priority": int,
+        "clusterkit-unreadable": str,
+    },
+    total=False,
+)
