@@ -24,7 +24,6 @@ from workers import Workers
 
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime._config.profiles import PROFILE_VARIABLE, WAIT_VARIABLE
-from clusterkit.runtime._worker.execute import fast_path
 
 SETTINGS = everypool.SETTINGS
 QUEUE = "default"
@@ -227,7 +226,7 @@ def test_each_task_is_logged_once_although_its_process_dies_later(workers: Batch
     )
     workers.release(WARM - 50)
     assert workers.repeated(WARM + 20) == {WARM: 2}
-    assert workers.inspect(node, "stats")[fast_path.STATS]["finished"]
+    assert workers.inspect(node, "stats")["clusterkit_fast_path"]["finished"]
     workers.stop(node)
     workers.join(node)
     lines = Counter(re.findall(r"Task step\[(\S+)\] (received,|succeeded)", workers.log(node)))
@@ -322,11 +321,11 @@ def test_the_fast_path_and_celerys_path_are_indistinguishable(workers: BatchWork
     random.Random(os.environ.get("TEST_SEED", "37")).shuffle(actions)  # noqa: S311
     fast, fast_stats = observe(workers, app, actions, "default")
     usual, usual_stats = observe(workers, app, actions, "long-tasks")  # that profile has no batches
-    assert fast_stats[fast_path.STATS]["finished"] > 20, "more than the warm-up"
-    obstacles = fast_stats[fast_path.STATS]["obstacles"]
+    assert fast_stats["clusterkit_fast_path"]["finished"] > 20, "more than the warm-up"
+    obstacles = fast_stats["clusterkit_fast_path"]["obstacles"]
     assert obstacles.pop("early") == "early acknowledgement"
     assert all(name.startswith("clusterkit.drill.") for name in obstacles)
-    assert fast_path.STATS not in usual_stats
+    assert "clusterkit_fast_path" not in usual_stats
     assert fast.keys() == usual.keys()
     assert all('"user_id": 7' in "".join(fast[one]) for one in fast if "custom-options" in one)
     for task_id in usual:

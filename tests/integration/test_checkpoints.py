@@ -19,6 +19,7 @@ from clusterkit.runtime import DeadLetterError
 from clusterkit.runtime._queues.dead_message import DEAD, FAILURES, Selection, Source
 from clusterkit.runtime.contract import counters, pauses
 from clusterkit.runtime.contract.queues import DELAY_PREFIX
+from clusterkit.runtime.contract.replies import PAUSES_COMMAND
 
 QUEUE = "io"
 
@@ -52,12 +53,12 @@ def test_a_pause_and_a_drain_interrupt_a_task_which_then_shows_its_progress_and_
     record = json.dumps(pauses.Pause(QUEUE, "a test", "now", "").to_json())
     operator.backend.client.set(pauses.PREFIX + QUEUE, record)
     try:
-        operator.control.broadcast(pauses.COMMAND, destination=nodes)
+        operator.control.broadcast(PAUSES_COMMAND, destination=nodes)
         workers.wait_for_interruption(sent.id, "its queue is paused")
         assert (sent.state, sent.info["description"], sent.info["total"]) == ("PROGRESS", "numbers", ITEMS)
     finally:
         operator.backend.client.delete(pauses.PREFIX + QUEUE)
-        operator.control.broadcast(pauses.COMMAND, destination=nodes)
+        operator.control.broadcast(PAUSES_COMMAND, destination=nodes)
     workers.wait_for_item(sent.id)
 
     operator.control.cancel_consumer(QUEUE, destination=nodes)

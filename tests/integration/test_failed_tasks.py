@@ -33,7 +33,6 @@ from clusterkit.runtime import configure
 from clusterkit.runtime._queues.dead_message import DEAD, FAILURES, DeadLetter, Selection, Source
 from clusterkit.runtime._setup import join
 from clusterkit.runtime._store import task_info
-from clusterkit.runtime._worker.execute.fast_path import STATS
 from clusterkit.runtime._worker.settle import failed_tasks
 from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.contract.cluster_file import ClusterFile
@@ -451,7 +450,7 @@ def test_50_failures_among_100000_successes_survive_a_restart_of_every_service(
         sent.append(app.send_task(TASK, [gate, ["again"]], queue="batches"))
         wait_for(cluster, gate, len(sent))
     stats = session.operator_app(cluster.model).control.inspect(timeout=10).stats()
-    fast = sum(one.get(STATS, {}).get("finished", 0) for one in stats.values())
+    fast = sum(one.get("clusterkit_fast_path", {}).get("finished", 0) for one in stats.values())
     cluster.make("cluster-down")
     cluster.up()
     listed = json.loads(cluster.make("failed-list", f"ERROR={gate}", "LIMIT=0", "JSON=1").stdout)

@@ -21,7 +21,6 @@ from hypothesis import HealthCheck, Phase, given, settings
 from labcluster import MEASUREMENTS
 
 from clusterkit.ops.remote.session import operator_app
-from clusterkit.runtime._worker.settle.leaks import STATS
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.errors import DeadLetterError
 
@@ -130,7 +129,8 @@ def leaked(cluster: LocalCluster) -> dict[str, int]:
     """Return the number of leaked messages and slots that each node has detected."""
     stats = operator_app(cluster.model).control.inspect(timeout=60, limit=len(POOLS)).stats()
     return {
-        logical(name).partition("@")[0]: one[STATS]["messages"] + one[STATS]["slots"]
+        logical(name).partition("@")[0]: one["clusterkit_stuck"]["messages"]
+        + one["clusterkit_stuck"]["slots"]
         for name, one in stats.items()
     }
 

@@ -112,7 +112,7 @@ def test_a_pause_outlives_a_restart_of_the_node(cluster: LocalCluster, app: Cele
     def has_read_the_pauses() -> bool:
         node = cluster.running_slot("worker-default").removeprefix("worker-") + "@localhost"
         stats = operator.control.inspect([node], limit=1).stats()
-        return bool(stats and stats[node][pauses.STATS]["known"])
+        return bool(stats and stats[node]["clusterkit_pauses"]["known"])
 
     eventually(has_read_the_pauses, what="the new node has read the pauses", cluster=cluster)
     with operator.connection_for_write() as connection, connection.channel() as channel:

@@ -16,7 +16,6 @@ from load import SOURCE, Load, has_started, new_version
 from clusterkit.ops.operations import pause
 from clusterkit.ops.queues import transport
 from clusterkit.ops.remote import session
-from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 
 pytestmark = pytest.mark.long
@@ -124,7 +123,7 @@ def test_a_node_consumes_nothing_until_it_can_read_the_pauses(cluster: LocalClus
             pass
         name = f"{slot.removeprefix('worker-')}@localhost"
         stats = eventually(operator.control.inspect([name], limit=1).stats, what="the node is up")
-        assert not stats[name][pauses.STATS]["known"]
+        assert not stats[name]["clusterkit_pauses"]["known"]
         assert cluster.waiting("work") == 1
     pause_until_idle(cluster)
     assert used_deliveries(cluster) == [0]

@@ -32,10 +32,9 @@ from clusterkit.runtime._compat.inspection import COMMANDS, REPLIES, ROUTING_KEY
 from clusterkit.runtime._config.capabilities import fitted
 from clusterkit.runtime._setup import configure, join
 from clusterkit.runtime.bulk import submit_many
-from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.cluster_file import ClusterFile
-from clusterkit.runtime.contract.counters import OUTCOMES_COMMAND
 from clusterkit.runtime.contract.queues import REVOKES
+from clusterkit.runtime.contract.replies import OUTCOMES_COMMAND, PAUSES_COMMAND
 from clusterkit.runtime.errors import NotAllowedError
 
 if TYPE_CHECKING:
@@ -551,7 +550,7 @@ def test_inspection_shows_a_producer_no_secret(broker: Broker, worker: Path, tmp
 #: Commands that change a worker or show its secrets, some of them registered as `inspect` commands.
 FORBIDDEN: list[tuple[str, dict[str, Any]]] = [
     *((name, {}) for name in ("shutdown", "pool_grow", "disable_events", "conf", "dump_conf", "report")),
-    *((name, {}) for name in ("objgraph", "memsample", "dump_active", pauses.COMMAND, OUTCOMES_COMMAND)),
+    *((name, {}) for name in ("objgraph", "memsample", "dump_active", PAUSES_COMMAND, OUTCOMES_COMMAND)),
     ("revoke", {"task_id": "victim"}),
     ("hello", {"from_node": "other", "revoked": ["victim"]}),
     ("rate_limit", {"task_name": "app.add", "rate_limit": "1/h"}),

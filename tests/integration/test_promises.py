@@ -30,7 +30,6 @@ from clusterkit.ops.queues import transport
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime import client
 from clusterkit.runtime._store import revokes
-from clusterkit.runtime._worker.node.recycling import STATS
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.errors import NotAllowedError
 
@@ -174,7 +173,9 @@ def test_replaced_pool_process_is_logged_with_the_reason_and_counted(
         by_name = {
             logical(node): node_stats for node, node_stats in stats.items()
         }  # strips a slot suffix such as `.b`
-        return sum((Counter(by_name[f"{name}@localhost"][STATS]) for name in names), Counter())
+        return sum(
+            (Counter(by_name[f"{name}@localhost"]["clusterkit_replaced"]) for name in names), Counter()
+        )
 
     def is_logged(name: str, text: str) -> bool:
         return any(log_contains(log, text) for log in (cluster.home / "log").glob(f"worker-{name}.*log"))

@@ -8,7 +8,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property, partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from celery import Celery
 from kombu.exceptions import OperationalError
@@ -27,6 +27,7 @@ from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.contract import counters, pauses
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.node_name import logical
+from clusterkit.runtime.contract.replies import ActiveTask, Replies, Stats
 from clusterkit.runtime.contract.schedule_keys import PREFIX
 from clusterkit.runtime.contract.store_keys import WRITE_TEST
 from clusterkit.runtime.errors import ClusterUnreachableError
@@ -45,8 +46,6 @@ if TYPE_CHECKING:
     from clusterkit.ops.remote.management import Broker, Node, Queue
 
 Response = dict[str, Any]
-#: Control command -> Celery node name -> reply.
-Replies = dict[str, dict[str, Any]]
 
 #: Seconds that the status's first attempt waits for a component. Each further attempt waits twice as long.
 _FIRST_ATTEMPT: Final = 3.5
@@ -70,11 +69,11 @@ class Worker:
     wanted: WorkerNode | None
     slots: int
     queues: tuple[str, ...]
-    active: tuple[Response, ...]
+    active: tuple[ActiveTask, ...]
     """Running tasks, each with ``time_start`` as a Unix time."""
-    waiting: tuple[Response, ...]
+    waiting: tuple[ActiveTask, ...]
     """Prefetched tasks that have not started."""
-    stats: Response
+    stats: Stats
 
     @property
     def service(self) -> str:
@@ -107,7 +106,7 @@ class Facts:
     """Queue -> the number of dead letters that cannot leave it."""
     unchecked: ClusterUnreachableError | None = None
     """Why ``members_down`` and ``blocked`` are unknown, although the broker listed its queues."""
-    workers: Replies = field(default_factory=dict)
+    workers: Replies = field(default_factory=Replies)
     write_error: str = ""
     """The result store's reply to a test write that it rejected."""
     store_master: str = ""
@@ -279,7 +278,7 @@ def collect(  # noqa: PLR0913 - one client for each component
         errors,
         slow=max(waits) >= _SLOW * seconds,
         brokers=members or (),
-        workers=replies or {},
+        workers=replies or Replies(),
         certificates=served.result() if served else None,
         **(contents | _recheck(broker, contents["queues"]) if contents else {}),
         **in_store,
@@ -407,4 +406,4 @@ def query_workers(app: Celery, count: int, seconds: float | None = None, *, doct
         ) from error
     finally:
         connection.collect()  # closes it in any state, without blocking
-    return {"stats": stats, **replies}
+    return cast("Replies", {"stats": stats, **replies})

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
+from clusterkit.runtime.contract.replies import Degradation, Leaks, PauseState, Sizing
+
 if TYPE_CHECKING:
     from clusterkit.ops.config.host_requirements import HostFacts
 
@@ -40,16 +42,13 @@ class NodeStatus:
     """Celery's node name. Successive workers alternate between ``cpu@h1`` and ``cpu.b@h1``."""
     retiring: bool = False
     """Whether the node was replaced and is only finishing its running tasks."""
-    stuck: dict[str, Any] = field(default_factory=dict)
-    """Counts of recovered messages and pool slots, and the latest messages (``_worker.settle.leaks``)."""
+    stuck: Leaks = field(default_factory=Leaks)
     replaced: dict[str, int] = field(default_factory=dict)
     """Number of recycled pool processes, by reason (``_worker.node.recycling``)."""
-    sizing: dict[str, Any] = field(default_factory=dict)
-    """Autosizing: bounds, slots needed, and the size's reason and Unix time (``_worker.node.resize``)."""
-    degraded: dict[str, Any] = field(default_factory=dict)
-    """An untested Celery's version (``celery``) and the guarantees that do not hold (``suspended``)."""
-    pauses: dict[str, Any] = field(default_factory=dict)
-    """What the node knows of paused queues (``_worker.admit.pause``); empty if it cannot pause a queue."""
+    sizing: Sizing = field(default_factory=Sizing)
+    degraded: Degradation = field(default_factory=Degradation)
+    pauses: PauseState = field(default_factory=PauseState)
+    """Empty if the node cannot pause a queue."""
     failed_safeguards: dict[str, str] = field(default_factory=dict)
     """Safeguard, such as "the watchdog" -> why it did not start (``_util.safeguards``)."""
 

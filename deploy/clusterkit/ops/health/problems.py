@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.health.probes import Probes
     from clusterkit.ops.inventory.model import Cluster, Group
     from clusterkit.ops.remote.management import Node
+    from clusterkit.runtime.contract.replies import Degradation
     from clusterkit.runtime.errors import ClusterUnreachableError
     from clusterkit.runtime.outbox.backlog import Backlog
 
@@ -301,12 +302,8 @@ def of_logs(cluster: Cluster, unsent: dict[str, str]) -> list[Finding]:
     ]
 
 
-def of_degraded(degraded: dict[str, Any]) -> list[Finding]:
-    """Return a remark if the app uses a Celery version that clusterkit was not tested with.
-
-    ``degraded`` is empty for a tested version. Otherwise it has the version under the key `celery`, and the
-    clusterkit guarantees that do not hold on that version under `suspended`.
-    """
+def of_degraded(degraded: Degradation) -> list[Finding]:
+    """Return a remark if the app uses a Celery version that clusterkit was not tested with."""
     if not degraded:
         return []
     title = f"degraded mode: Celery {degraded['celery']} is untested, so these guarantees do not hold:"

@@ -14,11 +14,6 @@ from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.ops.health.models import NO_REPLICA, STRAY, UNRESPONSIVE, NodeStatus
 from clusterkit.ops.remote.replies import from_all
 from clusterkit.ops.state import audit, drain_marks
-from clusterkit.runtime._util import safeguards
-from clusterkit.runtime._worker import degraded
-from clusterkit.runtime._worker.node import recycling, resize
-from clusterkit.runtime._worker.settle.leaks import STATS
-from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.node_name import logical, pool_of
 from clusterkit.runtime.contract.queues import DELAY_PREFIX
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
@@ -27,11 +22,13 @@ if TYPE_CHECKING:
     from celery import Celery
 
     from clusterkit.ops.health.certificates import Certificates
-    from clusterkit.ops.health.facts import Facts, Replies
+    from clusterkit.ops.health.facts import Facts
     from clusterkit.ops.health.models import ServiceStatus
     from clusterkit.ops.inventory.model import Cluster, WorkerNode
     from clusterkit.ops.remote.management import Node, Queue
     from clusterkit.ops.state.drain_marks import DrainMark
+    from clusterkit.runtime.contract import pauses
+    from clusterkit.runtime.contract.replies import ActiveQueue, Replies, Stats
     from clusterkit.runtime.outbox.backlog import Backlog
 
 
@@ -213,7 +210,7 @@ def _serving(name: str, wanted: WorkerNode, replies: list[NodeStatus]) -> NodeSt
     return replace(node, problem=problem)
 
 
-def _node_status(name: str, stats: dict[str, Any], queues: list[dict[str, Any]], running: int) -> NodeStatus:
+def _node_status(name: str, stats: Stats, queues: list[ActiveQueue], running: int) -> NodeStatus:
     pool = stats["pool"]
     return NodeStatus(
         name=logical(name),
@@ -226,10 +223,10 @@ def _node_status(name: str, stats: dict[str, Any], queues: list[dict[str, Any]],
         uptime=stats.get("uptime", 0),
         problem="",
         celery_name=name,
-        stuck=stats.get(STATS, {}),
-        replaced=stats.get(recycling.STATS, {}),
-        degraded=stats.get(degraded.STATS, {}),
-        sizing=stats.get(resize.STATS, {}),
-        pauses=stats.get(pauses.STATS, {}),
-        failed_safeguards=stats.get(safeguards.STATS, {}),
+        stuck=stats.get("clusterkit_stuck", {}),
+        replaced=stats.get("clusterkit_replaced", {}),
+        degraded=stats.get("clusterkit_degraded", {}),
+        sizing=stats.get("clusterkit_sizing", {}),
+        pauses=stats.get("clusterkit_pauses", {}),
+        failed_safeguards=stats.get("clusterkit_failed_safeguards", {}),
     )

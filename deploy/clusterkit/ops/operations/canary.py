@@ -10,11 +10,12 @@ import threading
 import time
 from collections import Counter
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.operations.canary_rule import Look, Runs, Trial
-from clusterkit.runtime.contract.counters import BAD_OUTCOMES, OUTCOMES_COMMAND
+from clusterkit.runtime.contract.counters import BAD_OUTCOMES
 from clusterkit.runtime.contract.node_name import logical
+from clusterkit.runtime.contract.replies import OUTCOMES_COMMAND, Outcomes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
@@ -43,7 +44,7 @@ _VERBS: Final = {
 }
 
 #: Celery node name -> its reply to `OUTCOMES_COMMAND`.
-Replies = dict[str, dict[str, Any]]
+Replies = dict[str, Outcomes]
 
 
 class Watch:
@@ -226,7 +227,7 @@ def _ask(app: Celery, connection: Connection, nodes: list[str], **arguments: str
     return replies
 
 
-def _between(before: dict[str, Any], after: dict[str, Any]) -> dict[str, Runs]:
+def _between(before: Outcomes, after: Outcomes) -> dict[str, Runs]:
     """Return the runs by task name between two replies of a node."""
     earlier = before["tasks"] if before["pid"] == after["pid"] else {}
     runs = {task: Runs(counts) - Runs(earlier.get(task, {})) for task, counts in after["tasks"].items()}

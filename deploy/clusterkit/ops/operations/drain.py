@@ -22,8 +22,8 @@ from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.remote.replies import from_all
 from clusterkit.ops.state import drain_marks, scaled_hosts
 from clusterkit.ops.state.lock import add_to_audit, cluster_lock, locked_progress
-from clusterkit.runtime._worker.settle.requeue import REQUEUE_COMMAND
 from clusterkit.runtime.contract.node_name import logical
+from clusterkit.runtime.contract.replies import REQUEUE_COMMAND, Requeued
 from clusterkit.runtime.errors import (
     BadInputError,
     ClusterUnreachableError,
@@ -129,7 +129,9 @@ class _Nodes:
                     queue["name"], destination=[node], reply=True, timeout=_REPLY_TIMEOUT, limit=1
                 )
         # The broker sends pending deliveries before it confirms a cancel, so none is still in flight.
-        replies = self._control.broadcast(REQUEUE_COMMAND, reply=True, **self._options())
+        replies: list[dict[str, Requeued]] = self._control.broadcast(
+            REQUEUE_COMMAND, reply=True, **self._options()
+        )
         self.requeued += sum(answer.get("ok", 0) for reply in replies or () for answer in reply.values())
 
     def running(self) -> tuple[list[RunningTask], list[str]]:

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.runtime.contract.pauses import Pause
+    from clusterkit.runtime.contract.replies import PauseState
 
 #: Seconds that the worker nodes have to confirm, unless the caller sets another limit.
 TIMEOUT: Final = 60.0
@@ -148,7 +149,7 @@ def _wait(  # noqa: PLR0913 - the arguments of both commands
 ) -> tuple[NodeState, ...]:
     start = time.monotonic()
     #: Celery node name -> its latest reply. A node that has confirmed may be too busy to reply again.
-    replies: dict[str, dict[str, Any]] = {}
+    replies: dict[str, PauseState] = {}
     while True:
         try:
             listening = listeners(cluster)
@@ -176,8 +177,8 @@ def _wait(  # noqa: PLR0913 - the arguments of both commands
         replies = {name: reply for name, reply in replies.items() if all(name != one.node for one in pending)}
 
 
-def _state(node: str, reply: dict[str, Any] | None, queue: str, *, paused: bool) -> NodeState:
+def _state(node: str, reply: PauseState | None, queue: str, *, paused: bool) -> NodeState:
     if reply is None:
         return NodeState(node, "does not answer: it is stopped, hung, or busy with a task on the solo pool")
-    running, kept = (reply.get(key, {}).get(queue, 0) for key in ("running", "kept"))
+    running, kept = reply.get("running", {}).get(queue, 0), reply.get("kept", {}).get(queue, 0)
     return NodeState(node, obstacle(reply, queue, paused=paused), running, kept)

@@ -25,7 +25,6 @@ from clusterkit.ops.state import inventory_edit, scale_marks
 from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.runtime import client, script
 from clusterkit.runtime._config.profiles import PROFILES
-from clusterkit.runtime._worker.execute import fast_path
 from clusterkit.runtime._worker.node.workload import FULL, MEMORY_SHARE
 from clusterkit.runtime.contract.node_name import logical
 
@@ -38,6 +37,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.health.discover import HostResources, NodeUse
     from clusterkit.ops.inventory.model import Cluster, WorkerNode
     from clusterkit.runtime._config.profiles import Profile
+    from clusterkit.runtime.contract.replies import Stats
 
     #: For each host of a worker node: its task run times in seconds, its resource usage, and the host.
     Measured = list[tuple[list[float], NodeUse, HostResources]]
@@ -184,14 +184,14 @@ def tune(cluster: Cluster, app: Celery, *, seconds: float, sample: Sample | None
     return Tuning(tuple(proposals), unknown, round(elapsed, 1), tuple(effects(cluster, proposals)), slow)
 
 
-def _slow_path(replies: dict[str, Any]) -> dict[str, dict[str, list[str]]]:
+def _slow_path(replies: dict[str, Stats]) -> dict[str, dict[str, list[str]]]:
     """Return the tasks that ran without the worker's optimized message handling (the fast path).
 
     ``replies`` are the replies to ``inspect stats``. The result is ``{node: {reason: [task names]}}``.
     """
     found: dict[str, dict[str, list[str]]] = {}
     for name, stats in sorted(replies.items()):
-        for task, why in stats.get(fast_path.STATS, {}).get("obstacles", {}).items():
+        for task, why in stats.get("clusterkit_fast_path", {}).get("obstacles", {}).items():
             if task in stats["total"] and not task.startswith("clusterkit."):
                 reasons = found.setdefault(logical(name).partition("@")[0], {})
                 reasons[why] = sorted({task, *reasons.get(why, ())})

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import time
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from amqp.exceptions import NotFound, ResourceLocked
 from kombu.exceptions import OperationalError
@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
     from celery import Celery
     from kombu import Connection
+
+    from clusterkit.runtime.contract.replies import ActiveQueue, Stats
 
 _REPLY_TIMEOUT: Final = 2.0
 #: Seconds between two checks. RabbitMQ logs each check of a control queue that does not exist yet.
@@ -119,12 +121,12 @@ def _check_nodes(
     app: Celery, connection: Connection, names: list[str], pending: dict[str, Pair], reasons: dict[str, str]
 ) -> None:
     nodes = app.control.inspect(names, timeout=_REPLY_TIMEOUT, limit=len(names), connection=connection)
-    stats: dict[str, Any] = nodes.stats() or {}
-    queues: dict[str, Any] = (nodes.active_queues() or {}) if stats else {}
+    stats: dict[str, Stats] = nodes.stats() or {}
+    queues: dict[str, list[ActiveQueue]] = (nodes.active_queues() or {}) if stats else {}
     for name, found in stats.items():
         pair = pending[name]
         missing = set(pair.queues) - {queue["name"] for queue in queues.get(name, ())}
-        state = found.get(pauses.STATS)
+        state = found.get("clusterkit_pauses")
         usable = [queue for queue in pair.queues if not state or queue not in state["paused"]]
         if not state and _has_pause(app, pair):
             reasons[name] = _IGNORES_PAUSE

@@ -6,13 +6,16 @@ Code that compares Celery versions belongs in the `_compat` package only.
 from __future__ import annotations
 
 import sys
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
 import celery
 import kombu
 from celery.app.defaults import DEFAULTS
 
 from clusterkit.runtime.errors import BadInputError
+
+if TYPE_CHECKING:
+    from clusterkit.runtime.contract.replies import Degradation
 
 #: (major, minor)
 CELERY: Final[tuple[int, int]] = celery.VERSION[:2]
@@ -47,11 +50,8 @@ def base_class(original: type, backport: type) -> type:
     return backport if NEEDS_BACKPORTS else original
 
 
-def degradation() -> dict[str, Any]:
-    """Report which clusterkit guarantees do not hold because the installed Celery version is untested.
-
-    Return ``{"celery": version, "suspended": guarantees}``, or {} for a tested version.
-    """
+def degradation() -> Degradation:
+    """Report which clusterkit guarantees do not hold because the installed Celery version is untested."""
     return {"celery": celery.__version__, "suspended": list(SUSPENDED)} if DEGRADED else {}
 
 

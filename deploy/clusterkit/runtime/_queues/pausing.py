@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import json
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
-from clusterkit.runtime.contract.pauses import COMMAND, PREFIX, Pause
+from clusterkit.runtime.contract.pauses import PREFIX, Pause
+from clusterkit.runtime.contract.replies import PAUSES_COMMAND, PauseState
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
@@ -33,17 +34,19 @@ def save(store: Redis, queue: str, who: str, reason: str) -> bool:
     return bool(store.set(PREFIX + queue, json.dumps(record.to_json()), nx=True))
 
 
-def sync_pauses(app: Celery, nodes: int, seconds: float = 0) -> dict[str, dict[str, Any]]:
+def sync_pauses(app: Celery, nodes: int, seconds: float = 0) -> dict[str, PauseState]:
     """Tell all workers to reload the list of paused queues. Return their replies by Celery node name.
 
     ``nodes`` is the number of replies to wait for, and ``seconds`` the timeout (at least 5). A worker that
     does not support this control command replies with the key ``error``.
     """
-    replies = app.control.broadcast(COMMAND, reply=True, timeout=max(seconds, _REPLY_TIMEOUT), limit=nodes)
+    replies = app.control.broadcast(
+        PAUSES_COMMAND, reply=True, timeout=max(seconds, _REPLY_TIMEOUT), limit=nodes
+    )
     return {name: reply for one in replies or () for name, reply in one.items()}
 
 
-def obstacle(state: dict[str, Any], queue: str, *, paused: bool) -> str:
+def obstacle(state: PauseState, queue: str, *, paused: bool) -> str:
     """Return why a worker has not yet paused or resumed ``queue``, or "" if it has.
 
     ``state`` is the worker's reply to `sync_pauses`. ``paused`` is true for a pause, false for a resume.

@@ -7,8 +7,6 @@ from typing import Final
 
 logger = logging.getLogger(__name__)
 
-#: Key in ``inspect stats`` for `failed`.
-STATS: Final = "clusterkit_failed_safeguards"
 #: The name of a safeguard, such as "the watchdog" -> why it does not run.
 failed: Final[dict[str, str]] = {}
 

@@ -22,6 +22,7 @@ from clusterkit.runtime.contract.queues import EXCHANGE, REVOKES
 
 if TYPE_CHECKING:
     from clusterkit.runtime._worker.protocols import Connected
+    from clusterkit.runtime.contract.replies import Stats
 
 logger = get_logger(__name__)
 
@@ -109,9 +110,9 @@ class ControlStep(celery.worker.consumer.control.Control):
         self.start = self._start  # Celery's step sets it on the instance
         self._has_listened = False
 
-    def info(self, _consumer: Connected) -> dict[str, Any]:
+    def info(self, _consumer: Connected) -> Stats:
         """Add the safeguards that failed to start to the output of ``celery inspect stats``."""
-        return {safeguards.STATS: dict(safeguards.failed)}
+        return {"clusterkit_failed_safeguards": dict(safeguards.failed)}
 
     def _start(self, c: Connected) -> None:
         if not self._has_listened:  # after a reconnect the waiting commands were meant for this process

@@ -12,7 +12,7 @@ import threading
 import time
 from collections import Counter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import celery.worker.consumer
 from celery import bootsteps
@@ -33,10 +33,9 @@ from clusterkit.runtime.contract.counters import counters
 if TYPE_CHECKING:
     from kombu import Connection, Message
 
-logger = get_logger(__name__)
+    from clusterkit.runtime.contract.replies import Stats
 
-#: Key in ``inspect stats`` for `versions.degradation`.
-STATS: Final = "clusterkit_degraded"
+logger = get_logger(__name__)
 
 
 def concurrency() -> int | None:
@@ -121,11 +120,11 @@ class SupervisionStep(bootsteps.StartStopStep):
         """Write the worker's final metrics to the result store before the worker exits."""
         self._reporter.report(final=True)
 
-    def info(self, consumer: Consumer) -> dict[str, Any]:
+    def info(self, consumer: Consumer) -> Stats:
         """Add to ``inspect stats`` the pool, the untested Celery version and the guarantees it lacks."""
         kind = type(consumer.pool)  # the status needs it, and Celery 5.2 does not report it
         pool = {"implementation": f"{kind.__module__}:{kind.__name__}", **consumer.pool.info}
-        return {STATS: versions.degradation(), "pool": pool}
+        return {"clusterkit_degraded": versions.degradation(), "pool": pool}
 
     def _tick(self, consumer: Consumer) -> None:
         watchdog.arm()

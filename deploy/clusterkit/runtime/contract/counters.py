@@ -42,8 +42,6 @@ BOUNDS: Final = (0.01, 0.05, 0.25, 1.0, 5.0, 30.0, 120.0, 600.0, 3600.0)
 MAX_NAMES: Final = 100
 OTHER: Final = "other"
 
-#: The control command with which a rollout reads the counters of new and old nodes at the same moment.
-OUTCOMES_COMMAND: Final = "task_outcomes"
 #: The counters by which a rollout compares two releases.
 BAD_OUTCOMES: Final = ("failed", "retried", "requeued", "rejected")
 #: `Counters.recent` counts the starts in this many seconds, up to this number for each task name.

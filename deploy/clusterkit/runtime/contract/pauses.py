@@ -19,9 +19,6 @@ if TYPE_CHECKING:
 
 #: Followed by the queue's name. The ACLs let workers and the exporter read below this prefix.
 PREFIX: Final = f"{_METRICS}paused:"
-#: The control command, and the key in ``inspect stats``. Both give `_worker.admit.pause.Pauses.state`.
-COMMAND: Final = "sync_pauses"
-STATS: Final = "clusterkit_pauses"
 
 
 @dataclass(frozen=True)

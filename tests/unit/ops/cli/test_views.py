@@ -18,6 +18,7 @@ from clusterkit.ops.health.status import Status
 from clusterkit.ops.operations.rollout import KnownRelease
 from clusterkit.ops.state import drain_marks, releases
 from clusterkit.ops.state.secrets import generate
+from clusterkit.runtime.contract.replies import Leaks, Sizing
 
 if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory
@@ -45,7 +46,7 @@ def test_brackets_are_not_parsed_as_markup(inventory: Inventory) -> None:
     cluster = inventory.load()
     cluster.state_dir.mkdir(parents=True)
     mark = drain_marks.mark(cluster, "h2", "full: see [/var/log] and [disk]")
-    stuck = {"messages": 1, "slots": 0, "last": [{"task": "shop.ping", "id": "ab12"}]}
+    stuck: Leaks = {"messages": 1, "slots": 0, "last": [{"task": "shop.ping", "id": "ab12", "when": 0}]}
     node = NodeStatus("cpu@h1", "prefork", 1, ("cpu",), 1, 0, 0, 0, "", stuck=stuck)
     found = Status(
         "test",
@@ -69,7 +70,7 @@ def test_brackets_are_not_parsed_as_markup(inventory: Inventory) -> None:
 
 
 def test_shows_size_and_reason_of_autosizing_node() -> None:
-    sizing = {"min": 1, "max": 4, "need": 7, "since": time.time() - 125, "why": "9 tasks waited, of 2 s each"}
+    sizing = Sizing(min=1, max=4, need=7, since=time.time() - 125, why="9 tasks waited, of 2 s each")
     node = NodeStatus("cpu@h1", "prefork", 4, ("cpu",), 4, 4, 0, 0, "", sizing=sizing)
     assert list(views.sizing_lines([node, replace(node, retiring=True), replace(node, sizing={})])) == [
         "cpu@h1: concurrency 4 (range 1 to 4, needs 7) for 2m, because 9 tasks waited, of 2 s each"

@@ -29,7 +29,6 @@ from clusterkit.ops.state import audit, drain_marks, lock, releases
 from clusterkit.runtime._config.capabilities import fitted
 from clusterkit.runtime._util import quorum_members
 from clusterkit.runtime._util.durations import duration
-from clusterkit.runtime._worker.settle.leaks import STATS
 from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.store_keys import OUTBOX
 from clusterkit.runtime.errors import ClusterUnreachableError
@@ -199,7 +198,7 @@ def test_healthy_cluster_has_no_problems() -> None:
 def test_a_paused_queue_is_healthy_if_its_nodes_know_of_it(state: dict[str, bool], problem: str) -> None:
     control, record = Control(), pauses.Pause("cpu", "ann", "2026-12-29T15:00:00+00:00", "a [bad] day")
     stats = control.stats()
-    stats["cpu@localhost"][pauses.STATS] = state
+    stats["cpu@localhost"]["clusterkit_pauses"] = state
     control.stats = lambda: stats  # type: ignore[method-assign]
     app: Any = App(control)
     broker: Any = FakeBroker({**QUEUES, "cpu": Queue("cpu", "quorum", 7, 0, 0)}, (NODE,), DECLARED)
@@ -664,7 +663,7 @@ class Stuck(Control):
     def stats(self) -> dict[str, Any]:
         found = super().stats()
         last = [{"task": "shop.ping", "id": "1", "when": 0.0}]
-        found["cpu@localhost"][STATS] = {"messages": 2, "slots": 1, "last": last}
+        found["cpu@localhost"]["clusterkit_stuck"] = {"messages": 2, "slots": 1, "last": last}
         return found
 
 

@@ -32,7 +32,7 @@ class Nodes:
 
     def ask(self, _app: Any, _connection: Any, nodes: list[str], **_: str) -> Replies:
         usual = {"pid": 1, "recent": 15 * self.rate, "example": "Traceback"}
-        found = {
+        found: dict[str, Any] = {
             one: self.replies.get(one, usual | {"tasks": {"pay": {**self._counts[one]}}}) for one in nodes
         }
         return {node: reply for node, reply in found.items() if reply}

@@ -12,7 +12,6 @@ from clusterkit.ops.health.problems import stop_stray
 from clusterkit.ops.inventory.model import STOP_MARGIN, Sizes
 from clusterkit.runtime._config import capabilities
 from clusterkit.runtime._config.profiles import PROFILES
-from clusterkit.runtime._worker.node import recycling
 from clusterkit.runtime.contract.queues import DELAY
 
 if TYPE_CHECKING:
@@ -206,7 +205,7 @@ def child_memory_too_low(facts: Facts) -> Iterator[Finding]:
     """Report a `max_memory_per_child` so low that pool processes are replaced after only a few tasks."""
     for worker in facts.nodes:
         done = sum(worker.stats["total"].values())
-        replaced = worker.stats.get(recycling.STATS, {}).get("memory", 0)
+        replaced = worker.stats.get("clusterkit_replaced", {}).get("memory", 0)
         if replaced >= _MIN_REPLACEMENTS and done < _MIN_TASKS_PER_PROCESS * replaced:
             yield Finding(
                 f"{worker.name} replaces its pool processes after only a few tasks",

@@ -35,6 +35,7 @@ from clusterkit.runtime._worker.protocols import ControlState, is_consuming
 from clusterkit.runtime._worker.settle import republish, requeue
 from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.queues import named
+from clusterkit.runtime.contract.replies import PAUSES_COMMAND, PauseState, Stats
 
 logger = get_logger(__name__)
 
@@ -103,16 +104,8 @@ class Pauses(Policy):
             self._read()
             self._schedule()
 
-    def state(self) -> dict[str, Any]:
-        """Return this worker's progress in pausing and resuming queues, as a dict with these keys.
-
-        - ``queues``: the worker's queues.
-        - ``paused``: the queues that an operator has paused.
-        - ``known``: false until the worker has read ``paused`` from the result store.
-        - ``settling``: the queues that the worker has not finished pausing or resuming.
-        - ``running``: the number of running tasks, by paused queue.
-        - ``kept``: the number of prefetched messages that could not be republished, by paused queue.
-        """
+    def state(self) -> PauseState:
+        """Return this worker's progress in pausing and resuming queues."""
         running, reserved = (
             snapshot(one) if self.queues else set() for one in (active_requests, reserved_requests)
         )
@@ -245,8 +238,8 @@ class Pauses(Policy):
         logger.warning("prefetched messages of the paused queue %s stay in this node: %s", queue, problem)
 
 
-@control_command(name=pauses.COMMAND)  # type: ignore[untyped-decorator]
-def sync_pauses(state: ControlState[_Consumer]) -> dict[str, Any]:
+@control_command(name=PAUSES_COMMAND)  # type: ignore[untyped-decorator]
+def sync_pauses(state: ControlState[_Consumer]) -> PauseState:
     """Reload the list of paused queues, and reply with this worker's progress in pausing them."""
     state.consumer.pauses.refresh()
     return state.consumer.pauses.state()
@@ -255,6 +248,6 @@ def sync_pauses(state: ControlState[_Consumer]) -> dict[str, Any]:
 class PauseStep(bootsteps.StartStopStep):
     """Bootstep that adds the worker's progress in pausing and resuming queues to ``inspect stats``."""
 
-    def info(self, consumer: _Consumer) -> dict[str, Any]:
+    def info(self, consumer: _Consumer) -> Stats:
         """Return this node's progress in pausing and resuming queues, for ``inspect stats``."""
-        return {pauses.STATS: consumer.pauses.state()}
+        return {"clusterkit_pauses": consumer.pauses.state()}

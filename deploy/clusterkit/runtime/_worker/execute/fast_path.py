@@ -34,10 +34,10 @@ from clusterkit.runtime.contract.headers import ORIGIN, SENT
 if TYPE_CHECKING:
     from collections.abc import Collection
 
+    from clusterkit.runtime.contract.replies import FastPathUse, Stats
+
 logger = get_logger(__name__)
 
-#: Key in ``inspect stats``: `FastPath.stats`.
-STATS: Final = "clusterkit_fast_path"
 #: Seconds until the fast path notices a change that the app makes by itself, such as a new signal receiver.
 _RECHECK_INTERVAL: Final = 1.0
 _resolved: Final = functools.cache(symbol_by_name)
@@ -103,11 +103,8 @@ class FastPath(dict[str, Any]):
         found = next((name for name, applies in obstacles.items() if applies), "")
         return consumer.admission.obstacle(task.name) or found
 
-    def stats(self) -> dict[str, Any]:
-        """Return statistics on the fast path, on which a pool process parses the messages.
-
-        ``finished`` counts the tasks run that way. ``obstacles`` maps each excluded task to the reason.
-        """
+    def stats(self) -> FastPathUse:
+        """Return statistics on the fast path, on which a pool process parses the messages."""
         tasks = self._consumer.app.tasks.items()
         found = {name: why for name, task in tasks if (why := self.obstacle(task))}
         return {"finished": self._consumer.fast_path_count, "obstacles": found}
@@ -151,12 +148,12 @@ class FastPath(dict[str, Any]):
 class FastPathStep(bootsteps.StartStopStep):
     """Bootstep that makes ``inspect stats`` show how many messages bypassed parsing in the main process."""
 
-    def info(self, consumer: _Consumer) -> dict[str, Any]:
+    def info(self, consumer: _Consumer) -> Stats:
         """Return the ``inspect stats`` entry on tasks that ran without being parsed by the main process.
 
         Return {} if this worker does not send tasks to its pool in batches, which that optimization requires.
         """
-        return {STATS: consumer.fast_path.stats()} if consumer.batches else {}
+        return {"clusterkit_fast_path": consumer.fast_path.stats()} if consumer.batches else {}
 
 
 # What `batches` sends to a pool process, what runs there, and what comes back.

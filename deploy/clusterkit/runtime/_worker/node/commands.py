@@ -19,7 +19,8 @@ from clusterkit.runtime._builtin.probe import PROBE
 from clusterkit.runtime._compat import versions
 from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime._worker.protocols import Connected, ControlState, PoolOwner
-from clusterkit.runtime.contract.counters import BAD_OUTCOMES, OUTCOMES_COMMAND, counters
+from clusterkit.runtime.contract.counters import BAD_OUTCOMES, counters
+from clusterkit.runtime.contract.replies import OUTCOMES_COMMAND, Outcomes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -103,7 +104,7 @@ def time_limit(
 
 
 @inspect_command(name=OUTCOMES_COMMAND, visible=False)  # type: ignore[untyped-decorator]
-def task_outcomes(_state: object, task: str = "", outcome: str = "", **_: Any) -> dict[str, Any]:
+def task_outcomes(_state: object, task: str = "", outcome: str = "", **_: Any) -> Outcomes:
     """Return the numbers of starts and bad outcomes by task name, and an example of one task's outcome."""
     if versions.DEGRADED:
         return {"error": "outcomes are not counted in degraded mode"}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from celery import bootsteps
 
@@ -10,9 +10,7 @@ from clusterkit.runtime._compat import prefork
 
 if TYPE_CHECKING:
     from clusterkit.runtime._worker.protocols import PoolOwner
-
-#: Key in ``inspect stats``: the processes replaced since the start, by reason (`tasks`, `memory` or `died`).
-STATS: Final = "clusterkit_replaced"
+    from clusterkit.runtime.contract.replies import Stats
 
 
 class RecyclingStep(bootsteps.StartStopStep):
@@ -23,10 +21,13 @@ class RecyclingStep(bootsteps.StartStopStep):
         if consumer.pool.uses_semaphore:
             consumer.pool.Pool = prefork.Pool
 
-    def info(self, consumer: PoolOwner) -> dict[str, Any]:
+    def info(self, consumer: PoolOwner) -> Stats:
         """Return the counts of replaced processes and ``max-tasks-per-child``, for ``inspect stats``."""
         pool = prefork.inner(consumer.pool)
         if not isinstance(pool, prefork.Pool):
             return {}
         limit = pool.max_tasks or "N/A"
-        return {STATS: dict(pool.replaced), "pool": {**consumer.pool.info, "max-tasks-per-child": limit}}
+        return {
+            "clusterkit_replaced": dict(pool.replaced),
+            "pool": {**consumer.pool.info, "max-tasks-per-child": limit},
+        }

@@ -11,7 +11,6 @@ from __future__ import annotations
 import json
 import os
 import time
-from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -26,6 +25,7 @@ from clusterkit.runtime._worker.node.autosize import Bounds, Sizer
 from clusterkit.runtime._worker.node.workload import Host, Observed, Process, measure
 from clusterkit.runtime._worker.protocols import Prefetching, is_consuming
 from clusterkit.runtime._worker.settle.requeue import unacknowledged_by_tag
+from clusterkit.runtime.contract.replies import Sizing, Stats
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
@@ -46,8 +46,6 @@ INTERVAL: Final = 1.0
 _MAX_STARTS: Final = 16
 #: The prefetch count is a 16-bit field in AMQP 0-9-1.
 MAX_PREFETCH: Final = 65_535
-#: Key in ``inspect stats`` for the state of autosizing.
-STATS: Final = "clusterkit_sizing"
 
 
 def attach(app: Celery) -> None:
@@ -144,12 +142,14 @@ class ResizeStep(bootsteps.StartStopStep):
             self._since = time.time()
         return bounds.max
 
-    def info(self, _worker: WorkController) -> dict[str, Any]:
+    def info(self, _worker: WorkController) -> Stats:
         """Return the autosizing bounds, and the chosen size with its reason, for ``inspect stats``."""
         if self._sizer is None:
             return {}
-        state = {"size": self._chosen, "need": self._sizer.need, "why": self._sizer.why, "since": self._since}
-        return {STATS: asdict(self._sizer.bounds) | state}
+        sizer, bounds = self._sizer, self._sizer.bounds
+        state = Sizing(min=bounds.min, max=bounds.max, target_wait=bounds.target_wait, dry_run=bounds.dry_run)
+        state |= Sizing(size=self._chosen, need=sizer.need, why=sizer.why, since=self._since)
+        return {"clusterkit_sizing": state}
 
     def _read(self) -> int | Bounds:
         try:

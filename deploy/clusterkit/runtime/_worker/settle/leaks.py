@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 import weakref
 from collections import deque
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from celery import bootsteps
 from celery.utils.log import get_logger
@@ -21,12 +21,14 @@ from clusterkit.runtime._compat.consumer import slot_waiters
 from clusterkit.runtime._compat.internals import snapshot
 from clusterkit.runtime._worker.settle.requeue import Backlog
 
+if TYPE_CHECKING:
+    from clusterkit.runtime.contract.replies import Leak, Leaks, Stats
+
 logger = get_logger(__name__)
 
 #: Seconds between checks. A leak must show in two in a row: in one, a request may be on its way to the pool.
 INTERVAL: Final = 10.0
-#: Key in ``inspect stats``, and the number of recently leaked messages listed there.
-STATS: Final = "clusterkit_stuck"
+#: The number of recently leaked messages in ``inspect stats``.
 _LISTED: Final = 5
 
 
@@ -46,9 +48,9 @@ class LeakCheckStep(bootsteps.StartStopStep):
         if consumer.timer is not None:  # an empty timer is falsy
             consumer.timer.call_repeatedly(INTERVAL, self._finder.check)
 
-    def info(self, _consumer: _Consumer) -> dict[str, Any]:
+    def info(self, _consumer: _Consumer) -> Stats:
         """Add the numbers of recovered messages and pool slots to the output of ``celery inspect stats``."""
-        return {STATS: self._finder.to_json()}
+        return {"clusterkit_stuck": self._finder.to_json()}
 
 
 class LeakFinder:
@@ -58,13 +60,10 @@ class LeakFinder:
         self._consumer = consumer
         self._suspects: weakref.WeakSet[Any] = weakref.WeakSet()
         self._suspect_slots = self._messages = self._slots = 0
-        self._last: deque[dict[str, Any]] = deque(maxlen=_LISTED)
+        self._last: deque[Leak] = deque(maxlen=_LISTED)
 
-    def to_json(self) -> dict[str, Any]:
-        """Return how many messages and pool slots were found without a task, and released, since start-up.
-
-        The key `last` lists the task name, id and time of the most recently requeued messages.
-        """
+    def to_json(self) -> Leaks:
+        """Return how many messages and pool slots were found without a task, and released."""
         return {"messages": self._messages, "slots": self._slots, "last": list(self._last)}
 
     def check(self) -> None:

@@ -17,6 +17,7 @@ from clusterkit.runtime._compat.consumer import slot_waiters
 from clusterkit.runtime._compat.internals import snapshot
 from clusterkit.runtime._compat.wire import Delivery
 from clusterkit.runtime._worker.protocols import Boundary, ControlState, PoolOwner, Prefetching
+from clusterkit.runtime.contract.replies import REQUEUE_COMMAND, Requeued
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Container, Sequence
@@ -25,7 +26,6 @@ if TYPE_CHECKING:
 
 logger = get_logger(__name__)
 
-REQUEUE_COMMAND: Final = "requeue_waiting"
 #: A message redelivered this often is not requeued voluntarily: it could reach its queue's delivery limit.
 _MAX_DELIVERIES: Final = 3
 
@@ -45,7 +45,7 @@ class Backlog(Prefetching, PoolOwner, Protocol):
 
 
 @control_command(name=REQUEUE_COMMAND)  # type: ignore[untyped-decorator]
-def requeue_prefetched(state: ControlState[Backlog]) -> dict[str, int]:
+def requeue_prefetched(state: ControlState[Backlog]) -> Requeued:
     """Requeue all prefetched messages whose tasks have not started, and return their number."""
     count = requeue_waiting(state.consumer, set(waiting(state.consumer)))
     if count:

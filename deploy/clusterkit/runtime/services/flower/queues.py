@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from flower.views.broker import BrokerView
 from kombu.exceptions import OperationalError
@@ -14,6 +14,9 @@ from clusterkit.runtime._store.replication import wait_for_replica
 from clusterkit.runtime.contract import counters, pauses
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
 from clusterkit.runtime.services.flower.page import Action, Page
+
+if TYPE_CHECKING:
+    from clusterkit.runtime.contract.replies import PauseState
 
 #: The size of a chart's view box: one unit of width per minute.
 _MINUTES, _HEIGHT = 60, 20
@@ -76,10 +79,10 @@ class QueuesPage(Page):
         return f"Queue {queue} {'is' if changed else 'was already'} {state}.{''.join(problems)}"
 
 
-def _problem(reply: dict[str, Any] | None, queue: str, *, paused: bool) -> str:
+def _problem(reply: PauseState | None, queue: str, *, paused: bool) -> str:
     if reply is None:
         return "has not confirmed this; a running node applies it within 10 s"
-    return pausing.obstacle(reply | {"settling": ()}, queue, paused=paused)  # the page shows that progress
+    return pausing.obstacle(reply | {"settling": []}, queue, paused=paused)  # the page shows that progress
 
 
 def _chart(queue: dict[str, Any], samples: list[dict[str, int]]) -> dict[str, Any]:

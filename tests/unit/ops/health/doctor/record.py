@@ -20,12 +20,11 @@ from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.health.doctor import doctor
 from clusterkit.ops.health.facts import Facts
 from clusterkit.ops.operations import prepare
-from clusterkit.runtime._worker.node.recycling import STATS
 
 RECORDED = ("now", "version", "workers", "schedule", "tasks", "backed_up", "secrets_changed")
 #: The keys that the rules use, by control command.
 KEPT = {
-    "stats": ("pool", "prefetch_count", "total", STATS),
+    "stats": ("pool", "prefetch_count", "total", "clusterkit_replaced"),
     "active_queues": ("name",),
     "active": ("name", "time_start", "delivery_info"),
     "reserved": ("name", "time_start", "delivery_info"),
@@ -42,11 +41,11 @@ def shortened(found: Facts) -> dict[str, Any]:
     for user in (*found.access["users"], *found.expected_access["users"]):
         user["password_hash"] = f"hash of {user['name']}"
     for command, names in KEPT.items():
-        for node, reply in found.workers[command].items():
+        for node, reply in answers["workers"][command].items():
             one_or_many = (
                 [_only(names, item) for item in reply] if isinstance(reply, list) else _only(names, reply)
             )
-            found.workers[command][node] = one_or_many
+            answers["workers"][command][node] = one_or_many
     temporary = ("celeryev", ".reply.")
     answers["queues"] = [
         asdict(queue) for name, queue in found.queues.items() if not any(part in name for part in temporary)

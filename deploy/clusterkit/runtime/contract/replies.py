@@ -1,0 +1,129 @@
+"""The control commands that clusterkit adds to Celery, and the replies of a worker node.
+
+A node that lacks a command, as in degraded mode, replies with only the key ``error``.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final, TypedDict
+
+#: Reloads the paused queues. The reply is a `PauseState`.
+PAUSES_COMMAND: Final = "sync_pauses"
+#: Requeues the prefetched messages. The reply is a `Requeued`.
+REQUEUE_COMMAND: Final = "requeue_waiting"
+#: Reads the counters of new and old nodes at the same moment, for a rollout. The reply is an `Outcomes`.
+OUTCOMES_COMMAND: Final = "task_outcomes"
+
+
+class _Reply(TypedDict, total=False):
+    error: str
+
+
+class PauseState(_Reply, total=False):
+    """A node's progress in pausing and resuming its ``queues``."""
+
+    queues: list[str]
+    paused: list[str]
+    known: bool  # false until the node has read `paused` from the result store
+    settling: list[str]  # the queues that the node has not finished pausing or resuming
+    running: dict[str, int]  # tasks, by paused queue
+    kept: dict[str, int]  # prefetched messages that could not be republished, by paused queue
+
+
+class Requeued(_Reply, total=False):
+    """The number of messages that a node has requeued."""
+
+    ok: int
+
+
+class Outcomes(_Reply, total=False):
+    """A node's task counters since the start of its process ``pid``."""
+
+    pid: int
+    recent: int  # `Counters.recent`
+    tasks: dict[str, dict[str, int]]  # task name -> `started` or one of `BAD_OUTCOMES` -> runs
+    example: str  # the latest error of the task and outcome in the command's arguments
+
+
+class Leak(TypedDict):
+    """A message that belonged to no task, and the Unix time at which it was requeued."""
+
+    task: str
+    id: str
+    when: float
+
+
+class Leaks(TypedDict, total=False):
+    """The messages and pool slots that a node found without a task, and released."""
+
+    messages: int
+    slots: int
+    last: list[Leak]
+
+
+class Sizing(TypedDict, total=False):
+    """The bounds of an autosizing node, the slots that it needs, and its size with a reason and Unix time."""
+
+    min: int
+    max: int
+    target_wait: float
+    dry_run: bool
+    need: int
+    size: int
+    why: str
+    since: float
+
+
+class Degradation(TypedDict, total=False):
+    """An untested Celery's version, and the guarantees that do not hold. Empty for a tested version."""
+
+    celery: str
+    suspended: list[str]
+
+
+class FastPathUse(TypedDict):
+    """The number of tasks that ran on the fast path, and why each excluded task cannot."""
+
+    finished: int
+    obstacles: dict[str, str]
+
+
+class Stats(TypedDict, total=False):
+    """The reply to ``inspect stats``: the keys of Celery that clusterkit reads, and those that it adds."""
+
+    pool: dict[str, Any]  # differs by pool class
+    prefetch_count: int
+    total: dict[str, int]
+    uptime: int
+    clusterkit_degraded: Degradation
+    clusterkit_failed_safeguards: dict[str, str]  # `safeguards.failed`
+    clusterkit_fast_path: FastPathUse
+    clusterkit_pauses: PauseState
+    clusterkit_replaced: dict[str, int]  # pool processes, by reason: `tasks`, `memory` or `died`
+    clusterkit_sizing: Sizing
+    clusterkit_stuck: Leaks
+
+
+class ActiveQueue(TypedDict):
+    """An entry of the reply to ``inspect active_queues``."""
+
+    name: str
+
+
+class ActiveTask(TypedDict):
+    """An entry of the reply to ``inspect active`` or ``inspect reserved``."""
+
+    id: str
+    name: str
+    time_start: float | None
+    delivery_info: dict[str, Any]
+
+
+class Replies(TypedDict, total=False):
+    """The replies to Celery's ``inspect`` commands, by Celery node name."""
+
+    stats: dict[str, Stats]
+    active_queues: dict[str, list[ActiveQueue]]
+    active: dict[str, list[ActiveTask]]
+    reserved: dict[str, list[ActiveTask]]
+    registered: dict[str, list[str]]
