@@ -83,6 +83,7 @@ docs: .venv/.ready-dev ## Build the documentation site into site/, or serve it o
 
 reference: .venv/.ready ## Generate docs/reference/ from the code.
 	$(call only)@.venv/bin/python -m clusterkit.ops.cli.reference
+	@.venv/bin/python tests/support/patchtable.py
 
 requirements: .venv/.ready ## Pin the newest releases that requirements/*.in allow, with hashes.
 	$(call only)@requirements/pin .venv/bin/uv

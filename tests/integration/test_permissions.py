@@ -28,11 +28,11 @@ from ports import free_ports
 from clusterkit.ops.config.topology import DELAY_BITS, definitions, matrix
 from clusterkit.ops.inventory.loader import load
 from clusterkit.ops.state.secrets import ROLES, of
-from clusterkit.runtime._compat.inspection import COMMANDS, REPLIES, ROUTING_KEY
 from clusterkit.runtime._config.capabilities import fitted
 from clusterkit.runtime._setup import configure, join
 from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.contract.inspection import COMMANDS, REPLIES, ROUTING_KEY
 from clusterkit.runtime.contract.queues import REVOKES
 from clusterkit.runtime.contract.replies import OUTCOMES_COMMAND, PAUSES_COMMAND
 from clusterkit.runtime.errors import NotAllowedError

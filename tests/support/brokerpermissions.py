@@ -7,7 +7,7 @@ from typing import Any
 
 import amqp
 
-from clusterkit.runtime._compat.inspection import REPLIES, ROUTING_KEY
+from clusterkit.runtime.contract.inspection import REPLIES, ROUTING_KEY
 from clusterkit.runtime.contract.queues import REVOKES
 
 

@@ -142,6 +142,16 @@ def join(app: Celery, cluster: ClusterFile) -> Celery:
     return app
 
 
+def set_publish_deadline(app: Celery, seconds: float) -> None:
+    """Replace `PUBLISH_DEADLINE` for ``app``, which has joined a cluster but not yet published."""
+    apps.hold(app, clusterkit_publish_deadline=seconds)
+
+
+def tolerate_unreadable_messages() -> None:
+    """Let this process consume messages whose headers cannot be decoded, as a dead-letter queue may hold."""
+    registry.apply(Role.DEAD_LETTER_READER)
+
+
 def _kept(own: Any, cluster: ClusterFile) -> dict[str, Any]:
     """Return the settings of ``own``, the app's configuration, that apply instead of clusterkit's."""
     settings = {name: own[name] for name, rule in OVERRIDES.items() if rule.keeps(own.get(name))}

@@ -7,9 +7,9 @@ from dataclasses import replace
 from pathlib import Path
 from pkgutil import resolve_name
 
+import patchtable
 import pytest
 
-from clusterkit.ops.cli import patch_table
 from clusterkit.runtime._compat import registry
 from clusterkit.runtime.errors import ClusterkitError
 
@@ -24,9 +24,7 @@ def test_names() -> set[str]:
 
 
 def test_generated_page_is_up_to_date() -> None:
-    assert (ROOT / "docs" / "celery-workarounds.md").read_text() == patch_table.document(), (
-        "run make reference"
-    )
+    assert patchtable.PAGE.read_text() == patchtable.document(), "run make reference"
 
 
 @pytest.mark.parametrize("patch", registry.PATCHES, ids=lambda patch: patch.function)

@@ -8,7 +8,7 @@ import textwrap
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from clusterkit.ops.cli import make, patch_table, settings_table
+from clusterkit.ops.cli import make, settings_table
 from clusterkit.ops.common import errors as ops_errors
 from clusterkit.ops.config import network, result_acl, topology
 from clusterkit.ops.health.doctor.doctor import RULES
@@ -44,7 +44,6 @@ FOLDER = Path("docs") / "reference"
 def documents() -> dict[Path, str]:
     """Return the text of each generated reference page, keyed by its path in the repository."""
     return {
-        FOLDER.parent / "celery-workarounds.md": patch_table.document(),
         FOLDER / "celery-settings.md": settings_table.document(),
         FOLDER / "cli.md": _cli(),
         FOLDER / "doctor.md": _doctor(),

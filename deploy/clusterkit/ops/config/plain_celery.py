@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 _PACKAGE: Final = "cluster_celery"
 _CLIENT_FILE: Final = "client.pem"
 #: The loader and the modules that it imports.
-_COPIED: Final = ("loader.py", "bindings.py", "custom_properties.py", "inspection.py")
+_COPIED: Final = ("_compat/loader", "_compat/bindings", "contract/custom_properties", "contract/inspection")
 _MODULE: Final = Template('''\
 """Celery settings of producer `$name` of cluster `$cluster`. This file contains passwords."""
 
@@ -64,7 +64,7 @@ def texts(producer: Producer, file: ClusterFile, folder: str) -> dict[str, str]:
         "PYTHONPATH": folder,
     }
     assignments = {**settings, "__all__": list(settings)}
-    source = resources.files("clusterkit.runtime._compat")
+    copied = (resources.files("clusterkit.runtime") / f"{name}.py" for name in _COPIED)
     return {
         "celery.env": "".join(f"{name}={value}\n" for name, value in variables.items() if value),
         **({_CLIENT_FILE: file.client_certificate} if file.client_certificate else {}),
@@ -76,7 +76,12 @@ def texts(producer: Producer, file: ClusterFile, folder: str) -> dict[str, str]:
             exchange=EXCHANGE,
             settings="\n".join(f"{name} = {pformat(value)}" for name, value in assignments.items()),
         ),
-        **{f"{_PACKAGE}/{name}": (source / name).read_text("utf-8") for name in _COPIED},
+        **{
+            f"{_PACKAGE}/{one.name}": one.read_text("utf-8").replace(
+                "from clusterkit.runtime.contract ", "from . "
+            )
+            for one in copied
+        },
     }
 
 

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.config.servers import Servers
-from clusterkit.runtime._compat import inspection
+from clusterkit.runtime.contract import inspection
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.node_name import SLOT_PATTERN
 from clusterkit.runtime.contract.queues import REVOKES

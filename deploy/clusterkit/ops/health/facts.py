@@ -20,9 +20,8 @@ from clusterkit.ops.remote import session
 from clusterkit.ops.remote.management import STATS_DELAY
 from clusterkit.ops.remote.replies import listening
 from clusterkit.runtime import client
-from clusterkit.runtime._compat import apps
 from clusterkit.runtime._publish import connecting
-from clusterkit.runtime._setup import configure, join
+from clusterkit.runtime._setup import configure, join, set_publish_deadline
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.contract import counters, pauses
 from clusterkit.runtime.contract.cluster_file import ClusterFile
@@ -204,7 +203,7 @@ def _attempt(cluster: Cluster, query_hosts: Callable[[], Hosts], seconds: float,
         broker = session.administrator(cluster)
         store = store_client(file, retry_for=_TIMEOUT, timeout=_TIMEOUT)
     else:
-        apps.hold(app, clusterkit_publish_deadline=seconds)  # a control command is published, too
+        set_publish_deadline(app, seconds)  # a control command is published, too
         broker = session.monitor(cluster)
         broker.timeout = max(broker.timeout, seconds)
         store = store_client(file, retry_for=0, timeout=STORE_TIMEOUT * seconds / _FIRST_ATTEMPT)

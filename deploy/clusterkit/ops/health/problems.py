@@ -13,6 +13,7 @@ from clusterkit.ops.remote.management import ALARM_ADVICE
 from clusterkit.ops.remote.playbook import FREE_SPACE
 from clusterkit.ops.state import audit, deployed, drain_marks, lock, releases, snapshot
 from clusterkit.ops.state.dev_session import APP_SERVICES
+from clusterkit.runtime._config.celery_settings import describe_tested
 from clusterkit.runtime._queues.pausing import UNSUPPORTED
 from clusterkit.runtime.contract.node_name import logical
 
@@ -308,11 +309,7 @@ def of_degraded(degraded: Degradation) -> list[Finding]:
         return []
     title = f"degraded mode: Celery {degraded['celery']} is untested, so these guarantees do not hold:"
     lines = [title, *(f"- {one}" for one in degraded["suspended"]), "to restore them"]
-    from clusterkit.runtime._compat import versions  # noqa: PLC0415 - importing Celery is slow
-
-    return [
-        Finding("\n  ".join(lines), f"use {versions.describe_tested()} (docs/versions.md)", Severity.REMARK)
-    ]
+    return [Finding("\n  ".join(lines), f"use {describe_tested()} (docs/versions.md)", Severity.REMARK)]
 
 
 def of_dev(source: str) -> list[Finding]:

@@ -9,8 +9,7 @@ from kombu.utils.encoding import bytes_to_str
 
 from clusterkit.ops.health.findings import Finding
 from clusterkit.ops.health.problems import list_names, restart
-from clusterkit.runtime._compat.crontabs import EPOCH
-from clusterkit.runtime.contract.schedule_keys import DUE, LOCK, PREFIX
+from clusterkit.runtime.contract.schedule_keys import DUE, EPOCH, LOCK, PREFIX
 from clusterkit.runtime.services.scheduler import last_run_in_future
 
 if TYPE_CHECKING:

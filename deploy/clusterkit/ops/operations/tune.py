@@ -24,8 +24,7 @@ from clusterkit.ops.remote.replies import expected
 from clusterkit.ops.state import inventory_edit, scale_marks
 from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.runtime import client, script
-from clusterkit.runtime._config.profiles import PROFILES
-from clusterkit.runtime._worker.node.workload import FULL, MEMORY_SHARE
+from clusterkit.runtime._config.profiles import FULL, MEMORY_SHARE, PROFILES
 from clusterkit.runtime.contract.node_name import logical
 
 if TYPE_CHECKING:

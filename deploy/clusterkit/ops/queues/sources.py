@@ -22,8 +22,8 @@ from kombu.utils import json
 
 from clusterkit.ops.queues.server_url import TIMEOUT
 from clusterkit.ops.queues.transport import Message
-from clusterkit.runtime._compat import custom_properties
 from clusterkit.runtime._util import rabbitmq_api
+from clusterkit.runtime.contract import custom_properties
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:

@@ -18,9 +18,8 @@ from kombu.exceptions import OperationalError
 
 from clusterkit.ops.health.queue_problems import INTERNAL_QUEUES
 from clusterkit.runtime import configure
-from clusterkit.runtime._compat import registry
 from clusterkit.runtime._queues.messages import Message, Publisher, Reader, SoleReader, check_queue
-from clusterkit.runtime._setup import join
+from clusterkit.runtime._setup import join, tolerate_unreadable_messages
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
@@ -55,7 +54,7 @@ def connected(cluster: Cluster) -> Iterator[Connection]:
         NoClusterError: the cluster was never deployed from this machine.
         ClusterUnreachableError: no broker is responding, or the connection was lost.
     """
-    registry.apply(registry.Role.DEAD_LETTER_READER)
+    tolerate_unreadable_messages()
     file = ClusterFile.load(cluster.state_dir / "operator.json")
     connection = join(configure(Celery("operator")), file).connection_for_write(
         connect_timeout=_CONNECT_TIMEOUT

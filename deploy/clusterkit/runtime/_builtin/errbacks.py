@@ -16,8 +16,9 @@ from celery.app.task import Context
 from kombu import Message
 from kombu.serialization import prepare_accept_content
 
-from clusterkit.runtime._compat import custom_properties, internals
+from clusterkit.runtime._compat import internals
 from clusterkit.runtime._store.backend import BUILT_IN
+from clusterkit.runtime.contract import custom_properties
 
 if TYPE_CHECKING:
     import celery

@@ -15,10 +15,10 @@ from typing import Any, Final
 from celery.schedules import crontab
 from celery.utils.time import timezone
 
+from clusterkit.runtime.contract.schedule_keys import EPOCH
+
 _HOURS_OF_A_DAY: Final = 24
 _DAY: Final = timedelta(days=1)
-#: Lower bound for a last run. RedBeat uses the year 1 for "never", which overflows in some time zones.
-EPOCH: Final = datetime(1970, 1, 2, tzinfo=UTC)
 
 
 def patch_crontab_dst() -> None:

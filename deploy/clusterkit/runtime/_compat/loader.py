@@ -1,7 +1,8 @@
 """A Celery loader that connects every app of a process to a cluster, selected with ``$CELERY_LOADER``.
 
 `producer export` copies this file and those it imports into a package, next to a generated module `settings`.
-It runs in programs that have only Celery, so it must not import clusterkit. No clusterkit process imports it.
+It runs in programs that have only Celery, so it may import only the files in `plain_celery._COPIED`. No
+clusterkit process imports it.
 """
 
 from __future__ import annotations
@@ -26,7 +27,8 @@ from kombu.transport.native_delayed_delivery import MAX_NUMBER_OF_BITS_TO_USE, c
 from kombu.utils import json
 from kombu.utils.url import parse_url
 
-from . import custom_properties, inspection
+from clusterkit.runtime.contract import custom_properties, inspection
+
 from .bindings import DESTINATION, Bindings, UnroutableError
 
 _stock_route = routes.Router.route

@@ -12,7 +12,8 @@ import kombu.pools
 from amqp.exceptions import RecoverableChannelError, RecoverableConnectionError
 from kombu.utils.functional import ChannelPromise
 
-from clusterkit.runtime._compat import confirms, custom_properties
+from clusterkit.runtime._compat import confirms
+from clusterkit.runtime.contract import custom_properties
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -12,6 +12,7 @@ import celery
 import kombu
 from celery.app.defaults import DEFAULTS
 
+from clusterkit.runtime._config.celery_settings import TESTED, describe_tested
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
@@ -19,8 +20,6 @@ if TYPE_CHECKING:
 
 #: (major, minor)
 CELERY: Final[tuple[int, int]] = celery.VERSION[:2]
-#: The versions for which the patches in `registry` and clusterkit's worker were written and tested.
-TESTED: Final = ((5, 5), (5, 6), (5, 7))
 #: Whether this process uses Celery's own worker and producer, unpatched (docs/versions.md).
 DEGRADED: Final = CELERY not in TESTED
 #: Whether to use the `backport_*` modules, because the fixes of 5.7 are missing or may have changed.
@@ -53,11 +52,6 @@ def base_class(original: type, backport: type) -> type:
 def degradation() -> Degradation:
     """Report which clusterkit guarantees do not hold because the installed Celery version is untested."""
     return {"celery": celery.__version__, "suspended": list(SUSPENDED)} if DEGRADED else {}
-
-
-def describe_tested() -> str:
-    """Return the range of tested Celery versions, for messages."""
-    return "Celery {}.{} to {}.{}".format(*TESTED[0], *TESTED[-1])
 
 
 def require_eager_imports() -> None:

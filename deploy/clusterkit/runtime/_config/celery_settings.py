@@ -30,6 +30,9 @@ class Override:
     keeps: Callable[[Any], Any] = lambda _: False
 
 
+#: The Celery versions for which the patches in `_compat` and clusterkit's worker were written and tested.
+TESTED: Final = ((5, 5), (5, 6), (5, 7))
+
 #: Overrides that prevent task loss. Sources: Celery's documentation and the issues cited.
 _NO_LOSS: Final = {
     "task_acks_late": Override(True, "a task stays in the broker until it has run"),
@@ -212,3 +215,8 @@ def weakened(app: Celery) -> dict[str, tuple[Any, Any]]:
     if not app.conf.get(transport_options, {}).get("confirm_publish"):
         changed[f"{transport_options}.confirm_publish"] = (False, True)
     return changed
+
+
+def describe_tested() -> str:
+    """Return the range of tested Celery versions, for messages."""
+    return "Celery {}.{} to {}.{}".format(*TESTED[0], *TESTED[-1])

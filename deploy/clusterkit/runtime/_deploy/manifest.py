@@ -30,7 +30,7 @@ from clusterkit.runtime._compat import apps, async_tasks, django_threads, versio
 from clusterkit.runtime._compat.bindings import DESTINATION, Bindings, UnboundKeyError, UnroutableError
 from clusterkit.runtime._config import task_keys
 from clusterkit.runtime._config.app_choices import SCHEDULER_VARIABLE
-from clusterkit.runtime._config.celery_settings import NO_LOSS
+from clusterkit.runtime._config.celery_settings import NO_LOSS, describe_tested
 from clusterkit.runtime._deploy import choices, import_error, settings
 from clusterkit.runtime._deploy.schedule import check as check_schedule
 from clusterkit.runtime._deploy.user_app import load
@@ -168,7 +168,7 @@ def _check_bodies_run(app: Celery) -> None:
         raise BadInputError(
             "clusterkit is not tested with the app's Celery version (docs/versions.md),"
             f" so it cannot run these async tasks: {', '.join(names)}",
-            next_step=f"use {versions.describe_tested()} in the app,"
+            next_step=f"use {describe_tested()} in the app,"
             " or rewrite these tasks as plain functions that call asyncio.run(...). If their class does that"
             f" in __call__, set {async_tasks.RUN_RETURNS} = {async_tasks.COROUTINE!r} in the class",
         )
@@ -223,8 +223,7 @@ def _check_keys(app: Celery) -> None:
         title = f"Celery's own worker would ignore the {task_keys.PREFIX}* options of these tasks:"
         raise BadInputError(
             "\n  ".join([title, *names]),
-            next_step=f"use {versions.describe_tested()} without `celery_settings: stock`,"
-            " or remove those options",
+            next_step=f"use {describe_tested()} without `celery_settings: stock`, or remove those options",
         )
 
 

@@ -20,10 +20,10 @@ from celery.utils.functional import maybe_list
 from kombu import Exchange, binding
 from kombu.utils.imports import symbol_by_name
 
-from clusterkit.runtime._compat import inspection
 from clusterkit.runtime._compat.publishing import durable
 from clusterkit.runtime._store import revokes
 from clusterkit.runtime._store.backend import store_of
+from clusterkit.runtime.contract import inspection
 from clusterkit.runtime.contract.queues import DELAY_LEVELS, DELAY_PREFIX, EXCHANGE, REVOKES
 from clusterkit.runtime.errors import NotAllowedError
 

@@ -112,13 +112,18 @@ def _key(task_id: str) -> str:
     return prefix + task_id
 
 
+def parse(value: bytes | str) -> dict[str, Any]:
+    """Return Celery's result dict for a stored result. Raise `ValueError` for non-JSON data."""
+    found: dict[str, Any] = json.loads(internals.decompress_result(value))
+    return found
+
+
 def decode(value: bytes) -> dict[str, Any]:
     """Decode a stored result into Celery's result dict. For non-JSON data, return only status SUCCESS."""
     try:
-        found: dict[str, Any] = json.loads(internals.decompress_result(value))
+        return parse(value)
     except ValueError:
         return {"status": states.SUCCESS}
-    return found
 
 
 def _is_final(value: bytes, number: int) -> bool:

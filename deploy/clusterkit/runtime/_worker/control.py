@@ -14,10 +14,10 @@ from celery.worker.control import Panel
 
 from clusterkit.runtime._compat import versions
 from clusterkit.runtime._compat.consumer import GreenPidbox
-from clusterkit.runtime._compat.inspection import ROUTING_KEY
 from clusterkit.runtime._util import safeguards
 from clusterkit.runtime._worker.execute import revokes
 from clusterkit.runtime._worker.node import inspection
+from clusterkit.runtime.contract.inspection import ROUTING_KEY
 from clusterkit.runtime.contract.queues import EXCHANGE, REVOKES
 
 if TYPE_CHECKING:

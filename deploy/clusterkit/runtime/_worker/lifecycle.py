@@ -31,7 +31,7 @@ from celery.worker import state
 from kombu.utils.encoding import safe_repr
 from redis.exceptions import RedisError
 
-from clusterkit.runtime._compat import apps, custom_properties, task_log, tracer, wire
+from clusterkit.runtime._compat import apps, task_log, tracer, wire
 from clusterkit.runtime._compat.consumer import BaseConsumer
 from clusterkit.runtime._compat.events import FLUSH_DELAY
 from clusterkit.runtime._compat.ignored_results import Handover
@@ -43,7 +43,7 @@ from clusterkit.runtime._worker.execute import revokes
 from clusterkit.runtime._worker.receive import duplicates, redelivery, validation
 from clusterkit.runtime._worker.settle import failures, interruptions, requeue
 from clusterkit.runtime._worker.settle.failed_tasks import KeptRequest
-from clusterkit.runtime.contract import size_limits
+from clusterkit.runtime.contract import custom_properties, size_limits
 from clusterkit.runtime.contract.counters import counters
 from clusterkit.runtime.contract.failure_record import without_arguments
 from clusterkit.runtime.contract.headers import CHECKPOINT, ORIGIN, REDELIVERED, SENT

@@ -15,6 +15,8 @@ STATICS: Final = f"{PREFIX}:statics"
 LOCK: Final = f"{PREFIX}:lock"
 #: For `_store.timetable`: the scheduler's report, the requests to run an entry, and the answers' prefix.
 REPORT, REQUESTS, ANSWER = f"{PREFIX}:report", f"{PREFIX}:requests", f"{PREFIX}:answer:"
+#: Lower bound for a last run. RedBeat uses the year 1 for "never", which overflows in some time zones.
+EPOCH: Final = datetime(1970, 1, 2, tzinfo=UTC)
 #: How far in the future a last run may be: a deployment accepts clocks that are 30 s off in either direction.
 CLOCK_TOLERANCE: Final = timedelta(seconds=60)
 

@@ -33,13 +33,13 @@ from redis.exceptions import DataError, RedisError
 from clusterkit.runtime._builtin.calls import CALL
 from clusterkit.runtime._builtin.errbacks import ERRBACKS
 from clusterkit.runtime._compat import internals, registry
-from clusterkit.runtime._compat.custom_properties import HEADER as PROPERTIES
 from clusterkit.runtime._compat.events import without_confirms
 from clusterkit.runtime._store import backend as results
 from clusterkit.runtime._store import history, rejections, settled
 from clusterkit.runtime._worker.receive import validation
 from clusterkit.runtime.app import app
 from clusterkit.runtime.contract import counters, x_death
+from clusterkit.runtime.contract.custom_properties import HEADER as PROPERTIES
 from clusterkit.runtime.contract.headers import FIRST_SENT, SENT
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.errors import DeadLetterError, NotAllowedError

@@ -29,11 +29,10 @@ from redis.exceptions import RedisError
 
 from clusterkit.runtime._compat import registry
 from clusterkit.runtime._compat.beat import EntryClock, has_django_tables
-from clusterkit.runtime._compat.crontabs import EPOCH
 from clusterkit.runtime._store.connection import RETRY_TIMEOUT, store_client
 from clusterkit.runtime._util import probes
 from clusterkit.runtime.contract import pauses
-from clusterkit.runtime.contract.schedule_keys import CLOCK_TOLERANCE, DUE, PREFIX, STATICS, ClockCheck
+from clusterkit.runtime.contract.schedule_keys import CLOCK_TOLERANCE, DUE, EPOCH, PREFIX, STATICS, ClockCheck
 from clusterkit.runtime.services import app_scheduler, schedule_reporter
 
 if TYPE_CHECKING:

@@ -20,7 +20,7 @@ from clusterkit.ops.operations.importing import Import, Report, Request
 from clusterkit.ops.operations.store_migration import Copier
 from clusterkit.ops.queues.server_url import ServerUrl
 from clusterkit.ops.queues.sources import RedisSource
-from clusterkit.runtime._compat import custom_properties
+from clusterkit.runtime.contract import custom_properties
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 from tests.unit.ops.config.test_cluster_files import SECRETS
 from tests.unit.ops.conftest import Inventory

@@ -18,11 +18,11 @@ from resultstore import running
 
 from clusterkit.runtime._builtin import errbacks
 from clusterkit.runtime._compat import internals
-from clusterkit.runtime._compat.custom_properties import HEADER, MAX_SIZE
 from clusterkit.runtime._publish.frames import captured
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime._worker.lifecycle import Request
 from clusterkit.runtime._worker.settle import republish
+from clusterkit.runtime.contract.custom_properties import HEADER, MAX_SIZE
 from clusterkit.runtime.errors import DeadLetterError
 
 OPTIONS: dict[str, Any] = {

@@ -11,10 +11,10 @@ from celery import Celery
 from kombu import Exchange, Queue
 from steppedworker import Start
 
-from clusterkit.runtime._compat.inspection import COMMANDS, REPLIES, ROUTING_KEY
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime._worker import control
 from clusterkit.runtime._worker.consumer import Consumer
+from clusterkit.runtime.contract.inspection import COMMANDS, REPLIES, ROUTING_KEY
 from clusterkit.runtime.contract.queues import REVOKES
 
 

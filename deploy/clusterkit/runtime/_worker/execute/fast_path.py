@@ -23,11 +23,12 @@ from celery.utils.log import get_logger
 from celery.worker import state, strategy
 from kombu.serialization import loads
 
-from clusterkit.runtime._compat import custom_properties, prefork, task_log, tracer, wire
+from clusterkit.runtime._compat import prefork, task_log, tracer, wire
 from clusterkit.runtime._compat.events import BufferedDispatcher
 from clusterkit.runtime._store import history
 from clusterkit.runtime._worker.protocols import Connected, PoolOwner
 from clusterkit.runtime._worker.receive import validation
+from clusterkit.runtime.contract import custom_properties
 from clusterkit.runtime.contract.counters import Histogram
 from clusterkit.runtime.contract.headers import ORIGIN, SENT
 

@@ -1,4 +1,4 @@
-"""Answers the read-only commands of producers (`_compat.inspection`). Nothing in a command is trusted."""
+"""Answers the read-only commands of producers (`contract.inspection`). Nothing in a command is trusted."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from celery.utils.log import get_logger
 from celery.worker import state
 from kombu.exceptions import OperationalError
 
-from clusterkit.runtime._compat.inspection import COMMANDS, REPLIES
 from clusterkit.runtime._config import hidden_arguments
+from clusterkit.runtime.contract.inspection import COMMANDS, REPLIES
 
 if TYPE_CHECKING:
     from celery import Celery

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 from celery.worker.state import active_requests, reserved_requests
 
 from clusterkit.runtime._compat.internals import snapshot
+from clusterkit.runtime._config.profiles import FULL, MEMORY_SHARE
 from clusterkit.runtime._util import memory
 from clusterkit.runtime._util.capacity import cores_of
 from clusterkit.runtime._worker.node.autosize import Load, share
@@ -24,10 +25,6 @@ from clusterkit.runtime.contract.node_name import logical
 if TYPE_CHECKING:
     from clusterkit.runtime._worker.node.queue_depth import QueueDepths
 
-#: Utilization of slots or CPU cores from which a worker counts as saturated. `cluster tune` uses it too.
-FULL: Final = 0.9
-#: Fraction of the available memory that additional processes may use.
-MEMORY_SHARE: Final = 0.8
 #: The smallest fraction of a core that a task is assumed to need.
 _MIN_CORE_SHARE: Final = 0.001
 #: Seconds after which the remainder of a backlog rotates to the next node.

@@ -23,8 +23,8 @@ from celery.app.task import Context
 from celery.canvas import Signature
 from celery.utils.time import maybe_iso8601
 
-from clusterkit.runtime._compat import custom_properties
 from clusterkit.runtime._config import task_keys
+from clusterkit.runtime.contract import custom_properties
 from clusterkit.runtime.contract.headers import DELIVERIES, FIRST_SENT, ORIGIN, SENT, SINCE, TURN, UNREADABLE
 
 if TYPE_CHECKING:

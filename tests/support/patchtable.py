@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 from clusterkit.runtime._compat.registry import PATCHES
 
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "celery-workarounds.md"
 _HEADER = """\
 # Patches to Celery
 
@@ -32,3 +35,7 @@ def document() -> str:
         cells = (patch.fixes, patch.versions, roles, f"`{patch.function}`", patch.issue, f"`{patch.test}`")
         rows.append(f"| {' | '.join(cells)} |\n")
     return _HEADER + "".join(rows)
+
+
+if __name__ == "__main__":
+    PAGE.write_text(document(), encoding="utf-8")
