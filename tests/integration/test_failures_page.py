@@ -247,10 +247,10 @@ def test_a_job_that_loses_its_connection_leaves_the_rest_in_the_queue(
     first, *rest = failing.kept()
     job, publish = Job(is_retry=True, keys=frozenset(one.key for one in (first, *rest))), Publisher.publish
 
-    def once(*arguments: Any) -> None:
+    def once(*arguments: Any, **options: Any) -> None:
         if job.seen:
             raise ConnectionResetError
-        publish(*arguments)
+        publish(*arguments, **options)
 
     monkeypatch.setattr(Publisher, "publish", once)
     Index(FAILURES).run(*flower, job)

@@ -270,9 +270,8 @@ class Import:
                 # A TTL would restart here, and cut a delay short. The worker enforces the `expires` header.
                 properties = message.properties | {"expiration": None, "delivery_mode": 2}
                 delay = _delay(message)
-                publisher.publish(replace(message, properties=properties), target, delay=delay)
-                with self._request.broker.errors():
-                    found.remove()
+                remove = self._request.broker.errors()(found.remove)
+                publisher.move(replace(message, properties=properties), target, remove, delay=delay)
                 (report.delayed if delay else report.waiting)[queue] += 1
                 progress.doing(f"{report.total:,} tasks forwarded")
                 continue

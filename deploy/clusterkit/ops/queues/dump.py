@@ -9,6 +9,7 @@ import os
 import re
 import time
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Final, Self
 
 from clusterkit.ops.queues import files
@@ -154,8 +155,8 @@ def load(cluster: Cluster, path: Path, queue: str, report: Report, *, force: boo
                         f" into queue {queue}",
                         next_step="run the same command to resume",
                     )
-                publisher.publish(message if is_dead else message.without_deaths(), queue)
-                progress.keep(number)
+                copy = message if is_dead else message.without_deaths()
+                publisher.move(copy, queue, partial(progress.keep, number))
                 report(f"{number} of {summary.messages} messages")
     return Loaded(queue, summary.messages - before, before, summary.complete)
 

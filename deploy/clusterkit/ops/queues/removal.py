@@ -57,13 +57,7 @@ def remove(cluster: Cluster, queue: str, to: str, report: Callable[[str], None])
             _redirect(connection, name, queue if exists else "", to)
         if not exists:
             return 0
-        moved = shovel.empty(
-            cluster,
-            queue,
-            cluster,
-            lambda publisher, one: publisher.publish(one.without_deaths(), to),
-            report,
-        )
+        moved = shovel.empty(cluster, queue, cluster, lambda _: (to, 0), report)
         report("waiting for the broker to update its message counts")
         _wait_until_empty(cluster, broker, queue)
         _check_unused(cluster, connection, queue)

@@ -45,12 +45,12 @@ def empty(
     cluster: Cluster,
     queue: str,
     target: Cluster,
-    publish: Callable[[Publisher, Message], None],
+    route: Callable[[Message], tuple[str, int]],
     report: Callable[[str], None],
 ) -> int:
-    """Empty ``queue`` by passing each message to ``publish``, which sends it to the cluster ``target``.
+    """Move all messages of ``queue`` to the cluster ``target``, and return their number.
 
-    Return the number of messages moved.
+    ``route`` returns the new queue of a message, and its delay in seconds.
 
     Raises:
         ClusterUnreachableError, PublishTimeoutError: a connection was lost, or a message was not confirmed.
@@ -71,8 +71,9 @@ def empty(
                     next_step="run the same command to resume",
                 )
             if message:
-                publish(publisher, message)
-                reader.remove(message)
+                to, delay = route(message)
+                copy = message if to in {DEAD_LETTERS, NOTIFICATIONS} else message.without_deaths()
+                publisher.move(copy, to, functools.partial(reader.remove, message), delay=delay)
                 moved += 1
                 report(f"{queue}: {moved} of {max(reader.ready, moved)} messages moved")
     return moved
@@ -129,18 +130,17 @@ class Shovel:
                 queue for queue in queues if channel.queue_declare(queue, passive=True).message_count
             ]
         return sum(
-            empty(self._old, queue, self._new, functools.partial(self._publish, queue), self._report)
+            empty(self._old, queue, self._new, functools.partial(self._route, queue), self._report)
             for queue in non_empty
         )
 
-    def _publish(self, queue: str, publisher: Publisher, message: Message) -> None:
+    def _route(self, queue: str, message: Message) -> tuple[str, int]:
         delay = 0
         if queue in _LEVELS:
             delay = seconds_left(message, _LEVELS[queue], time.time())
             queue = self._queue_of(message)
-        is_dead = queue in {DEAD_LETTERS, NOTIFICATIONS}
-        publisher.publish(message if is_dead else message.without_deaths(), queue, delay=delay)
         (self.delayed if delay else self.waiting)[queue] += 1
+        return queue, delay
 
     def _queue_of(self, delayed: Message) -> str:
         name = DELAY.sub("", delayed.routing_key, count=1)

@@ -271,6 +271,15 @@ class Publisher:
         self._channel: Any = connection.channel()
         self._queues = cluster.queues
 
+    def move(self, message: Message, queue: str, remove: Callable[[], object], *, delay: int = 0) -> None:
+        """`publish` ``message``, and call ``remove`` for its original once the broker has confirmed the copy.
+
+        Every command and page moves messages this way. An error or a kill can therefore duplicate a message,
+        but cannot lose it. The worker's counterpart is in `_worker.settle.republish`.
+        """
+        self.publish(message, queue, delay=delay)
+        remove()
+
     def publish(self, message: Message, queue: str, *, delay: int = 0) -> None:
         """Publish ``message`` to ``queue``, delayed by ``delay`` seconds.
 

@@ -181,8 +181,7 @@ class Results:
         if dead.failure and before and settled.has_succeeded(headers, before[0]):
             reader.remove(dead.message)
             return False
-        publisher.publish(_for_replay(dead), queue)
-        reader.remove(dead.message)
+        publisher.move(_for_replay(dead), queue, partial(reader.remove, dead.message))
         self._sent.add(call)
         for death, result in zip(deaths, before, strict=True):
             self._call(partial(settled.replayed, self._store, death, result))

@@ -70,8 +70,9 @@ class DeadLetters:
             self.before(message.tag)
             yield message
 
-    def publish(self, message: Message, queue: str) -> None:
+    def move(self, message: Message, queue: str, remove: Callable[[], None]) -> None:
         self.replayed.append((queue, message))
+        remove()
 
     def remove(self, message: Message) -> None:
         self.queued.remove(message)

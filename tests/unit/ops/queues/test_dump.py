@@ -79,5 +79,5 @@ def test_keeps_x_death_only_for_dead_letters_and_notifications(
     with files.Writer(tmp_path / "dump", "lab", queue) as writer:
         writer.add(Message(b"", {}, {"x-death": [{"queue": "cpu"}]}))
     dump.load(inventory.load(), tmp_path / "dump", "", print)
-    message, _ = publisher.publish.call_args.args
+    message, *_ = publisher.move.call_args.args
     assert ("x-death" in message.headers) == kept

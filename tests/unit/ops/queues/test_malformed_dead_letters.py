@@ -102,7 +102,7 @@ def handle(message: Message) -> bool:
     if Destination((), (), "cpu", force=True).skip_reason(dead):
         return False
     sent: list[amqp.Message] = []
-    broker: Any = SimpleNamespace(publish=lambda copy, _: sent.append(copy.to_publish()), remove=id)
+    broker: Any = SimpleNamespace(move=lambda copy, *_: sent.append(copy.to_publish()), remove=id)
     with results() as store:
         assert store.resend(dead, "cpu", broker, broker)
     return bool(sent[0]._serialize_properties())

@@ -264,7 +264,7 @@ def test_a_task_that_was_sent_again_is_pending_until_its_next_run(
     task_id, sent = str(uuid.uuid4()), time.time()
     first: Json = {SENT: sent, "chain": [{"task": "next", "options": {"task_id": f"{task_id}-next"}}]}
     history.write(worker, [record(task_id, state, **first)], 600)
-    broker: Any = SimpleNamespace(publish=lambda *_: None, remove=id)
+    broker: Any = SimpleNamespace(move=lambda *_: None, remove=id)
     with Results(store.file("retry"), pytest.fail) as results:
         for one in (task_id, "unrecorded"):
             message = Message(b"[[], {}, {}]", {}, {"id": one, "task": "add", SENT: sent})
