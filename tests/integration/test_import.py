@@ -180,7 +180,7 @@ def test_imports_from_a_rabbitmq_that_requires_a_client_certificate(
     assert "certificate verify failed" in run(cluster, code=6, CLUSTERKIT_IMPORT_FROM=url)[1]
     url += f"&ssl_ca_certs={ca}"
     assert "name each queue" in run(cluster, code=2, CLUSTERKIT_IMPORT_FROM=url)[1]
-    report, _ = run(cluster, "--queue", "classic=cpu", CLUSTERKIT_IMPORT_FROM=url)
+    report, _ = run(cluster, "--queue", "classic=cpu", "--results", "none", CLUSTERKIT_IMPORT_FROM=url)
     assert report["waiting"] == {"classic": 1}
     assert app.AsyncResult(sent).get(timeout=WAIT_TIMEOUT) == 55
 
@@ -314,7 +314,8 @@ def test_stock_app_under_load_loses_no_task_although_the_import_is_killed_twice(
         workers.launch(ENTRY, "--concurrency", "2", CLUSTERKIT_APP="importapp:app", **own)
         report, log = run(cluster, "--dry-run", code=4, **secret)
         assert (report["missing_queues"], report["waiting"]["slow"]) == (["slow"], rounds)
-        assert "note" in report["missing_tasks"], "the deployed release is not the test's app"
+        # The deployed release is not the test's app.
+        assert "note" in report["missing_tasks"] if kind == "Redis" else "were only counted" in log
         assert report["chords"] == rounds
         assert "an old worker" in log
 

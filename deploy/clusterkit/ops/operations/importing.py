@@ -21,6 +21,7 @@ from clusterkit.ops.operations import move
 from clusterkit.ops.operations.store_migration import Copier
 from clusterkit.ops.queues import shovel, sources
 from clusterkit.ops.queues.server_url import GUIDE
+from clusterkit.ops.queues.sources import Effect
 from clusterkit.ops.queues.transport import Publisher, connected, interruptible
 from clusterkit.ops.remote import session
 from clusterkit.ops.state import releases
@@ -44,7 +45,7 @@ if TYPE_CHECKING:
 RESULTS, MESSAGES = PHASES = ("Results", "Messages")
 #: Messages that are read from one queue before it is the next queue's turn.
 _BATCH: Final = 500
-#: Messages per queue whose headers a survey reads. RabbitMQ withholds them from the old workers meanwhile.
+#: Messages per queue whose headers a survey reads.
 _SAMPLE: Final = 10_000
 _POLL_INTERVAL: Final = 0.5  # seconds
 
@@ -130,20 +131,26 @@ class Import:
         self._results = None if file.app_backend else request.results
 
     def survey(self, *, dry_run: bool = False) -> Report:
-        """Count what there is to import, and list the reasons why it cannot start. Change nothing.
+        """Count what there is to import, and list the reasons why it cannot start.
 
-        A ``dry_run`` precedes the migration, so old workers that still run are only a warning.
+        A ``dry_run`` changes nothing, so on RabbitMQ it only counts. It precedes the migration, so running
+        old workers are only a warning. An import that nothing else prevents also reads classic queues.
         """
         report, request = Report(), self._request
         in_groups, formats = False, set()
         with request.broker.errors():
             counts = self._queues()
+            report.missing_queues |= set(filter(self._is_foreign, counts))
             (report.warnings if dry_run or request.force else report.problems).extend(
                 self._source.obstacles()
             )
+            is_starting = not (dry_run or report.problems or report.missing_queues)
+            allowed = {Effect.NONE, Effect.FLAGGED} if is_starting else {Effect.NONE}
+            unread = {queue for queue in counts if self._source.effect(queue) not in allowed}
             for queue, count in counts.items():
-                sample = self._source.read(queue, min(count, _SAMPLE))
-                report.waiting[queue] += max(count - _SAMPLE, 0)
+                limit = 0 if queue in unread else min(count, _SAMPLE)
+                sample = self._source.read(queue, limit)
+                report.waiting[queue] += count - limit
                 for message in filter(None, (self._inspect(queue, found, report) for found in sample)):
                     (report.delayed if _delay(message) else report.waiting)[queue] += 1
                     in_groups |= bool(message.headers.get("group"))
@@ -163,7 +170,18 @@ class Import:
                 " --allow-missing to dead-letter their messages"
             )
         report.warnings += [*self._undecodable(report), *self._left_out()]
-        self._survey_results(report, in_groups=in_groups)
+        if unread := unread - report.missing_queues:
+            report.warnings.append(
+                f"the messages in {_names(unread)} were only counted, because RabbitMQ cannot show a message"
+                " without delivering it: their tasks, formats and delays were not checked"
+            )
+        limited = {queue for queue in unread if self._source.effect(queue) is Effect.COUNTED}
+        if limited:
+            report.warnings.append(
+                f"{_names(limited)} may have a delivery limit, towards which a killed import counts:"
+                " stop the import only with Ctrl-C"
+            )
+        self._survey_results(report, in_groups=in_groups or bool(limited))
         return report
 
     def _survey_results(self, report: Report, *, in_groups: bool) -> None:
@@ -234,6 +252,11 @@ class Import:
                 with broker.errors():
                     counts = self._queues()
                     self._refuse_obstacles()
+                    for queue in list(filter(self._is_foreign, counts)):
+                        if queue not in report.missing_queues:
+                            progress.notify(f"the old queue {readable(queue)} stays: the cluster lacks it")
+                        report.missing_queues.add(queue)
+                        report.kept[queue] = counts.pop(queue)
                     batch = [(queue, one) for queue in counts for one in self._source.read(queue, _BATCH)]
                     awaited = "" if batch else self._source.awaited()
                 # After reading: Celery stores a chord's size just before it sends the last header task.
@@ -284,6 +307,11 @@ class Import:
         wanted, counts = self._request.queues, self._source.queues()
         self._unselected = {name: count for name, count in counts.items() if wanted and name not in wanted}
         return {name: count for name, count in counts.items() if name not in self._unselected}
+
+    def _is_foreign(self, queue: str) -> bool:
+        """Return whether ``queue`` must not be read: the cluster lacks it, so it may be another program's."""
+        is_missing = self._request.queues.get(queue, queue) not in self._cluster.queues
+        return is_missing and self._source.effect(queue) is not Effect.NONE
 
     def _left_out(self) -> Iterator[str]:
         for queue, count in sorted(self._unselected.items()):

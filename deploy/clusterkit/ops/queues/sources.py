@@ -1,18 +1,21 @@
 """Read the task messages of a Celery broker that clusterkit did not deploy: Redis, or RabbitMQ.
 
-Reading removes nothing. A message stays on the broker until its `Found.remove` is called, and is not read
-again before `Source.rewind`.
+A message stays on the broker until its `Found.remove` is called, and is not read again before
+`Source.rewind`. RabbitMQ cannot show a message without delivering it, so check `Source.effect` first.
 """
 
 from __future__ import annotations
 
 import base64
 import contextlib
+import enum
 import re
+import time
 from collections import Counter, defaultdict
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from urllib.parse import quote
 
@@ -21,10 +24,11 @@ import redis.exceptions
 from kombu.utils import json
 
 from clusterkit.ops.queues.server_url import TIMEOUT
-from clusterkit.ops.queues.transport import Message
+from clusterkit.ops.queues.transport import Message, Publisher
 from clusterkit.runtime._util import rabbitmq_api
 from clusterkit.runtime.contract import custom_properties
-from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.contract.headers import UNREADABLE
+from clusterkit.runtime.errors import BadInputError, ClusterkitError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
@@ -38,6 +42,18 @@ _BINDINGS: Final = "_kombu.binding."
 _LAST_PRIORITY: Final = 9
 #: Keys that one SCAN command examines; about a millisecond of the server's time.
 SCAN_COUNT: Final = 2_000
+#: Seconds within which a quorum queue processes an acknowledgement.
+_ACK_TIMEOUT: Final = 10.0
+
+
+class Effect(enum.Enum):
+    """What reading does to a message that then stays on the old broker."""
+
+    NONE = enum.auto()
+    FLAGGED = enum.auto()
+    """A classic queue flags the message as redelivered."""
+    COUNTED = enum.auto()
+    """A quorum queue counts a delivery, and discards the message at its delivery limit."""
 
 
 @dataclass(frozen=True)
@@ -53,6 +69,9 @@ class Source(Protocol):
 
     def queues(self) -> dict[str, int]:
         """Return the number of unread messages in each task queue. Call this before the other methods."""
+
+    def effect(self, queue: str) -> Effect:
+        """Return what `read` does to the messages of ``queue``, or the worst case if that is unknown."""
 
     def read(self, queue: str, limit: int) -> list[Found]:
         """Return up to ``limit`` unread messages, in the order in which a worker would receive them."""
@@ -93,9 +112,12 @@ def opened(url: ServerUrl, names: Collection[str], *, complete: bool) -> Iterato
         with url.errors():
             connection.connect()
             source = RabbitSource(connection, url, names if complete else ())
-        yield source
+        with contextlib.closing(source):
+            yield source
     finally:
         with contextlib.suppress(OSError, amqp.AMQPError):
+            if connection.connected:  # during an alarm, RabbitMQ does not reply to a publisher
+                connection.sock.settimeout(TIMEOUT)
             connection.close()  # unlike `collect`, waits until the broker has the acknowledgements
 
 
@@ -171,6 +193,10 @@ class RedisSource:
     def _acknowledge(self, tag: bytes) -> None:
         self._client.pipeline().hdel(self._unacked, tag).zrem(self._index, tag).execute()
         self._tags.discard(tag)
+
+    def effect(self, queue: str) -> Effect:  # noqa: ARG002 - the signature of `Source`
+        """See `Source`."""
+        return Effect.NONE
 
     def read(self, queue: str, limit: int) -> list[Found]:
         """See `Source`."""
@@ -259,8 +285,13 @@ class RabbitSource:
     def __init__(self, connection: Any, url: ServerUrl, required: Collection[str]) -> None:
         self._connection, self._url, self._required = connection, url, set(required)
         self._declared: list[Any] = []
-        #: The unacknowledged messages of all clients, and of this object.
-        self._unacknowledged = self._held = 0
+        self._classic: set[str] = set()
+        #: The queues that were read, unless they are known to be classic.
+        self._fetched: set[str] = set()
+        #: The number of unacknowledged messages of all clients.
+        self._unacknowledged = 0
+        #: Delivery tag -> queue and message, for the messages that were read but not removed.
+        self._held: dict[int, tuple[str, Message]] = {}
         # A missing queue closes the channel, which would requeue the messages that were read on it.
         self._channel, self._probe = connection.channel(), connection.channel()
         default = f"https://{url.hosts[0][0]}:15671" if url.tls else f"http://{url.hosts[0][0]}:15672"
@@ -270,7 +301,7 @@ class RabbitSource:
         self._api: Any = rabbitmq_api.HttpApi(address, *login, ca, timeout=TIMEOUT)
 
     def _listed(self) -> list[dict[str, Any]]:
-        path = f"queues/{quote(self._url.path, safe='')}?columns=name,exclusive,messages_unacknowledged"
+        path = f"queues/{quote(self._url.path, safe='')}?columns=name,type,exclusive,messages_unacknowledged"
         try:
             found = self._api.request("GET", path) if self._api else []
         except rabbitmq_api.ERRORS as error:
@@ -287,6 +318,7 @@ class RabbitSource:
     def queues(self) -> dict[str, int]:
         """See `Source`."""
         listed, self._declared = self._listed(), []
+        self._classic = {one["name"] for one in listed if one.get("type") == "classic"}
         self._unacknowledged = sum(one.get("messages_unacknowledged") or 0 for one in listed)
         for name in sorted({one["name"] for one in listed} | self._required):
             try:
@@ -296,36 +328,65 @@ class RabbitSource:
                     raise BadInputError(f"--queue: {self._url} has no queue {name!r}") from None
         return {one.queue: one.message_count for one in self._declared if one.message_count}
 
+    def effect(self, queue: str) -> Effect:
+        """See `Source`."""
+        return Effect.FLAGGED if queue in self._classic else Effect.COUNTED
+
     def read(self, queue: str, limit: int) -> list[Found]:
         """See `Source`."""
         found: list[Found] = []
         self._channel.auto_decode = False
         while len(found) < limit and (delivery := self._channel.basic_get(queue)):
             message = Message.received(delivery)
+            self._held[message.tag] = queue, message
+            self._fetched |= {queue} - self._classic
             # A classic queue treats priority 0 as none, but a quorum queue as lower than none (4.3).
             properties = message.properties | {"priority": message.properties.get("priority") or None}
             found.append(Found(replace(message, properties=properties), partial(self._remove, message.tag)))
-        self._held += len(found)
         return found
 
     def _remove(self, tag: int) -> None:
         self._channel.basic_ack(tag)
-        self._held -= 1
+        del self._held[tag]
 
     def rewind(self) -> None:
         """See `Source`."""
         self._channel.close()
-        self._channel, self._held = self._connection.channel(), 0
+        self._channel, self._held = self._connection.channel(), {}
+
+    def close(self) -> None:
+        """Replace each message that was read from a quorum queue, but not removed, with a copy at its end.
+
+        Unlike a requeue, this counts no delivery, so an import can fail any number of times. After an error,
+        the broker requeues the remaining messages.
+        """
+        with contextlib.suppress(OSError, amqp.AMQPError, ClusterkitError):
+            publisher = Publisher(self._connection, SimpleNamespace(queues=()))
+            for tag, (queue, message) in list(self._held.items()):
+                is_intact = UNREADABLE not in message.headers and not message.encoding_error()
+                if is_intact and self.effect(queue) is Effect.COUNTED:
+                    publisher.move(message, queue, partial(self._remove, tag))
+            for queue in self._fetched:  # or the next import could take this one for a worker
+                self._has_other_consumer(queue)
+
+    def _has_other_consumer(self, queue: str) -> bool:
+        # A quorum queue counts each fetched message as a consumer, until it has processed the ack (4.2).
+        own = sum(name == queue for name, _ in self._held.values()) if queue in self._fetched else 0
+        deadline = time.monotonic() + (_ACK_TIMEOUT if queue in self._fetched else 0)
+        while self._probe.queue_declare(queue, passive=True).consumer_count > own:
+            if time.monotonic() >= deadline:
+                return True
+            time.sleep(0.05)
+        return False
 
     def obstacles(self) -> list[str]:
         """See `Source`."""
         if not self._declared:  # the old workers may be running on the right virtual host
             return [f"{self._url} has no task queues: check the name of the virtual host"]
-        return [
-            f"an old worker still consumes from {one.queue}" for one in self._declared if one.consumer_count
-        ]
+        used = (one.queue for one in self._declared if one.consumer_count)
+        return [f"an old worker still consumes from {one}" for one in filter(self._has_other_consumer, used)]
 
     def awaited(self) -> str:
         """See `Source`."""
         # A worker that is shutting down consumes nothing, but keeps its messages until it exits.
-        return "a client that holds unacknowledged messages" if self._unacknowledged > self._held else ""
+        return "a client that holds unacknowledged messages" if self._unacknowledged > len(self._held) else ""

@@ -1,0 +1,111 @@
+"""A command or page that only reads neither changes nor uses up a message, on a real RabbitMQ."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import Any
+
+import amqp
+import oldbroker
+import pytest
+from livecluster import LiveCluster
+from oldbroker import OldBroker
+
+from clusterkit.ops.queues import sources
+from clusterkit.ops.queues.transport import connected
+from clusterkit.runtime.errors import BadInputError
+
+LIMIT = 3
+QUORUM = {"x-queue-type": "quorum", "x-delivery-limit": LIMIT}
+CLASSIC = {"x-queue-type": "classic"}
+UNTOUCHED = [(str(number), False) for number in range(10)]
+
+
+@pytest.fixture
+def old(live: LiveCluster) -> Iterator[OldBroker]:
+    with oldbroker.running(live) as broker:
+        yield broker
+
+
+def fill(old: OldBroker, queue: str, arguments: dict[str, Any]) -> None:
+    old.channel.queue_declare(queue, durable=True, auto_delete=False, arguments=arguments)
+    for body, _ in UNTOUCHED:
+        message = amqp.Message(body, application_headers={"task": "note"}, content_type="application/json")
+        old.channel.basic_publish_confirm(message, "", queue)
+
+
+def contents(channel: Any, queue: str) -> list[tuple[str, bool]]:
+    """Empty ``queue``. Return the body of each message, and whether it had been delivered before."""
+    found = iter(lambda: channel.basic_get(queue, no_ack=True), None)
+    return [(one.body, one.delivery_info["redelivered"]) for one in found]
+
+
+@pytest.mark.parametrize("arguments", [QUORUM, CLASSIC], ids=["quorum", "classic"])
+def test_a_dry_run_delivers_no_message(old: OldBroker, arguments: dict[str, Any]) -> None:
+    for queue in ("cpu", "invoices"):
+        fill(old, queue, arguments)
+    for _ in range(LIMIT + 1):
+        with old.opened() as job:
+            report = job.survey(dry_run=True)
+    assert contents(old.channel, "cpu") == contents(old.channel, "invoices") == UNTOUCHED
+    assert (report.waiting, report.missing_queues) == ({"cpu": 10, "invoices": 10}, {"invoices"})
+    assert "the messages in cpu were only counted" in report.warnings[0]
+
+
+@pytest.mark.parametrize("has_api", [True, False])
+def test_a_refused_import_delivers_no_message_of_a_quorum_queue(old: OldBroker, has_api: bool) -> None:
+    fill(old, "cpu", QUORUM)
+    for _ in range(LIMIT + 1):
+        with old.opened({"cpu": "cpu"}, has_api=has_api) as job:
+            problems = job.survey().problems
+    assert contents(old.channel, "cpu") == UNTOUCHED
+    assert "an open chord never finishes" in problems[0]
+
+
+def test_an_import_checks_classic_queues_only_if_nothing_else_prevents_it(old: OldBroker) -> None:
+    old.cluster.write_files({"other": None})
+    for queue in ("cpu", "io", "invoices"):
+        fill(old, queue, CLASSIC)
+    with old.opened() as job:
+        assert "the cluster lacks queues: invoices" in job.survey().problems[0]
+    with old.opened({"cpu": "cpu"}) as job:
+        assert job.survey().missing_tasks == {"note"}
+    assert contents(old.channel, "io") == contents(old.channel, "invoices") == UNTOUCHED
+
+
+def test_a_running_import_does_not_read_another_programs_queue(old: OldBroker) -> None:
+    fill(old, "invoices", QUORUM)
+    report = old.run()
+    assert contents(old.channel, "invoices") == UNTOUCHED
+    assert report.kept == {"invoices": 10}
+    assert "the cluster lacks queues: invoices" in report.problems[0]
+
+
+def test_an_import_tells_its_own_fetches_from_a_worker(
+    old: OldBroker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sources, "_ACK_TIMEOUT", 0)
+    fill(old, "cpu", QUORUM)
+    with old.opened() as job:
+        source = job._source
+        source.queues()
+        source.read("cpu", 10)
+        assert (source.queues(), source.obstacles()) == ({}, [])
+        old.channel.basic_consume("cpu", callback=id)
+        assert source.obstacles() == ["an old worker still consumes from cpu"]
+
+
+def test_an_import_that_keeps_failing_uses_up_no_delivery(live: LiveCluster, old: OldBroker) -> None:
+    fill(old, "cpu", QUORUM)
+    with connected(live.model) as connection, contextlib.ExitStack() as fault:
+        for key in ("cpu", "#.cpu"):
+            connection.default_channel.queue_unbind("cpu", "celery", key)
+            fault.callback(connection.default_channel.queue_bind, "cpu", "celery", key)
+        for _ in range(LIMIT + 1):
+            with pytest.raises(BadInputError, match="cannot route"):
+                old.run()
+        fault.close()
+        assert old.run().waiting == {"cpu": 10}
+        assert contents(connection.default_channel, "cpu") == UNTOUCHED
+    assert not contents(old.channel, "cpu")
