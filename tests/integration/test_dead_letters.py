@@ -266,7 +266,7 @@ def test_reports_a_full_dead_letter_queue_and_loses_no_message(
     cluster: LocalCluster,
 ) -> None:
     broker = cluster.administrator()
-    (policy,) = (one for one in broker.declared()["policies"] if one["id"] == DEAD_LETTERS)
+    (policy,) = (one for one in broker.declared()["policies"] if one["name"] == DEAD_LETTERS)
     small = {**policy, "definition": {**policy["definition"], "max-length": 1}}
     broker.add_definitions({"policies": [small]})
     try:

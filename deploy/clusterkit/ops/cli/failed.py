@@ -190,7 +190,7 @@ def retry(
     force: Force = False,
     as_json: Json = False,
 ) -> None:
-    """Run failed tasks or dead letters again, with their IDs and callbacks.
+    """Run failed tasks or dead letters again, with their IDs.
 
     A task leaves the list once the broker confirms its new message, so killing the command can make one task
     run twice. If the task fails again, it is listed again. Tasks that cannot be sent are kept and reported.
