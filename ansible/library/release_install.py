@@ -18,7 +18,7 @@ Options:
         and linked as `helpers`.
 
 Returns:
-    manifest: The output of `clusterkit.runtime._deploy.manifest`, such as the task names.
+    manifest: The app's tasks, queues and settings (`clusterkit.runtime.contract.manifest`).
     current: Whether the link `current` points at the release.
     import_failed: Set if the app cannot be imported; `stderr` has the reason.
 """

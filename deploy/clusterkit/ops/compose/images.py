@@ -9,7 +9,7 @@ import shutil
 import subprocess
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.build import images
 from clusterkit.ops.build.wheels import Target
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.build.release import Release
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.state.app_environment import AppEnvironment
+    from clusterkit.runtime.contract.manifest import Manifest
 
     Report = Callable[[str], None]
 
@@ -123,7 +124,7 @@ def _build(options: list[str], name: str) -> None:
         )
 
 
-def manifest(cluster: Cluster, image: str, release: str, environment: AppEnvironment) -> dict[str, Any]:
+def manifest(cluster: Cluster, image: str, release: str, environment: AppEnvironment) -> Manifest:
     """Import the Celery app in a container of ``image``, and return a description of the app and its tasks.
 
     The import is not part of the image build, because the image would retain the app's environment variables.
@@ -148,7 +149,7 @@ def manifest(cluster: Cluster, image: str, release: str, environment: AppEnviron
         raise routes.import_failure(
             "the app cannot be imported; the running release was not changed:", str(error)
         ) from error
-    found: dict[str, Any] = json.loads(output)
+    found: Manifest = json.loads(output)
     return found
 
 

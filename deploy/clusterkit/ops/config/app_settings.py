@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.inventory.model.app_settings import AppSettings
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.runtime.contract.manifest import Manifest
 
 #: The number of different `AppSettings` that the timeouts cover, so that a rollback needs no `cluster up`.
 _REMEMBERED: Final = 5
 
 
-def adopted(cluster: Cluster, manifest: dict[str, Any]) -> Cluster:
+def adopted(cluster: Cluster, manifest: Manifest) -> Cluster:
     """Return ``cluster`` with the settings of the app that ``manifest`` describes as its defaults."""
     own = AppSettings.model_validate(manifest.get("defaults", {}))
     if own == AppSettings() and not cluster.app_settings:
@@ -23,7 +24,7 @@ def adopted(cluster: Cluster, manifest: dict[str, Any]) -> Cluster:
     )
 
 
-def differences(cluster: Cluster, manifests: dict[str, dict[str, Any]]) -> list[str]:
+def differences(cluster: Cluster, manifests: dict[str, Manifest]) -> list[str]:
     """Return a warning if the app gives an omitted key different values, as `os.cpu_count()` would.
 
     ``manifests`` maps each host to its manifest. `adopted` gets the first.

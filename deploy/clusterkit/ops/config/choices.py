@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.runtime._config import app_choices
@@ -10,9 +10,10 @@ from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.runtime.contract.manifest import Manifest
 
 
-def check(cluster: Cluster, manifest: dict[str, Any]) -> None:
+def check(cluster: Cluster, manifest: Manifest) -> None:
     """Raise `ReleaseError` if the app conflicts with the inventory's `serializers` or `result_backend`.
 
     ``manifest`` describes the imported app. Hosts repeat this validation when they install a release.

@@ -6,7 +6,7 @@ If the inventory lists no queues, the cluster gets the queues that the app uses.
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory.model.fields import overlap, queue_name
@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.runtime.contract.manifest import Manifest
 
 #: The next step when a release's app cannot be imported, and the import check names none.
 _CORRECT_APP: Final = (
@@ -37,7 +38,7 @@ def import_failure(title: str, output: str) -> ReleaseError:
     )
 
 
-def refusal(cluster: Cluster, manifest: dict[str, Any]) -> ReleaseError | None:
+def refusal(cluster: Cluster, manifest: Manifest) -> ReleaseError | None:
     """Return an error if ``cluster`` cannot run the app's tasks as they are routed, otherwise None.
 
     Every queue must exist, and no gevent or eventlet worker may consume the queue of an async task.
@@ -67,7 +68,7 @@ def refusal(cluster: Cluster, manifest: dict[str, Any]) -> ReleaseError | None:
     )
 
 
-def _async_refusal(cluster: Cluster, manifest: dict[str, Any]) -> ReleaseError | None:
+def _async_refusal(cluster: Cluster, manifest: Manifest) -> ReleaseError | None:
     found = review.async_on_greenlets(cluster, manifest, _default_queue(cluster, manifest))
     if not found:
         return None
@@ -79,7 +80,7 @@ def _async_refusal(cluster: Cluster, manifest: dict[str, Any]) -> ReleaseError |
     )
 
 
-def _uses(cluster: Cluster, manifest: dict[str, Any]) -> dict[str, str]:
+def _uses(cluster: Cluster, manifest: Manifest) -> dict[str, str]:
     """Map each of the app's tasks, schedule entries and routing settings to the queue that it needs."""
     named: dict[str, str] = {}
     if cluster.derivation:
@@ -89,12 +90,12 @@ def _uses(cluster: Cluster, manifest: dict[str, Any]) -> dict[str, str]:
     return review.queues_used(manifest, named)
 
 
-def _default_queue(cluster: Cluster, manifest: dict[str, Any]) -> str:
+def _default_queue(cluster: Cluster, manifest: Manifest) -> str:
     from_app = cluster.derivation and cluster.derivation.includes_default
     return (manifest.get("default_queue") if from_app else None) or cluster.default_queue
 
 
-def derived(cluster: Cluster, manifest: dict[str, Any], notify: Callable[[str], None]) -> Cluster:
+def derived(cluster: Cluster, manifest: Manifest, notify: Callable[[str], None]) -> Cluster:
     """Return a copy of ``cluster`` with the queues that the app uses. ``manifest`` describes the app.
 
     If the inventory sets `queues`, return ``cluster`` unchanged. A deployed queue that the app no longer uses

@@ -10,7 +10,7 @@ import tempfile
 import time
 from dataclasses import replace
 from datetime import datetime
-from typing import IO, TYPE_CHECKING, Any, Final
+from typing import IO, TYPE_CHECKING, Final
 
 from clusterkit.ops.build import release
 from clusterkit.ops.common.errors import DeployError
@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.dev.deployed import Service
     from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.runtime.contract.manifest import Manifest
 
 #: Seconds from a restart until standby processes are launched. Earlier, they would compete for the CPU.
 _STANDBY_DELAY: Final = 3.0
@@ -200,7 +201,7 @@ class _Session:
             return
         self._start(json.loads(manifest))
 
-    def _start(self, manifest: dict[str, Any]) -> None:
+    def _start(self, manifest: Manifest) -> None:
         if refusal := routes.refusal(self._cluster, manifest):
             self._log("the app uses queues that are not in the inventory:")
             self._log(*str(refusal).splitlines()[1:], refusal.next_step)

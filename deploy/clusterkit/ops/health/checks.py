@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import contextlib
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.config import routes
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.health import probes, status
     from clusterkit.ops.health.models import Hosts, ServiceStatus
     from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.runtime.contract.manifest import Manifest
 
 #: Name of the last phase of a deployment.
 PROBE: Final = "Probe tasks"
@@ -90,7 +91,7 @@ def status_of(
     return status.judge(facts.query(cluster, hosts, deadline=deadline, report=report))
 
 
-def remarks(cluster: Cluster, manifest: dict[str, Any]) -> list[str]:
+def remarks(cluster: Cluster, manifest: Manifest) -> list[str]:
     """Return warnings if the cluster ignores any of the app's Celery settings or task priorities."""
     found = review.remarks(cluster, manifest)
     if manifest.get("urgent"):
@@ -101,7 +102,7 @@ def remarks(cluster: Cluster, manifest: dict[str, Any]) -> list[str]:
     return found
 
 
-def degraded(manifest: dict[str, Any]) -> list[str]:
+def degraded(manifest: Manifest) -> list[str]:
     """Return a warning if the release with this ``manifest`` has an untested Celery version."""
     return [str(one) for one in problems.of_degraded(manifest.get("degraded", {}))]
 

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from rich.console import Console
 
     from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.runtime.contract.manifest import Manifest
 
 
 @dataclass(frozen=True)
@@ -116,14 +117,14 @@ def _release_changes(
         yield from (Change("run", "hook", name) for name in names if getattr(cluster.hooks, name))
 
 
-def _cached_manifest(outcome: playbook.Outcome) -> dict[str, Any] | None:
+def _cached_manifest(outcome: playbook.Outcome) -> Manifest | None:
     results = outcome.of(playbook.Task.INSTALL_RELEASE).values()
     return next((result["manifest"] for result in results if "manifest" in result), None)
 
 
 def _manifest(
     cluster: Cluster, variables: dict[str, Any], progress: Progress, *, pinned: bool
-) -> dict[str, Any] | None:
+) -> Manifest | None:
     """Return a description of the app's tasks, queues and settings, or None if it is unavailable.
 
     Use the description cached on a host, or else import the app on this machine. ``pinned`` means that the
@@ -144,7 +145,7 @@ def _manifest(
         return None
 
 
-def _import_here(cluster: Cluster, variables: dict[str, Any], progress: Progress) -> dict[str, Any]:
+def _import_here(cluster: Cluster, variables: dict[str, Any], progress: Progress) -> Manifest:
     """Install and import the app on this machine; return a description of its tasks, queues and settings."""
     # Its state directory is inside the cluster's: an archive for this machine must not count as a host's.
     here = cluster.model_copy(update={"name": f"{cluster.name}/plan", "service_backend": "supervisor"})

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.state.app_environment import AppEnvironment
     from clusterkit.ops.state.releases import How
     from clusterkit.ops.state.variable_changes import VariableChanges
+    from clusterkit.runtime.contract.manifest import Manifest
 
 
 PREFLIGHT = "Preflight"
@@ -288,7 +289,7 @@ def _refuse_alarms(cluster: Cluster) -> None:
         )
 
 
-def show_remarks(cluster: Cluster, manifest: dict[str, Any], progress: Progress, *, new: bool) -> None:
+def show_remarks(cluster: Cluster, manifest: Manifest, progress: Progress, *, new: bool) -> None:
     """Show warnings about the app that ``manifest`` describes.
 
     Set ``new`` for a release that is new to the cluster, to also warn about Celery settings of the app that

@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.remote.management import Queue
     from clusterkit.ops.remote.playbook import Outcome, PlaybookError, Plays
     from clusterkit.ops.state.releases import Record, ReleaseEntry
+    from clusterkit.runtime.contract.manifest import Manifest
 
 #: Task name -> its queue, or None for the default queue.
 Tasks = dict[str, str | None]
@@ -280,7 +281,7 @@ class Rollout:
     _before: Cluster | None = None
 
     @property
-    def manifest(self) -> dict[str, Any] | None:
+    def manifest(self) -> Manifest | None:
         """The description of the app, or None if nothing about it changed, so that no host imported it."""
         return self.outcome.manifest() if self.outcome.of(playbook.Task.INSTALL_RELEASE) else None
 
@@ -600,7 +601,7 @@ def check_app(cluster: Cluster, installed: Outcome) -> None:
                 )
 
 
-def _manifests(installed: Outcome) -> dict[str, dict[str, Any]]:
+def _manifests(installed: Outcome) -> dict[str, Manifest]:
     results = installed.of(playbook.Task.INSTALL_RELEASE)
     return {host: one["manifest"] for host, one in results.items() if "manifest" in one}
 

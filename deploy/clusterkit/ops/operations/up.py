@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.operations.prepare import Prepared
     from clusterkit.ops.remote.playbook import Plays
     from clusterkit.ops.remote.timings import TaskRun
+    from clusterkit.runtime.contract.manifest import Manifest
 
 
 @dataclass(frozen=True)
@@ -181,7 +182,7 @@ def _plays(cluster: Cluster, ready: Prepared, known: Baseline, queried: Hosts, p
     return plays
 
 
-def _follow_app(step: Rollout, manifest: dict[str, Any], known: Baseline, *, queues: bool) -> None:
+def _follow_app(step: Rollout, manifest: Manifest, known: Baseline, *, queues: bool) -> None:
     """Take what the inventory omits from the app: its settings and, if ``queues`` is set, its queues.
 
     Raises:

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.common.progress import Progress
     from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.runtime.contract.manifest import Manifest
 
 #: Python script that runs ansible-playbook.
 _LAUNCHER = resources.KIT / "ansible" / "bin" / "ansible-playbook"
@@ -134,10 +135,10 @@ class Outcome:
         """Return the hosts on which a task reported a change."""
         return tuple(sorted({step.host for step in self.steps if step.result.get("changed")}))
 
-    def manifest(self) -> dict[str, Any]:
+    def manifest(self) -> Manifest:
         """Return the app's manifest (its tasks, queues and settings), as the install task reported it."""
         found = next(iter(self.of(Task.INSTALL_RELEASE).values()))
-        manifest: dict[str, Any] = found["manifest"]
+        manifest: Manifest = found["manifest"]
         return manifest
 
     def of(self, task: Task) -> dict[str, dict[str, Any]]:

@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, Any, Final
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
+    from collections.abc import Collection
 
     from clusterkit.runtime.contract.cluster_file import ClusterFile
+    from clusterkit.runtime.contract.manifest import Choices
 
 GUIDE: Final = "docs/howto/app-settings.md"
 SERIALIZER_SETTINGS: Final = ("task_serializer", "result_serializer")
@@ -39,17 +40,16 @@ def kept(own: Any, cluster: ClusterFile) -> dict[str, Any]:
     return settings
 
 
-def check(choices: Mapping[str, Any], serializers: Collection[str], *, app_backend: bool) -> None:
+def check(choices: Choices, serializers: Collection[str], *, app_backend: bool) -> None:
     """Check that the inventory permits the serializers and the result backend that an app uses.
 
-    ``choices`` describes the app, with the keys `serializers`, `installed` and `result_backend`. The other
-    arguments come from the inventory: its `serializers` list, and whether it has `result_backend: app`.
+    ``serializers`` is the inventory's list, and ``app_backend`` whether it has `result_backend: app`.
 
     Raises:
         BadInputError: the app needs a serializer that is not enabled, an enabled serializer is not
             installed, or ``app_backend`` is true and the app has no usable result backend.
     """
-    used: dict[str, str] = choices["serializers"]
+    used = choices["serializers"]
     if "auth" in used.values():
         raise BadInputError(
             "the app signs its messages (serializer auth), which clusterkit does not support",

@@ -7,16 +7,19 @@ import json
 import os
 import sys
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from clusterkit.runtime._deploy import manifest, review
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
 from clusterkit.runtime.contract.node_file import NodeFile
 from clusterkit.runtime.errors import ClusterkitError, report
 
+if TYPE_CHECKING:
+    from clusterkit.runtime.contract.manifest import Manifest
+
 
 def findings(
-    file: ClusterFile, node: NodeFile, found: dict[str, Any], previous: dict[str, str | None]
+    file: ClusterFile, node: NodeFile, found: Manifest, previous: dict[str, str | None]
 ) -> tuple[list[ClusterkitError], list[str]]:
     """Return the errors and warnings for the manifest ``found``. ``previous`` maps older tasks to queues."""
     cluster, queues = review.exported(file, node.settings, node.auto), node.settings.get("queues", ())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from celery.app import backends
 from kombu.serialization import registry
@@ -16,19 +16,14 @@ from clusterkit.runtime.errors import BadInputError
 if TYPE_CHECKING:
     from celery import Celery
 
+    from clusterkit.runtime.contract.manifest import Choices
+
 #: kombu registers these serializers even if the modules of the same names are missing.
 _OPTIONAL: Final = ("msgpack", "yaml")
 
 
-def of(app: Celery) -> dict[str, Any]:
-    """Return a dict that describes the serializers and the result backend of `app`.
-
-    - `serializers`: the serializer of each setting, task or schedule entry that does not use JSON.
-    - `unaccepted`: the serializer of each task whose messages the app's own `accept_content` excludes. Such
-      a task cannot run on stock Celery either, so it is not in `serializers`.
-    - `installed`: the names of the available serializers.
-    - `result_backend`: the backend's URL scheme or name, or "" if none is set.
-    - `own_json_decoder`: whether the app has replaced kombu's JSON decoder.
+def of(app: Celery) -> Choices:
+    """Return the serializers and the result backend of `app`.
 
     If `app` is configured to connect to a cluster, also check that the cluster's inventory allows these.
 
@@ -48,7 +43,7 @@ def of(app: Celery) -> dict[str, Any]:
             unaccepted[name] = task.serializer
     for name, entry in app.conf.beat_schedule.items():
         used[f"schedule entry {name!r}"] = (dict(entry).get("options") or {}).get("serializer")
-    found = {
+    found: Choices = {
         "serializers": {what: name for what, name in used.items() if name not in {None, "json"}},
         "unaccepted": unaccepted,
         "installed": sorted(

@@ -45,6 +45,8 @@ if TYPE_CHECKING:
 
     from celery import Celery
 
+    from clusterkit.runtime.contract.manifest import Manifest
+
 #: A placeholder for the cluster's default queue.
 DEFAULT = "(default)"
 #: The module prefix of the built-in tasks.
@@ -56,19 +58,10 @@ _REQUEST_HANDLERS: Final = ("on_accepted", "on_success", "on_retry", "on_failure
 _STEP_METHODS: Final = ("create", "start", "stop", "close", "terminate", "shutdown")
 
 
-def manifest(app: Celery, *, with_schedule: bool = True) -> dict[str, Any]:
-    """Import all task modules of `app`, and return a dict that describes its tasks and their queues.
+def manifest(app: Celery, *, with_schedule: bool = True) -> Manifest:
+    """Import all task modules of `app`, and describe its tasks and their queues.
 
-    ``with_schedule`` also checks that the scheduler can load the schedule. The keys are:
-
-    - `tasks`: task name -> queue, or None for the default queue.
-    - `async`: the same mapping, for `async def` tasks only.
-    - `schedule`: beat entry -> queue, for entries that choose a queue.
-    - `named`: `task_routes` pattern -> queue.
-    - `urgent`: the names of the tasks that have a priority.
-    - `declared` and `default_queue`: the app's own `task_queues` and `task_default_queue`.
-    - `choices`: the app's serializers and result backend.
-    - `memory`: this process's RSS in KiB, as an estimate for an idle worker process.
+    ``with_schedule`` also checks that the scheduler can load the schedule.
 
     Raises:
         BadInputError: The app has no tasks, a task cannot run or is routed to several queues, or a schedule
@@ -270,7 +263,7 @@ def _routes(app: Celery) -> Iterator[tuple[str, Any]]:
             yield from dict(routes).items()
 
 
-def _inspect_app(name: str, *, with_schedule: bool) -> dict[str, Any]:
+def _inspect_app(name: str, *, with_schedule: bool) -> Manifest:
     """Import the app `name`. Return its tasks, its queues and its own settings."""
     app = load(name)
     if not app.conf.get("clusterkit_cluster_file"):  # as in an image
@@ -281,7 +274,7 @@ def _inspect_app(name: str, *, with_schedule: bool) -> dict[str, Any]:
     return found | settings.of(app, found["tasks"])
 
 
-def load_or_exit(name: str, outbox: str, *, with_schedule: bool = True) -> dict[str, Any]:
+def load_or_exit(name: str, outbox: str, *, with_schedule: bool = True) -> Manifest:
     """Return the manifest of the app ``name``, or exit with the reason. Check ``outbox`` unless it is ""."""
     atexit.register(gc.freeze)  # skips the collection at exit
     os.environ.setdefault("HOME", os.path.expanduser("~"))  # noqa: PTH111 - Path needs a passwd entry

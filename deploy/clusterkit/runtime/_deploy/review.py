@@ -14,6 +14,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from clusterkit.runtime.contract.cluster_file import ClusterFile
+    from clusterkit.runtime.contract.manifest import Manifest
+    from clusterkit.runtime.contract.node_file import AutoConcurrency, NodeSettings
 
 #: The inventory's model, or an object with those of its attributes that an export has.
 Cluster: TypeAlias = Any
@@ -28,16 +30,18 @@ _INVENTORY: Final = "the inventory has precedence"
 _NEED_PREFORK: Final = ("time_limit", "soft_time_limit", *sorted(PREFORK_KEYS), "max_wait")
 
 
-def exported(file: ClusterFile, settings: dict[str, Any], auto: dict[str, int]) -> Cluster:
+def exported(file: ClusterFile, settings: NodeSettings, auto: AutoConcurrency) -> Cluster:
     """Return the cluster as an external node knows it. ``settings`` and ``auto`` are from its `NodeFile`."""
-    size: Any = settings.get("concurrency")
-    slots = sum(auto.values()) if size == "auto" else size["max"] if isinstance(size, dict) else size
+    size = settings.get("concurrency")
+    slots = size["max"] if isinstance(size, dict) else size
+    if size == "auto":
+        slots = auto["per_core"] + auto["plus"]
     nodes = [SimpleNamespace(**settings, concurrency_on=lambda _: slots)] if settings else []
     backend = "app" if file.app_backend else "cluster"
     return SimpleNamespace(**vars(file), worker_nodes=nodes, omitted={}, result_backend=backend)
 
 
-def queues_used(manifest: dict[str, Any], named: Mapping[str, str]) -> dict[str, str]:
+def queues_used(manifest: Manifest, named: dict[str, str]) -> dict[str, str]:
     """Map each of the app's tasks, schedule entries and routing settings to the queue that it needs.
 
     ``named`` has routing settings in addition to those of the manifest.
@@ -51,7 +55,7 @@ def queues_used(manifest: dict[str, Any], named: Mapping[str, str]) -> dict[str,
     return {what: queue for what, queue in {**tasks, **schedule, **settings}.items() if queue}
 
 
-def async_on_greenlets(cluster: Cluster, manifest: dict[str, Any], default_queue: str) -> list[str]:
+def async_on_greenlets(cluster: Cluster, manifest: Manifest, default_queue: str) -> list[str]:
     """Return a line for each async task whose queue a gevent or eventlet node consumes."""
     return [
         f"{task}: queue {queue}, worker node {node.name} ({node.pool})"
@@ -61,7 +65,7 @@ def async_on_greenlets(cluster: Cluster, manifest: dict[str, Any], default_queue
     ]
 
 
-def exceeds_memory(limit: str | None, manifest: dict[str, Any]) -> bool:
+def exceeds_memory(limit: str | None, manifest: Manifest) -> bool:
     """Return whether the imported app alone exceeds ``limit``, an inventory's `max_memory_per_child`."""
     is_written = limit != manifest.get("defaults", {}).get("max_memory_per_child")
     return bool(limit and is_written and kibibytes(limit) <= manifest["memory"])
@@ -86,7 +90,7 @@ def batch(batched: Mapping[str, int], queues: Iterable[str], default_queue: str)
     return max((sizes.get(queue, 0) for queue in queues), default=0)
 
 
-def remarks(cluster: Cluster, manifest: dict[str, Any]) -> list[str]:
+def remarks(cluster: Cluster, manifest: Manifest) -> list[str]:
     """Return warnings about a replaced JSON decoder, ignored task options and overridden settings."""
     found = []
     if manifest.get("choices", {}).get("own_json_decoder"):
@@ -112,7 +116,7 @@ def remarks(cluster: Cluster, manifest: dict[str, Any]) -> list[str]:
     return [*found, *of_settings(cluster, manifest)]
 
 
-def of_settings(cluster: Cluster, manifest: dict[str, Any]) -> list[str]:
+def of_settings(cluster: Cluster, manifest: Manifest) -> list[str]:
     """Return warnings about each setting of the app that ``cluster`` overrides, or that can lose tasks."""
     own = manifest.get("defaults", {})
     sections = {

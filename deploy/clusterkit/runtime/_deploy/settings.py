@@ -18,14 +18,11 @@ if TYPE_CHECKING:
 
     from celery import Celery
 
+    from clusterkit.runtime.contract.manifest import Manifest
 
-def of(app: Celery, tasks: Mapping[str, str | None]) -> dict[str, Any]:
-    """Return the part of the manifest that describes the settings of ``app``. ``tasks`` has their queues.
 
-    - `own_settings`: each mapped or overridden setting that the app sets, as text without passwords.
-    - `defaults`: the fields of `ops.inventory.model.app_settings.AppSettings`.
-    - `weakened`: the settings that the app has changed after it called `configure`, as text.
-    """
+def of(app: Celery, tasks: Mapping[str, str | None]) -> Manifest:
+    """Return the manifest's keys for the settings of ``app``. ``tasks`` has their queues."""
     given = apps.given(app, [*OVERRIDES, *REPLACED, *MAPPED])
     batched: Counter[str] = Counter()
     for name, queue in tasks.items():

@@ -9,7 +9,7 @@ import base64
 import json
 import zlib
 from dataclasses import asdict, dataclass, field
-from typing import Any, Final
+from typing import Final, Literal, TypedDict
 
 from clusterkit.runtime import __version__
 
@@ -17,6 +17,28 @@ CLUSTER_FILE: Final = "cluster.json"
 NODE_FILE: Final = "node.json"
 #: Holds the files (`packed`) where no folder can be mounted.
 EXPORT_VARIABLE: Final = "CLUSTERKIT_EXPORT"
+
+
+class NodeSettings(TypedDict, total=False):
+    """The inventory keys of a worker node that the runtime reads. Empty for a scheduler."""
+
+    name: str
+    queues: list[str]
+    pool: str
+    concurrency: int | Literal["auto"] | dict[str, float]  # a dict has the bounds of autosizing
+    prefetch_multiplier: int
+    time_limit: int
+    soft_time_limit: int | None
+    max_tasks_per_child: int | None
+    max_memory_per_child: str | None
+    task_events: bool
+
+
+class AutoConcurrency(TypedDict, total=False):
+    """The formula of ``concurrency: auto``: ``per_core`` x cores + ``plus``. Empty for a scheduler."""
+
+    per_core: int
+    plus: int
 
 
 @dataclass(frozen=True)
@@ -29,8 +51,6 @@ class NodeFile:
         environment: Variables that apply unless the process already has them.
         secrets: The names of the variables that the process must already have.
         requires: Each optional module that the node imports -> the runtime's extra that installs it.
-        settings: A worker node's inventory keys.
-        auto: The formula of ``concurrency: auto``: ``per_core`` x cores + ``plus``.
         outbox: The app's outbox, whose relay runs beside the scheduler.
         version: The version of clusterkit that wrote the file. No other version reads it.
     """
@@ -40,8 +60,8 @@ class NodeFile:
     environment: dict[str, str]
     secrets: list[str]
     requires: dict[str, str]
-    settings: dict[str, Any] = field(default_factory=dict)
-    auto: dict[str, int] = field(default_factory=dict)
+    settings: NodeSettings = field(default_factory=NodeSettings)
+    auto: AutoConcurrency = field(default_factory=AutoConcurrency)
     outbox: str = ""
     version: str = __version__
 

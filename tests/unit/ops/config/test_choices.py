@@ -13,6 +13,7 @@ from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.config import choices
 from clusterkit.ops.inventory import loader
 from clusterkit.runtime._deploy import review
+from clusterkit.runtime.contract.manifest import Choices, Manifest
 
 CLUSTER = loader.load("local", Path(__file__).parents[4])
 KEYS = {"serializers": ("pickle",), "result_backend": "app", "beat_scheduler": "app"}
@@ -25,20 +26,20 @@ def test_warns_about_each_key_that_weakens_a_guarantee() -> None:
 
 
 def test_a_kept_setting_is_not_reported_as_overridden() -> None:
-    manifest = {"own_settings": {"result_backend": "django-db", "beat_scheduler": "shop:Scheduler"}}
+    manifest: Manifest = {"own_settings": {"result_backend": "django-db", "beat_scheduler": "shop:Scheduler"}}
     assert review.remarks(CLUSTER, manifest)
     assert not review.remarks(OWN, manifest)
 
 
 def test_refuses_an_image_that_needs_another_serializer() -> None:
-    found = {"serializers": {"task a": "pickle"}, "installed": ["pickle"], "result_backend": "django-db"}
+    found = Choices(serializers={"task a": "pickle"}, installed=["pickle"], result_backend="django-db")
     choices.check(OWN, {"choices": found})
     with pytest.raises(ReleaseError, match="task a: pickle"):
         choices.check(CLUSTER, {"choices": found})
 
 
 def test_warns_about_a_task_that_no_worker_accepts() -> None:
-    manifest = {"choices": {"unaccepted": {"thumbnail": "pickle"}}}
+    manifest: Manifest = {"choices": {"unaccepted": {"thumbnail": "pickle"}}}
     (warning,) = review.remarks(CLUSTER, manifest)
     assert warning.endswith("\n  thumbnail: pickle")
     assert not review.remarks(OWN, manifest)

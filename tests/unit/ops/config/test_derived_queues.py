@@ -17,10 +17,10 @@ if TYPE_CHECKING:
 APP = "celery_app: shop\n"
 
 
-def deploy(inventory: Inventory, **manifest: Any) -> tuple[Cluster, list[str]]:
+def deploy(inventory: Inventory, **keys: Any) -> tuple[Cluster, list[str]]:
     """Derive the queues and record them as a deployment does. Return the cluster and the printed notes."""
     notes: list[str] = []
-    manifest = {"tasks": {"a": None}, "default_queue": "celery", **manifest}
+    manifest: Any = {"tasks": {"a": None}, "default_queue": "celery", **keys}
     cluster = routes.derived(inventory.load(), manifest, notes.append)
     cluster_files.write_here(cluster, secrets.of(cluster), {})
     skipped = {"warnings"}

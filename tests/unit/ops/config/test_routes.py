@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from clusterkit.ops.config.routes import ignored_priorities, refusal
 from clusterkit.ops.inventory import loader
 from clusterkit.runtime._deploy.review import remarks
+from clusterkit.runtime.contract.manifest import Manifest
 
 CLUSTER = loader.load("local", Path(__file__).resolve().parents[4])
 
@@ -19,12 +19,12 @@ CLUSTER = loader.load("local", Path(__file__).resolve().parents[4])
     [{"tasks": {"a": None, "b": "cpu"}}, {"tasks": {"a": "io"}, "schedule": {"nightly": "default"}}],
     ids=["of an older kit", "with a schedule"],
 )
-def test_accepts_release_whose_queues_exist(manifest: dict[str, Any]) -> None:
+def test_accepts_release_whose_queues_exist(manifest: Manifest) -> None:
     assert refusal(CLUSTER, manifest) is None
 
 
 def test_error_lists_unknown_and_available_queues() -> None:
-    manifest = {
+    manifest: Manifest = {
         "tasks": {"a": None, "b": "compute", "c": "cpu"},
         "schedule": {"nightly": "nights"},
         "named": {"task_routes b*": "compute", "task_routes other.*": "others", "task_default_queue": "cpu"},

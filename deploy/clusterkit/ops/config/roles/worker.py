@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import shlex
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from clusterkit.ops.config.roles.app import RUN
 from clusterkit.ops.config.roles.app import node_file as common_file
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.config.roles.app import App
     from clusterkit.ops.config.roles.shapes import Directory, File, Service
     from clusterkit.ops.inventory.model import Cluster, WorkerNode
-    from clusterkit.runtime.contract.node_file import NodeFile
+    from clusterkit.runtime.contract.node_file import NodeFile, NodeSettings
 
 _USER: Final = "clusterkit-worker"
 #: The module `services` replaces it with the suffix of the node's slot, such as `.b`.
@@ -88,8 +88,8 @@ def node_file(cluster: Cluster, node: WorkerNode) -> NodeFile:
     requires |= {"opentelemetry.exporter.otlp.proto.http": "traces"} if cluster.traces else {}
     return replace(
         common_file(cluster, node.name, options, _variables(cluster, node), requires),
-        settings=node.model_dump(mode="json", exclude={"environment", "secrets"}),
-        auto=node.auto_concurrency.model_dump(),
+        settings=cast("NodeSettings", node.model_dump(mode="json", exclude={"environment", "secrets"})),
+        auto={"per_core": node.auto_concurrency.per_core, "plus": node.auto_concurrency.plus},
     )
 
 
