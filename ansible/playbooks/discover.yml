@@ -8,3 +8,4 @@
       host_resources:
         seconds: "{{ discover_seconds }}"
         processes: "{{ discover_processes[inventory_hostname] | default({}) }}"
+      register: measured_resources

@@ -10,3 +10,4 @@
         cmd: "{{ fault_scripts[inventory_hostname] }}"
         executable: /bin/sh
       changed_when: true
+      register: fault_result

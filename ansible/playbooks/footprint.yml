@@ -9,3 +9,4 @@
     - name: List the kit's files
       ansible.builtin.raw: "{{ cluster_footprint }}"
       changed_when: false
+      register: footprint_files

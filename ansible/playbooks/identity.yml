@@ -9,3 +9,4 @@
       ansible.builtin.raw: if test -e {{ cluster.home | quote }}/ca.pem; then cat {{ cluster.home | quote }}/ca.pem; fi && sleep 0
       changed_when: false
       when: cluster.tls
+      register: identity_ca

@@ -1,5 +1,5 @@
 ---
-# Reads the service logs of each host. The task "Read the logs" returns them.
+# Reads the service logs of each host. They are registered as service_read_logs.
 - name: Logs
   hosts: all
   gather_facts: false

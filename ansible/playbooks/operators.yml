@@ -13,3 +13,4 @@
       vars:
         ansible_ssh_timeout: 5
       timeout: 30
+      register: admitted_operators

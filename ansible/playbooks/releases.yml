@@ -1,5 +1,5 @@
 ---
-# Lists the releases on each host. The task "List the releases" returns them.
+# Lists the releases on each host. They are registered as release_listing.
 - name: Releases
   hosts: workers:schedulers:monitors
   gather_facts: false

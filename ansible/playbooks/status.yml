@@ -20,3 +20,4 @@
       vars:
         ansible_ssh_timeout: "{{ status_connect_seconds }}"
       timeout: "{{ status_seconds }}"
+      register: status_units

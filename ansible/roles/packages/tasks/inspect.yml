@@ -12,6 +12,7 @@
         bundle: "{{ __packages_directory if packages_bundle else '' }}"
         release: "{{ packages_release }}"
         lock_timeout: "{{ packages_lock_timeout }}"
+      register: packages_offer
 
   always:
     - name: Remove the unpacked bundle

@@ -19,3 +19,4 @@
         true -> Found; false -> timer:sleep(5000), Again(Left - 1) end end,
         [io:format("~b ~ts~n", [Messages, Name]) || {Messages, {resource, _, queue, Name}} <- Poll(12)], ok.
   changed_when: false
+  register: rabbitmq_message_counts

@@ -3,3 +3,4 @@
   rabbitmq_node:
     state: described
   args: "{{ rabbitmq_data.node }}"
+  register: rabbitmq_description

@@ -4,3 +4,4 @@
     commands: "{{ service_home }}/bin"
     timeout: "{{ rabbitmq_start_timeout }}"
   args: "{{ rabbitmq_data.member }}"
+  register: rabbitmq_settled_queues

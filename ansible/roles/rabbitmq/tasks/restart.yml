@@ -43,6 +43,7 @@
           before: "{{ __rabbitmq_before.version }}"
           after: "{{ __rabbitmq_after.version }}"
           seconds: "{{ now().timestamp() - __rabbitmq_left | float }}"
+      register: rabbitmq_restart_record
 
     - name: Wait until the node's queue members have caught up
       rabbitmq_gate:

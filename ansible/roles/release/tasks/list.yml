@@ -13,3 +13,4 @@
         echo "$id $current $(grep -lsz "^{{ release_directory }}/$id/venv/" /proc/[0-9]*/cmdline | wc -l)"
       done | sort -u
   changed_when: false
+  register: release_listing

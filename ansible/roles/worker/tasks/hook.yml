@@ -25,3 +25,4 @@
       rm {{ cluster_hook.input | quote }}
       {{ cluster_hook.command }}
   changed_when: true
+  register: worker_hook_result

@@ -30,7 +30,7 @@ def restart(
         if gate_timeout is not None:
             variables["broker_gate_timeout"] = gate_timeout
         outcome = playbook.run(cluster, "restart", variables, progress)
-    return [name for result in outcome.all() for name in result.get("affected", ())]
+    return [name for step in outcome.steps for name in step.result.get("affected", ())]
 
 
 def restart_services(cluster: Cluster, services: list[str]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import os
 import re
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
 
 #: Python script that runs ansible-playbook.
 _LAUNCHER = resources.KIT / "ansible" / "bin" / "ansible-playbook"
+_LOADER = yaml.CSafeLoader if yaml.__with_libyaml__ else yaml.SafeLoader  # ten times as fast
 #: Number of runs whose output is kept for debugging.
 _RUNS_KEPT = 10
 #: Control-flow actions, which the progress display leaves out.
@@ -62,24 +64,24 @@ Plays = dict[str, list[str]]
 
 
 class Task(StrEnum):
-    """Names of the Ansible tasks whose results clusterkit reads. A test checks them against the playbooks."""
+    """The Ansible tasks whose results clusterkit reads, by the variable in their `register` keyword."""
 
-    QUERY_UNITS = "Query the systemd units"
-    COUNT_MESSAGES = "Count the messages of each queue"
-    FIND_OPERATORS = "Find the admitted operators"
-    FIND_PROBLEMS = "Find all problems of the host"
-    INSTALL_RELEASE = "Install the release and import the app"
-    RECORD_RESTART = "Record the restart's versions and duration"
-    LIST_FILES = "List the kit's files"
-    LIST_RELEASES = "List the releases"
-    MEASURE_RESOURCES = "Measure the host's resources"
-    QUERY_PACKAGE = "Query the package's available versions"
-    QUERY_NODE = "Query the node's version and feature flags"
-    READ_CA = "Read the host's CA certificate"
-    READ_LOGS = "Read the logs"
-    RUN_HOOK = "Run the hook"
-    RUN_SCRIPT = "Run the host's script"
-    SETTLE_QUEUES = "Enable feature flags, and give each queue a member on every node"
+    QUERY_UNITS = "status_units"
+    COUNT_MESSAGES = "rabbitmq_message_counts"
+    FIND_OPERATORS = "admitted_operators"
+    FIND_PROBLEMS = "preflight_result"
+    INSTALL_RELEASE = "release_result"
+    RECORD_RESTART = "rabbitmq_restart_record"
+    LIST_FILES = "footprint_files"
+    LIST_RELEASES = "release_listing"
+    MEASURE_RESOURCES = "measured_resources"
+    QUERY_PACKAGE = "packages_offer"
+    QUERY_NODE = "rabbitmq_description"
+    READ_CA = "identity_ca"
+    READ_LOGS = "service_read_logs"
+    RUN_HOOK = "worker_hook_result"
+    RUN_SCRIPT = "fault_result"
+    SETTLE_QUEUES = "rabbitmq_settled_queues"
 
 
 class PlaybookError(DeployError):
@@ -117,7 +119,7 @@ class Step:
 
 @dataclass
 class Outcome:
-    """The results of a playbook run by task name and host, with its failures and task timings."""
+    """The results of a playbook run by registered variable and host, with its failures and task timings."""
 
     results: dict[str, dict[str, dict[str, Any]]] = field(default_factory=dict)
     failures: list[Failure] = field(default_factory=list)
@@ -125,11 +127,7 @@ class Outcome:
     plays: int = 0
     """Number of plays that started before the first failure; each `serial` batch counts as one."""
     steps: list[Step] = field(default_factory=list)
-    """Every successful task in order. ``results`` has only the last of several tasks with the same name."""
-
-    def all(self) -> list[dict[str, Any]]:
-        """Return every result of every task on every host."""
-        return [result for by_host in self.results.values() for result in by_host.values()]
+    """Every successful task in order. ``results`` has only the last value of each variable."""
 
     def changed_hosts(self) -> tuple[str, ...]:
         """Return the hosts on which a task reported a change."""
@@ -216,11 +214,28 @@ def deduplicate(failures: list[Failure]) -> list[Failure]:
 def phases(cluster: Cluster, playbook: str) -> list[str]:
     """Return the names of a playbook's plays, including imported ones, for use as progress phases."""
     names: list[str] = []
-    loader = yaml.CSafeLoader if yaml.__with_libyaml__ else yaml.SafeLoader  # ten times as fast
-    for play in yaml.load(_path(playbook).read_text(encoding="utf-8"), loader):  # noqa: S506 - both are safe
+    for play in yaml.load(_path(playbook).read_text(encoding="utf-8"), _LOADER):  # noqa: S506 - both are safe
         imported = play.get("ansible.builtin.import_playbook")
         names += phases(cluster, imported.removesuffix(".yml")) if imported else [play["name"]]
     return names
+
+
+def registered(file: str) -> dict[int, str]:
+    """Map the first line of each task in ``file`` to the variable that the task registers.
+
+    The events of ansible-runner have a task's file and line, but none of its keywords.
+    """
+    found, nodes = {}, [yaml.compose(Path(file).read_bytes(), _LOADER)]
+    while nodes:
+        node = nodes.pop()
+        if isinstance(node, yaml.SequenceNode):
+            nodes += node.value
+        elif isinstance(node, yaml.MappingNode):
+            keywords = {key.value: value for key, value in node.value}
+            nodes += keywords.values()
+            if "register" in keywords:
+                found[node.start_mark.line + 1] = keywords["register"].value
+    return found
 
 
 def run(
@@ -406,6 +421,7 @@ class _Listener:
         self._cluster = cluster
         self._outcome = outcome
         self._progress = progress
+        self._registered = functools.cache(registered)
         self._stop_hints: dict[str, str] = {}
         """Host -> progress hint for its next task that stops services."""
 
@@ -418,7 +434,9 @@ class _Listener:
         if kind == "playbook_on_play_start" and not self._outcome.failures:
             self._outcome.plays += 1
         elif kind == "runner_on_ok":
-            self._outcome.results.setdefault(data["task"], {})[host] = data["res"]
+            file, _, line = data.get("task_path", "").rpartition(":")
+            if file and (variable := self._registered(file).get(int(line))):
+                self._outcome.results.setdefault(variable, {})[host] = data["res"]
             self._outcome.steps.append(Step(data["task"], data.get("task_action", ""), host, data["res"]))
             self._outcome.ran.append(TaskRun.of(data))
         elif kind in _FAILED and not data.get("ignore_errors"):

@@ -130,8 +130,8 @@ class Handed:
         self.runs.append((name, variables))
         fit = {host: {**FACTS, "running": False} for host in cluster.hosts}
         ran = {host: {"stdout": f"ran on {host}"} for host in cluster.hosts}
-        restarted = {"h1": {"affected": ["flower"]}}
-        return Outcome({Task.FIND_PROBLEMS: fit, Task.RUN_HOOK: ran, "Restart": restarted})
+        restarted = playbook.Step("Restart", "service_control", "h1", {"affected": ["flower"]})
+        return Outcome({Task.FIND_PROBLEMS: fit, Task.RUN_HOOK: ran}, steps=[restarted])
 
     @property
     def names(self) -> list[str]:

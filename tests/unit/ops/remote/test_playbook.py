@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import signal
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import psutil
 import pytest
+import yaml
 from harness import WAIT_TIMEOUT, eventually
 from statehosts import PREAMBLE
 
@@ -94,14 +95,30 @@ def test_shows_a_hint_for_the_task_that_stops_services() -> None:
     ]
 
 
-def test_task_names_exist_in_the_playbooks() -> None:
-    folder = Path(__file__).resolve().parents[4] / "ansible"
-    named = {
-        match[1]
-        for path in (*folder.glob("playbooks/**/*.yml"), *folder.glob("roles/*/tasks/*.yml"))
-        for match in re.finditer(r"^ *- name: (.+)$", path.read_text(encoding="utf-8"), re.MULTILINE)
-    }
-    assert {str(task) for task in playbook.Task} - named == set()
+def test_exactly_one_task_registers_each_result() -> None:
+    files = (Path(__file__).resolve().parents[4] / "ansible").rglob("*.yml")
+    found = Counter(name for file in files for name in playbook.registered(str(file)).values())
+    assert {task: found[task] for task in playbook.Task} == dict.fromkeys(playbook.Task, 1)
+
+
+def test_a_result_is_found_by_its_variable_whatever_the_title(inventory: Inventory) -> None:
+    def task(text: str, **keywords: Any) -> dict[str, Any]:
+        return {"name": "The same title", "debug": {"msg": text}, **keywords}
+
+    hook, logs, script = playbook.Task.RUN_HOOK, playbook.Task.READ_LOGS, playbook.Task.RUN_SCRIPT
+    cluster = with_playbook(
+        inventory,
+        task("in the play", register=hook.value),
+        {"include_role": {"name": "sample"}},
+        task("skipped", register=script.value, when=False),
+        task("not registered"),
+    )
+    role = cluster.root / "ansible" / "playbooks" / "roles" / "sample" / "tasks"
+    role.mkdir(parents=True)
+    (role / "main.yml").write_text(yaml.safe_dump([{"block": [task("in a role", register=logs.value)]}]))
+    outcome = playbook.run(cluster, "sample", {})
+    found = [[result["msg"] for result in outcome.of(one).values()] for one in (hook, logs, script)]
+    assert found == [["in the play"], ["in a role"], []]
 
 
 @pytest.fixture(autouse=True)
@@ -115,7 +132,7 @@ def with_playbook(inventory: Inventory, *tasks: dict[str, Any]) -> Cluster:
     folder = cluster.root / "ansible" / "playbooks"
     folder.mkdir(parents=True)
     play = {"name": "Check", "hosts": "localhost", "connection": "local", "gather_facts": False}
-    (folder / "sample.yml").write_text(json.dumps([{**play, "tasks": tasks}]))
+    (folder / "sample.yml").write_text(yaml.safe_dump([{**play, "tasks": tasks}]))
     (folder / "identity.yml").write_text(json.dumps([play]))  # runs first under the lock
     (folder.parent / "ansible.cfg").touch()
     return cluster
@@ -142,7 +159,7 @@ def test_local_modules_cache_bytecode_despite_the_environment(
     monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
     task = {"name": "Query", "command": f"{sys.executable} -c 'import sys; print(sys.dont_write_bytecode)'"}
     cluster = with_playbook(inventory, task)
-    assert [result["stdout"] for result in playbook.run(cluster, "sample", {}).all()] == ["False"]
+    assert [step.result["stdout"] for step in playbook.run(cluster, "sample", {}).steps] == ["False"]
 
 
 SECRET = "hunter2-of-this-test"
@@ -205,7 +222,7 @@ def test_finished_run_leaves_no_secret_on_disk(inventory: Inventory, monkeypatch
         {"name": "Keep the secret", "set_fact": {"kept": "{{ password }}"}},
     )
     outcome = playbook.run(cluster, "sample", {"password": SECRET})
-    assert outcome.results["Keep the secret"]["localhost"]["ansible_facts"] == {"kept": SECRET}
+    assert outcome.steps[-1].result["ansible_facts"] == {"kept": SECRET}
     assert files_with_secret(cluster.root) == []
 
 
@@ -219,12 +236,12 @@ def test_variables_are_never_evaluated_as_templates(inventory: Inventory) -> Non
     texts = ["{{ 1 + 1 }}", "{% if %}", "a {# b #}", "#jinja2:variable_start_string:'<'\n<1}}"]
     task = {"name": "Keep", "set_fact": None, "args": "{{ own }}", "vars": {"own": "{{ data.localhost }}"}}
     outcome = playbook.run(with_playbook(inventory, task), "sample", {"data": {"localhost": {"kept": texts}}})
-    assert outcome.results["Keep"]["localhost"]["ansible_facts"] == {"kept": texts}
+    assert outcome.steps[-1].result["ansible_facts"] == {"kept": texts}
 
 
 def test_large_result_is_not_dropped(inventory: Inventory) -> None:
     cluster = with_playbook(inventory, {"name": "Print", "raw": "printf %0800000d 0"})
-    assert [len(result.get("stdout", "")) for result in playbook.run(cluster, "sample", {}).all()] == [
+    assert [len(step.result.get("stdout", "")) for step in playbook.run(cluster, "sample", {}).steps] == [
         800_000
     ]
 
