@@ -50,8 +50,8 @@ test-integration: .venv/.ready-dev ## Run the remaining single-machine tests; in
 test-hosts: .venv/.ready-dev ## Run the tests on labs, Compose and pytest-celery; needs Docker [TESTS=].
 	$(call only,TESTS)@.venv/bin/python tests/run.py $@
 
-test-long: .venv/.ready-dev ## Run the tests that take hours, and record the results in tests/long-runs.md [TESTS=].
-	$(call only,TESTS)@.venv/bin/python tests/run.py $@
+test-long: .venv/.ready-dev ## Run the long tests, or the least recently run for OLDEST minutes; update tests/long-runs.md [TESTS= OLDEST=].
+	$(call only,TESTS OLDEST)@.venv/bin/python tests/run.py $@
 
 newest: .venv/.ready-dev ## Run tests with the newest release of each dependency; report updates and failures [TESTS=].
 	$(call only,TESTS)@PYTHON='$(subst ','\'',$(value PYTHON))' .venv/bin/python tests/newest.py

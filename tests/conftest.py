@@ -7,6 +7,8 @@ Tests that share servers or ports form a group, which runs in one process, in or
 from __future__ import annotations
 
 import contextlib
+import os
+import random
 import signal
 from collections.abc import Generator, Iterator
 from functools import cache
@@ -57,7 +59,14 @@ OTHER_SETTINGS = "integration, other settings"
 LONGEST = ("cluster", "integration", EVERY_POOL, OTHER_SETTINGS, "compose", "Debian 14", "pytest_celery")
 #: Timeout of a unit test in seconds. Other tests deploy clusters and get more (pyproject.toml).
 UNIT_TIMEOUT = 600
+#: If set, the seed of a random order for the files of unit tests, and for the tests in each file.
+SEED = os.environ.get("TEST_SEED")
 _KEY = "clusterkit_measurements"
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """Add the option for `make test-long OLDEST=`."""
+    parser.addoption("--oldest", type=float, default="inf", help="minutes for the oldest long tests")
 
 
 @pytest.hookimpl(trylast=True)
@@ -73,7 +82,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if reporter and (TIER or config.getoption("numprocesses", None)):
         config.pluginmanager.register(Progress(reporter))
     if TIER == "test-long":
-        config.pluginmanager.register(longruns.Recorder(longruns.FILE))
+        config.pluginmanager.register(longruns.Recorder(longruns.FILE, config.getoption("oldest")))
 
 
 @pytest.fixture(scope="module")
@@ -104,6 +113,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     config.stash[COLLECTED] = items.copy()
     config.hook.pytest_deselected(items=[item for item in items if not is_selected(item, TIER)])
     items[:] = [item for item in items if is_selected(item, TIER)]
+    if SEED:  # a test's place does not depend on the selection, so fewer files can reproduce a failure
+        items.sort(key=_random_place)
     yield
     for item in items:
         if item.nodeid.startswith("tests/unit/"):
@@ -128,6 +139,11 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
         report.outcome = "failed"
         report.longrepr = f"`make test` skips nothing; mark this test `integration`: {report.longrepr}"
     return report
+
+
+def _random_place(item: pytest.Item) -> list[float]:
+    names = (group_of(item.nodeid), item.nodeid) if item.nodeid.startswith("tests/unit/") else ()
+    return [random.Random(f"{SEED} {name}").random() for name in names]  # noqa: S311
 
 
 def settings_of(item: pytest.Item) -> str:

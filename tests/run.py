@@ -38,9 +38,14 @@ def main() -> None:
     """Replace this process with pytest, for the tier or for the tests that TESTS names."""
     os.chdir(ROOT)
     target = sys.argv[1]
-    named = shlex.split(command_line_variables(os.environ.get("MAKEFLAGS", "")).get("TESTS", ""))
+    variables = command_line_variables(os.environ.get("MAKEFLAGS", ""))
+    named = shlex.split(variables.get("TESTS", ""))
     if target == "test-long":
         tier, options = target, ["--override-ini=timeout=5400"]
+        if minutes := variables.get("OLDEST"):
+            if not minutes.isdecimal() or not int(minutes):
+                sys.exit(f"OLDEST={minutes} is not a number of minutes above 0; for an hour, use OLDEST=60")
+            options.append(f"--oldest={minutes}")
     elif named:
         tier, options = "", []
     else:

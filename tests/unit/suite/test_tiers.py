@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import re
+import subprocess
+import sys
 from pathlib import Path
-from typing import Literal
 
 import longruns
 import pytest
@@ -19,28 +21,60 @@ def test_every_test_is_run_by_exactly_one_make_target(pytestconfig: pytest.Confi
     assert [item.nodeid for item in items if sum(is_selected(item, tier) for tier in targets) != 1] == []
 
 
-def test_the_list_of_long_runs_has_every_long_test_and_no_other(pytestconfig: pytest.Config) -> None:
+def test_the_list_of_long_runs_has_every_file_with_long_tests_and_no_other(
+    pytestconfig: pytest.Config,
+) -> None:
     runs = longruns.read(longruns.FILE)
     outdated = sorted(runs.keys() ^ longruns.sync_entries(runs, pytestconfig).keys())
     assert outdated == [], "run: make test-long TESTS=--collect-only"
 
 
-def test_a_long_test_is_recorded_after_its_teardown_with_its_worst_outcome(tmp_path: Path) -> None:
-    file = tmp_path / "long-runs.md"
-    recorder = longruns.Recorder(file)
+CONFTEST = """
+import longruns, pytest, tiers
+def pytest_configure(config):
+    config.pluginmanager.register(longruns.Recorder(config.rootpath / "table.md", {minutes}), "recorder")
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(config, items):
+    config.stash[tiers.COLLECTED] = items.copy()
+"""
+LONG_TESTS = """
+import pytest
+pytestmark = pytest.mark.long
+def test_one(request): {body}
+def test_two(): pass
+"""
 
-    def report(
-        test: str, when: Literal["setup", "call", "teardown"], outcome: Literal["passed", "failed", "skipped"]
-    ) -> None:
-        phase = pytest.TestReport(test, ("", 0, ""), {}, outcome, None, when, duration=2)
-        recorder.pytest_runtest_logreport(phase)
 
-    for test in ("good[a b]", "bad", "interrupted"):
-        report(test, "setup", "passed")
-        report(test, "call", "passed")
-    report("good[a b]", "teardown", "passed")
-    report("bad", "teardown", "failed")
-    report("skipped", "setup", "skipped")
-    report("skipped", "teardown", "passed")
-    results = {test: run.partition(", ")[2] for test, run in longruns.read(file).items()}
-    assert results == {"good[a b]": "passed, 6 s", "bad": "failed, 6 s", "skipped": "skipped, 4 s"}
+def run_long(root: Path, files: dict[str, tuple[int, str]], minutes: int, *options: str) -> dict[str, str]:
+    """Run ``files`` (name -> year of a run of 20 minutes or 0, code of a test); return the new results."""
+    (root / "tests/unit").mkdir(parents=True)
+    (root / "conftest.py").write_text(CONFTEST.format(minutes=minutes))
+    with (root / "table.md").open("w") as table:
+        for name, (year, body) in files.items():
+            (root / f"tests/unit/test_{name}.py").write_text(LONG_TESTS.format(body=body))
+            table.write(f"| `unit/test_{name}.py` | {year}-01-01 | old | 20 |\n" * bool(year))
+    variables = {"PYTHONPATH": str(ROOT / "tests/support"), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    command = [sys.executable, "-m", "pytest", f"--rootdir={root}", *options]
+    code = subprocess.run(command, cwd=root, env=os.environ | variables, check=False).returncode
+    runs = longruns.read(root / "table.md")
+    results = {name: result for name in files if (result := runs[f"unit/test_{name}.py"].result) != "old"}
+    assert code == ("failed" in results.values())
+    return results
+
+
+def test_a_file_is_recorded_with_its_worst_outcome_and_passes_only_as_a_whole(tmp_path: Path) -> None:
+    bodies = {"good": "pass", "bad": "request.addfinalizer(pytest.fail)", "skip": "pytest.skip()"}
+    bodies |= {"half_good": "pass", "half_bad": "assert False"}
+    files = {name: (2001, body) for name, body in bodies.items()}
+    results = run_long(tmp_path, files, 1_000, "-k", "not (half_ and test_two)")
+    assert results == {"good": "passed", "bad": "failed", "skip": "skipped", "half_bad": "failed"}
+
+
+def test_oldest_selects_the_least_recently_run_files_that_fill_the_time(tmp_path: Path) -> None:
+    files = {"a": (2003, "pass"), "b": (2001, "pass"), "c": (2002, "pass"), "never": (0, "pass")}
+    assert run_long(tmp_path, files, 40).keys() == {"never", "b", "c"}
+
+
+def test_oldest_finishes_the_running_file_when_the_time_is_over(tmp_path: Path) -> None:
+    an_hour_passes = "request.config.pluginmanager.getplugin('recorder')._started -= 3_600"
+    assert run_long(tmp_path, {"a": (2001, an_hour_passes), "b": (2001, "pass")}, 40) == {"a": "passed"}
