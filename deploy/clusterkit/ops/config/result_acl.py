@@ -97,7 +97,7 @@ _ROLES: Final = (
         "flower",
         "Reads results, task histories, metrics and the reasons of dead letters, revokes and aborts tasks",
         f"{_CLIENT} {_READER} +info {_REVOKER} ({_METRICS} +get +mget +exists +zrange)"
-        f" ({_TIMETABLE} +get +exists)"
+        f" ({_TIMETABLE} +get +exists) (~{_GROUPS} +scard +type +memory|usage +zrange +lrange)"
         f" (~{store_keys.REJECTIONS}* +mget) (~{store_keys.HISTORY}* +hgetall +zcount +zrange)",
         _FIND_MASTER,
     ),

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from celery import states
 
+from clusterkit.runtime._compat import internals
 from clusterkit.runtime._store import history, revokes, settled
 from clusterkit.runtime._store.history import FAILURES, MAX_STEPS, SPAN
 from clusterkit.runtime.contract import pauses
@@ -29,11 +30,16 @@ if TYPE_CHECKING:
 Json = dict[str, Any]
 #: The members shown of a group, and the characters shown of a value.
 SHOWN, _LONGEST = 100, 2_000
+#: Celery stores the outcomes of a chord's members with their results, so they are read only up to this size.
+_MAX_OUTCOME_BYTES: Final = 4_000_000
+#: The state of the members that a chord has counted, if their outcomes were not read.
+_FINISHED: Final = "FINISHED"
 #: State -> its sign, for readers who cannot tell colours apart, and its colour. Other states are running.
 _SIGNS: Final = {
     **dict.fromkeys(FAILURES, ("✕", "red")),
     **dict.fromkeys((states.RETRY, "REQUEUED", history.INTERRUPTED), ("↻", "yellow")),
     **dict.fromkeys((states.PENDING, states.RECEIVED, states.IGNORED, "UNFINISHED", "UNKNOWN"), ("○", "dim")),
+    _FINISHED: ("?", "dim"),
     states.SUCCESS: ("✓", "green"),
 }
 #: The state of the members that are counted but not read, by their score.
@@ -221,25 +227,50 @@ def _group(store: Any, kind: str, name: str, links: Json, events: Callable[[str]
         else:
             members += map(_brief, _tasks(store, ids, events, with_results=True))
         counts[state] += store.zcount(key, *scores) - len(ids)
-    members.sort(key=lambda one: (one["state"] not in FAILURES, one["state"] == states.SUCCESS))
     counts = Counter(one["state"] for one in members) + counts
     # Celery deletes a chord's size when the last member has finished.
     sizes = store.mget([f"celery-taskset-meta-{name}{suffix}" for suffix in (".s", ".t")])
     size = max(
         sum(int(one or 0) for one in sizes) if kind == "chord" and sizes[0] else 0, int(links.get("size", 0))
     )
-    counts += Counter({states.PENDING: size - counts.total()})
+    others = states.PENDING
+    finished = store.scard(f"celery-taskset-meta-{name}.d") if kind == "chord" else 0
+    if finished > store.zcount(key, history.FAILED, "+inf"):  # records were evicted, or are not written yet
+        outcomes, others = _outcomes(store, name), "UNFINISHED"
+        counts = Counter(state for _, state in outcomes) or Counter(
+            {state: counts[state] for state in (*sorted(FAILURES), states.SUCCESS)}
+        )
+        counts += Counter({_FINISHED: finished - counts.total()})
+        known, shown = dict(outcomes), {one["id"] for one in members}
+        counts += Counter(one["state"] for one in members if known and one["id"] not in known)
+        failed = [one for one, state in known.items() if state in FAILURES and one not in shown]
+        members += map(_brief, _tasks(store, failed[:SHOWN], events, with_results=True))
+        members = [one | {"state": known.get(one["id"], one["state"])} for one in members]
+    members.sort(key=lambda one: (one["state"] not in FAILURES, one["state"] == states.SUCCESS))
+    counts += Counter({others: size - counts.total()})
+    # Nothing records the size of a plain group that a producer sends. A member's index can reveal gaps.
+    has_gaps = not counts or any(store.zcount(key, rank + counts.total(), rank + SPAN - 1) for rank in _RANKS)
+    is_exact = size or (kind == "chord" and not has_gaps)
     state = next(iter(counts), states.PENDING) if len(counts) <= 1 else states.STARTED
     return {
         "id": name,
         "name": ", ".join(list(dict.fromkeys(one["name"] for one in members if one["name"]))[:3]),
         "state": states.FAILURE if counts.keys() & FAILURES else state,
         "size": counts.total(),
-        # Nothing records the size of a plain group that a producer sends.
-        "label": f"{kind} of {'' if size or kind == 'chord' else 'at least '}{counts.total():,}",
+        "label": f"{kind} of {'' if is_exact else 'at least '}{counts.total():,}",
         "counts": dict(counts),
         "members": members[:SHOWN],
     }
+
+
+def _outcomes(store: Any, chord: str) -> list[tuple[str, str]]:
+    """Return the id and state of each finished member of ``chord``, unless they are large or not JSON."""
+    key = f"celery-taskset-meta-{chord}.j"
+    if (store.memory_usage(key, samples=10_000) or 0) <= _MAX_OUTCOME_BYTES:
+        read = store.lrange if store.type(key) == b"list" else store.zrange  # `result_chord_ordered`
+        with contextlib.suppress(ValueError):
+            return [tuple(json.loads(internals.decompress_result(one))[1:3]) for one in read(key, 0, -1)]
+    return []
 
 
 def _waiting(steps: list[Json]) -> str:
@@ -251,9 +282,12 @@ def _waiting(steps: list[Json]) -> str:
         if step["kind"] == "task":
             return f"{'Stopped at' if failed else 'Waiting for'} {step['name']} ({step['state']})."
         lost = sum(count for state, count in step["counts"].items() if state in FAILURES)
-        left, total = step["size"] - lost - step["counts"].get(states.SUCCESS, 0), f"{step['size']:,} members"
+        unknown, total = step["counts"].get(_FINISHED, 0), f"{step['size']:,} members"
+        left = step["size"] - lost - unknown - step["counts"].get(states.SUCCESS, 0)
         return (
-            f"{lost:,} of {total} failed. " * bool(lost) + f"Waiting for {left:,} of {total}." * bool(left)
+            f"{lost:,} of {total} failed. " * bool(lost)
+            + f"{unknown:,} of {total} finished with an unknown outcome. " * bool(unknown)
+            + f"Waiting for {left:,} of {total}." * bool(left)
         ).strip()
     return "Every step that is shown has succeeded." if steps else ""
 

@@ -40,12 +40,12 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
 
 @pytest.fixture(scope="module")
 def worker(store: Store) -> Any:
-    return store_client(store.file("worker"), retry_for=0)
+    return store_client(store.file("worker"), retry_for=0, timeout=120)
 
 
 def describe(store: Store, task_id: str, event: Json | None = None, **settings: Any) -> Json:
     file = replace(store.file("flower"), **settings)
-    with store_client(file, retry_for=0) as client:
+    with store_client(file, retry_for=0, timeout=120) as client:
         return task_info.describe(client, file, task_id, lambda one: (one == task_id and event) or {})
 
 
@@ -73,7 +73,7 @@ def busy_store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
 def app(busy_store: Store) -> Iterator[Celery]:
     """Return an app whose worker records each task's request, as a node's main process does."""
     app, attempts = busy_store.app("worker"), {}
-    worker = store_client(busy_store.file("worker"), retry_for=0)
+    worker = store_client(busy_store.file("worker"), retry_for=0, timeout=120)
 
     def run(task: Any, *_: Any) -> None:
         assert task.name != "bad"
@@ -155,6 +155,45 @@ def test_a_chord_of_10_000_is_summarised_with_a_bounded_number_of_reads(store: S
     assert [one["id"] for one in members["members"][:3]] == ["big-9000", "big-9001", "big-0"]
     assert (members["label"], body["name"], body["state"]) == ("chord of 10,000", "total", "PENDING")
     assert task["waiting"] == "1 of 10,000 members failed. Waiting for 11 of 10,000 members."
+
+
+@pytest.mark.parametrize(
+    ("is_ordered", "result_size", "finished", "sentence"),
+    [
+        (True, 1, {"FAILURE": 1, "SUCCESS": 97}, "1 of 100 members failed."),
+        (False, 1, {"FAILURE": 1, "SUCCESS": 97}, "1 of 100 members failed."),
+        (True, 50_000, {"FINISHED": 97, "SUCCESS": 1}, "97 of 100 members finished with an unknown outcome."),
+    ],
+    ids=["ordered", "unordered", "large results"],
+)
+def test_counts_an_open_chord_whose_history_was_evicted(
+    store: Store, is_ordered: bool, result_size: int, finished: Json, sentence: str
+) -> None:
+    name, app = str(uuid.uuid4()), store.app("worker")
+    app.conf.result_backend_transport_options = {"result_chord_ordered": is_ordered}
+    app.backend.set_chord_size(name, 100)
+    for index in range(98):
+        if index == 97:
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(history, "MAX_RECORDS", 1)
+                history.write(app.backend.client, [record(f"other-{name}", "FAILURE")], 600)
+        state, result = ("FAILURE", OSError()) if index == 7 else ("SUCCESS", "x" * result_size)
+        request = Context(id=f"{name}-{index}", group=name, group_index=index, chord={"task": "total"})
+        app.backend.on_chord_part_return(request, state, result)
+        history.write(app.backend.client, [member(name, index, state)], 600)
+    assert store.admin("127.0.0.1").type(f"celery-taskset-meta-{name}.j") == (
+        "zset" if is_ordered else "list"
+    )
+    task = describe(store, f"{name}-body")
+    assert task["waiting"] == f"{sentence} Waiting for 2 of 100 members."
+    step = task["workflow"][0]
+    assert step["counts"] == finished | {"UNFINISHED": 2}
+    assert step["members"][0]["id"] == f"{name}-{7 if 'FAILURE' in finished else 97}"
+
+
+def test_does_not_guess_the_size_of_a_finished_chord_with_missing_records(store: Store, worker: Any) -> None:
+    history.write(worker, [member("closed", 99, "SUCCESS")], 600)
+    assert describe(store, "closed-body")["workflow"][0]["label"] == "chord of at least 1"
 
 
 @pytest.mark.parametrize("app_backend", [False, True])
