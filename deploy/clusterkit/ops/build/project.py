@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import shutil
@@ -9,6 +10,7 @@ import zipfile
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Final
 
+from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory.loader import HOSTS_FILE
 from clusterkit.ops.inventory.project_root import CLUSTERS
 from clusterkit.runtime.contract.cluster_file import STATE_DIRECTORY
@@ -17,7 +19,10 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator
 
 #: Tool artifacts to exclude at any depth, and names to exclude only at the top level.
-_ARTIFACTS: Final = {".git", ".venv", ".cluster", "__pycache__", ".mypy_cache", ".ruff_cache", "node_modules"}
+_ARTIFACTS: Final = {
+    *(".git", ".venv", ".cluster", "__pycache__", "node_modules"),
+    *(".mypy_cache", ".ruff_cache", ".pytest_cache", ".hypothesis"),
+}
 _TOP_LEVEL_ARTIFACTS: Final = {"build", "dist", "venv"}
 #: Folders that a wheel is expected to omit.
 _TESTS: Final = {"test", "tests"}
@@ -37,7 +42,7 @@ def excluded(folder: Path, names: Iterable[str], *, top: bool) -> set[str]:
         if name in known
         or name.startswith(".env")
         or name.endswith((".pyc", ".egg-info"))
-        or (folder / name / "pyvenv.cfg").exists()
+        or os.path.exists(folder / name / "pyvenv.cfg")  # noqa: PTH110 - Path raises for a private folder
         or (name in CLUSTERS.parts and _holds_inventories(folder / name))
     }
 
@@ -61,14 +66,38 @@ def is_private(folder: Path, name: str) -> bool:
     )
 
 
+@contextlib.contextmanager
+def reading(path: Path) -> Iterator[None]:
+    """Leave the block if ``path`` was deleted after it was listed, as the temporary file of an editor is.
+
+    Raises:
+        ReleaseError: the block raised another `OSError`.
+    """
+    try:
+        yield
+    except OSError as error:
+        if isinstance(error, FileNotFoundError) and not path.exists():
+            return
+        raise ReleaseError(
+            f"cannot read or copy {path}: {error.strerror}",
+            next_step="check its permissions and the free disk space, or move it out of the project;"
+            " then run the command again",
+        ) from error
+
+
+def _entries(folder: Path, without: Collection[Path], *, top: bool) -> list[Path]:
+    names = {path.name for path in folder.iterdir() if path not in without}
+    return [folder / name for name in names - excluded(folder, names, top=top)]
+
+
 def files(folder: Path, without: Collection[Path] = (), *, top: bool = True) -> Iterator[Path]:
-    """Yield a project's source files, except those in ``without``."""
-    paths = {path.name: path for path in folder.iterdir() if path not in without}
-    for name in paths.keys() - excluded(folder, paths, top=top):
-        if paths[name].is_dir() and not paths[name].is_symlink():
-            yield from files(paths[name], without, top=False)
-        else:
-            yield paths[name]
+    """Yield a project's source files, except those in ``without``. Read each one inside `reading`."""
+    with reading(folder):
+        for path in _entries(folder, without, top=top):
+            if path.is_dir() and not path.is_symlink():
+                yield from files(path, without, top=False)
+            else:
+                yield path
 
 
 def copy(source: Path, target: Path, without: Collection[Path] = (), *, link: bool = False) -> None:
@@ -77,12 +106,17 @@ def copy(source: Path, target: Path, without: Collection[Path] = (), *, link: bo
     ``link`` makes hard links where possible, which is faster. Use it only if nothing writes to the copies.
     """
 
-    def ignore(folder: str, names: list[str]) -> set[str]:
-        left = excluded(Path(folder), names, top=Path(folder) == source)
-        # Not `ignore_dangling_symlinks`: it looks for a relative link's target in the working directory.
-        return left | {name for name in names if (path := Path(folder, name)) in without or not path.exists()}
+    def copy_folder(folder: Path, to: Path) -> None:
+        paths = _entries(folder, without, top=folder == source)
+        to.mkdir(parents=True)
+        for path in paths:
+            with reading(path):
+                if path.is_dir():
+                    copy_folder(path, to / path.name)
+                elif path.is_file():  # not a socket, a pipe or a dangling link
+                    (hard_link if link else shutil.copy2)(path, to / path.name)
 
-    shutil.copytree(source, target, ignore=ignore, copy_function=hard_link if link else shutil.copy2)
+    copy_folder(source, target)
 
 
 def hard_link(source: str | Path, target: str | Path) -> None:

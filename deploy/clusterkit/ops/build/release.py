@@ -344,8 +344,12 @@ def _file_digest(path: Path) -> str:
 
 def tree_digest(top: Path, without: Collection[Path] = ()) -> str:
     """Return a digest of the names and contents of a project's files, except those in ``without``."""
-    files = sorted(path for path in project.files(top, without) if path.is_file())
-    return _digest(f"{path.relative_to(top)} {_file_digest(path)}" for path in files)
+    lines = []
+    for path in sorted(project.files(top, without)):
+        with project.reading(path):
+            if path.is_file():
+                lines.append(f"{path.relative_to(top)} {_file_digest(path)}")
+    return _digest(lines)
 
 
 def _wheel_digest(wheel: Path) -> str:

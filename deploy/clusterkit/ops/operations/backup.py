@@ -339,11 +339,11 @@ def finish_restore(backup: Backup, cluster: Cluster, *, force: bool, console: Co
 
 
 def _files(directory: Path) -> Files:
-    return {
-        str(path.relative_to(directory)): path.read_bytes()
-        for path in sorted(directory.rglob("*"))
-        if path.is_file()
-    }
+    files = {}
+    for path in filter(Path.is_file, sorted(directory.rglob("*"))):
+        with contextlib.suppress(FileNotFoundError):  # an editor's temporary file
+            files[str(path.relative_to(directory))] = path.read_bytes()
+    return files
 
 
 def _state_files(state_dir: Path) -> Files:
