@@ -2,9 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
+import processstate
 import pytest
 from kombu import pools
 from kombu.transport import memory, virtual
+
+
+def _restore_process() -> Iterator[None]:
+    """Undo the changes that a test, or a file's fixtures, made to process-wide state."""
+    with processstate.restored():
+        yield
+
+
+# pytest sets up a scope's automatic fixtures of this file before those of the folders and files below it.
+_restore_after_file = pytest.fixture(
+    _restore_process, autouse=True, scope="module", name="_restore_after_file"
+)
+_restore_after_test = pytest.fixture(_restore_process, autouse=True, name="_restore_after_test")
 
 
 @pytest.fixture(autouse=True, scope="module")

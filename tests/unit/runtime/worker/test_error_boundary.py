@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 import gevent
@@ -45,30 +44,28 @@ def node(request: pytest.FixtureRequest) -> Iterator[Node]:
         yield made
 
 
-#: The number of fuzzed messages with each outcome.
-OUTCOMES: Counter[str] = Counter()
+def test_every_fuzzed_message_is_settled_without_crashing_the_worker(node: Node) -> None:
+    outcomes = set()
 
+    @settings(
+        max_examples=400,
+        deadline=None,
+        database=None,
+        suppress_health_check=[*HealthCheck],
+        derandomize=False,
+    )
+    @given(fuzzed=messages(NAME))
+    def receive(fuzzed: Fuzzed) -> None:
+        message = node.receive(fuzzed)
+        if not node.is_scheduled(message):
+            outcome = node.outcome(node.number)
+            assert outcome in {"ack", "dead"}, fuzzed
+            outcomes.add(outcome)
+        held = [request for request in state.reserved_requests.copy() if request.message is message]
+        assert not held or state.active_requests, "no request is left behind"
 
-@settings(
-    max_examples=400, deadline=None, database=None, suppress_health_check=[*HealthCheck], derandomize=False
-)
-@given(fuzzed=messages(NAME))
-def test_every_fuzzed_message_is_settled_without_crashing_the_worker(node: Node, fuzzed: Fuzzed) -> None:
-    message = node.receive(fuzzed)
-    if not node.is_scheduled(message):
-        outcome = node.outcome(node.number)
-        assert outcome in {"ack", "dead"}, fuzzed
-        OUTCOMES[outcome] += 1
-    held = [request for request in state.reserved_requests.copy() if request.message is message]
-    assert not held or state.active_requests, "no request is left behind"
-
-
-def test_fuzzing_covers_both_acknowledged_and_dead_lettered_messages(node: Node) -> None:
-    assert node
-    if not OUTCOMES:
-        pytest.skip("the test before this one did not run")
-    assert OUTCOMES["ack"], OUTCOMES  # the counts are random
-    assert OUTCOMES["dead"], OUTCOMES
+    receive()
+    assert outcomes == {"ack", "dead"}, "the examples cover both outcomes"
 
 
 def valid(**headers: Any) -> Fuzzed:

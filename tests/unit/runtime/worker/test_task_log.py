@@ -6,7 +6,6 @@ import io
 import logging
 import re
 import time
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -24,15 +23,6 @@ FORMATS = (
     "[%(asctime)s: %(levelname)s/%(processName)s] %(message)s",
     "%(asctime)s %(name)s %(funcName)s %(message)s",
 )
-
-
-@pytest.fixture(autouse=True)
-def _loggers() -> Iterator[None]:
-    """Restore Celery's loggers."""
-    yield
-    for logger in (trace.logger, strategy.logger):
-        logger.__dict__.pop("_log", None)
-    task_log.received.message = None
 
 
 @pytest.mark.parametrize(("length", "logged"), [(5, "'xxxxx'"), (2_000, f"'{'x' * 199}...")])

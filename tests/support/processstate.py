@@ -1,0 +1,174 @@
+"""Restores what Celery, clusterkit and `logging` keep per process, so that tests pass in any order."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import gc
+import logging
+import os
+import signal
+import sys
+from collections import deque
+from collections.abc import Callable, Iterator
+from pkgutil import resolve_name
+from typing import Any, Final
+
+from celery import _state, signals
+from celery.app import trace
+from celery.worker import state, strategy
+
+# Imported before any test, because they connect signals and apply patches only on their first import.
+import clusterkit.runtime._worker.consumer
+import clusterkit.runtime._worker.lifecycle  # noqa: F401
+from clusterkit.runtime._compat import registry
+
+Undo = Callable[[], object]
+
+#: Variables and attributes that are assigned at run time. Those that a patch requires are added.
+_ASSIGNED: Final = (
+    "amqp.transport:_AbstractTransport.write",
+    "celery._state:default_app",
+    "celery._state:_tls.current_app",
+    "celery._state:_task_join_will_block",
+    "celery._state:_task_stack.__class__",
+    "celery.app.log:Logging._setup",
+    "celery.app.task:Task.__call__",
+    "celery.app.task:Task._stackprotected",
+    "celery.worker.state:should_stop",
+    "celery.worker.state:should_terminate",
+    "kombu.asynchronous.hub:_current_loop",
+    "logging:_warnings_showwarning",
+)
+_CONTAINERS: Final = (dict, list, set, deque, bytearray)
+#: Its state is a running thread, which later tests use too.
+_KEPT: Final = "clusterkit.runtime._compat.event_loop"
+_MISSING: Final = object()
+
+
+@contextlib.contextmanager
+def restored() -> Iterator[None]:
+    """Undo the block's changes to the process. Add further process-wide state here, not to a test file."""
+    steps = [*_interpreter(), *_logging(), *_celery(), *_runtime()]
+    yield
+    for undo in steps:
+        undo()
+
+
+def _interpreter() -> Iterator[Undo]:
+    environment = os.environ.copy()
+
+    def restore_environment() -> None:
+        for name, _ in os.environ.items() - environment.items():
+            del os.environ[name]
+        os.environ.update(environment.items() - os.environ.items())
+
+    yield restore_environment
+    yield _contents(sys.path)
+    yield functools.partial(gc.set_threshold, *gc.get_threshold())
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        yield functools.partial(signal.signal, number, signal.getsignal(number))
+
+
+def _logging() -> Iterator[Undo]:
+    loggers = [one for one in [*logging.root.manager.loggerDict.values()] if isinstance(one, logging.Logger)]
+    before = [
+        (one, one.level, one.propagate, one.disabled, [*one.handlers]) for one in (logging.root, *loggers)
+    ]
+
+    def restore_loggers() -> None:
+        for logger, *values in before:
+            logger.level, logger.propagate, logger.disabled, logger.handlers = values  # type: ignore[assignment]
+        logging.root.setLevel(logging.root.level)  # clears every logger's cached level
+
+    yield restore_loggers
+    for handler in logging.root.handlers:  # pytest uses the same handlers for all tests
+        yield _attribute(handler, "formatter")
+    for logger in (trace.logger, strategy.logger):
+        yield _attribute(logger, "_log")
+
+
+def _celery() -> Iterator[Undo]:
+    for owner, name in _assigned():
+        yield _attribute(owner, name)
+        if isinstance(value := getattr(owner, name, None), dict):
+            yield _contents(value)
+    for one in vars(signals).values():
+        if isinstance(one, signals.Signal):
+            yield functools.partial(setattr, one, "receivers", [*one.receivers])
+            yield one.sender_receivers_cache.clear
+    yield from map(_contents, (_state._on_app_finalizers, trace._localized, trace._patched))
+    yield state.reset_state
+
+
+@functools.cache
+def _assigned() -> list[tuple[Any, str]]:
+    patched = [one.partition("(")[0] for patch in registry.PATCHES if patch.needed for one in patch.requires]
+    paths = (one.replace(":", ":.").rpartition(".") for one in (*_ASSIGNED, *patched))
+    return [(resolve_name(owner.replace(":.", ":")), name) for owner, _, name in paths]
+
+
+def _runtime() -> Iterator[Undo]:
+    for module, name in _variables(len(sys.modules)):
+        value = getattr(module, name)
+        yield _attribute(module, name)
+        if isinstance(value, _CONTAINERS):
+            yield _contents(value)
+        elif hasattr(value, "cache_clear"):
+            yield value.cache_clear
+        elif fields := getattr(value, "__dict__", None):
+            yield from (_contents(one) for one in (fields, *fields.values()) if isinstance(one, _CONTAINERS))
+
+
+@functools.lru_cache(maxsize=1)
+def _variables(_module_count: int) -> list[tuple[Any, str]]:
+    """Return the runtime's global containers, singletons, and functions that run once, such as warnings."""
+
+    def is_state(value: Any) -> bool:
+        if type(value) is type(_variables):
+            return bool(value.__wrapped__.__annotations__.get("return") == "None")
+        return (
+            value is None
+            or type(value) in _CONTAINERS
+            or str(type(value).__module__).startswith("clusterkit.")
+        )
+
+    return [
+        (module, name)
+        for path, module in sys.modules.copy().items()
+        if path.startswith("clusterkit.runtime.") and path != _KEPT
+        for name, value in vars(module).items()
+        if name.islower() and not name.startswith("__") and is_state(value)
+    ]
+
+
+def _attribute(owner: Any, name: str) -> Undo:
+    def read() -> Any:
+        return type(owner) if name == "__class__" else vars(owner).get(name, _MISSING)
+
+    before = read()
+
+    def undo() -> None:
+        if read() is before:
+            return
+        if before is _MISSING:
+            delattr(owner, name)
+        else:
+            setattr(owner, name, before)
+
+    return undo
+
+
+def _contents(container: Any) -> Undo:
+    before = container.copy()
+
+    def undo() -> None:
+        if isinstance(container, dict):  # never empty, because a fixture's thread may be reading it
+            for key in container.keys() - before.keys():
+                container.pop(key, None)
+            dict.update(container, before)
+        elif container != before:
+            container.clear()
+            (container.update if isinstance(container, set) else container.extend)(before)
+
+    return undo
