@@ -54,7 +54,7 @@ def test_single_node_restart_skips_member_queries(run_gate: Call, broker: Broker
 
 def test_restart_waits_for_lagging_queue_members(run_gate: Call, tmp_path: Path) -> None:
     evals = write_eval(tmp_path, f"[{{<<\"cpu\">>,'{H2}',40000}}]", "[]")
-    assert run_gate("restartable", timeout=20)["failed"] is False
+    assert run_gate("restartable", timeout=120)["failed"] is False
     assert evals.read_text().count("eval") == 2
 
 

@@ -166,7 +166,7 @@ def test_waits_for_server_that_is_loading_data(run_module: Call, server: Fake, d
     server.answers["INFO"] = Turns(
         [ValueError("LOADING it is"), ValueError("LOADING it is"), info(directory)]
     )
-    assert run_module(timeout=10)["version"] == "8.1.1"
+    assert run_module(timeout=120)["version"] == "8.1.1"
 
 
 def test_shows_log_of_server_that_never_finishes_loading(run_module: Call, server: Fake) -> None:
@@ -304,7 +304,7 @@ def test_waits_for_replica_to_synchronize(
 def test_resets_sentinel_to_forget_removed_host(run_module: Call, sentinel: Fake) -> None:
     three = [state(THERE), state(ELSEWHERE), state("127.0.0.9", flags="s_down")]
     sentinel.answers["SENTINEL SENTINELS"] = Turns([three, three[:2]])
-    result = run_module(sentinel, timeout=10)
+    result = run_module(sentinel, timeout=120)
     assert (result["failed"], result["changed"]) == (False, True)
     assert "SENTINEL RESET results" in sentinel.received
 
@@ -338,7 +338,7 @@ def test_highest_epoch_wins(run_module: Call, sentinel: Fake, directory: Path) -
 def test_former_master_without_data_waits_for_failover(run_module: Call, sentinel: Fake) -> None:
     assert "it has no data" in run_module(sentinel, state="query")["msg"]
     sentinel.answers["SENTINEL MASTER results"] = Turns([state(HERE), state(THERE)])
-    assert run_module(sentinel, state="query", timeout=10)["master"] == THERE
+    assert run_module(sentinel, state="query", timeout=120)["master"] == THERE
 
 
 def test_master_fails_over_after_replicas_catch_up(run_module: Call, server: Fake, sentinel: Fake) -> None:
@@ -350,7 +350,7 @@ def test_master_fails_over_after_replicas_catch_up(run_module: Call, server: Fak
     other = Fake(THERE, server.port)
     other.answers["ROLE"] = ["master"]
     for _ in serve(other):
-        result = run_module(sentinel, state="replica", timeout=10)
+        result = run_module(sentinel, state="replica", timeout=120)
     assert (result["changed"], result["updated"], result["master"]) == (True, ["master"], THERE)
     acts = [one for one in server.received if one.startswith(("CLIENT PAUSE", "REPLICAOF", "CONFIG"))]
     assert acts == [

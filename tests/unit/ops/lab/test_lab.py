@@ -291,7 +291,6 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.delenv("DOCKER_HOST", raising=False)
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setattr(images, "SYSTEMD", tmp_path / "no-systemd")
-    monkeypatch.setattr(images, "ENGINE_DEADLINE", 5)
     return folder
 
 

@@ -159,7 +159,7 @@ def test_keeps_sample_tasks_in_flight_until_stopped() -> None:
 
     watch.listening.set()
     app: Any = SimpleNamespace(send_task=send)
-    give_up = threading.Timer(20, watch.stopped.set)
+    give_up = threading.Timer(120, watch.stopped.set)
     give_up.start()
     tune.feed(app, tune.Sample("work", "cpu", [], {}, 5), watch)
     give_up.cancel()

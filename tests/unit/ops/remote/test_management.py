@@ -16,16 +16,16 @@ from clusterkit.runtime.errors import ClusterUnreachableError
 
 
 class Slow(BaseHTTPRequestHandler):
-    """Replies after the request timeout."""
+    """Replies to a POST after the request timeout, and never to a GET."""
 
     def do_POST(self) -> None:
         self.rfile.read(int(self.headers["Content-Length"]))
-        self.do_GET()
-
-    def do_GET(self) -> None:
         time.sleep(0.5)
         self.send_response(204)
         self.end_headers()
+
+    def do_GET(self) -> None:
+        self.rfile.read()  # until the client gives up
 
     def log_message(self, *_: object) -> None:
         pass

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -74,27 +76,29 @@ def test_sends_events_in_order(producers: list[Producer]) -> None:
     wait_for(lambda: producers[0].sent == [f"task-{number}" for number in range(100)])
 
 
-@pytest.fixture
-def busy_machine(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Delay the flush long enough for a test to send all its events."""
-    monkeypatch.setattr(events, "FLUSH_DELAY", 1.0)
+@contextlib.contextmanager
+def one_flush() -> Iterator[GreenDispatcher]:
+    """Yield a dispatcher whose flush delay lasts until the end of the block."""
+    sender, over = dispatcher(), threading.Event()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(events, "time", SimpleNamespace(**vars(time) | {"sleep": lambda _: over.wait(60)}))
+        yield sender
+    over.set()
 
 
-@pytest.mark.usefixtures("busy_machine")
 def test_groups_task_events_but_sends_worker_events_separately(producers: list[Producer]) -> None:
-    sender = dispatcher()
     names = ["task-received", "task-started", "worker-heartbeat", "task-succeeded", "task-received"]
-    for name in names:
-        sender.send(name)
+    with one_flush() as sender:
+        for name in names:
+            sender.send(name)
     wait_for(lambda: producers[0].sent == names)
     assert producers[0].messages == 3
 
 
-@pytest.mark.usefixtures("busy_machine")
 def test_limits_the_number_of_events_per_message(producers: list[Producer]) -> None:
-    sender = dispatcher()
-    for _ in range(250):
-        sender.send("task-received")
+    with one_flush() as sender:
+        for _ in range(250):
+            sender.send("task-received")
     wait_for(lambda: len(producers[0].sent) == 250)
     assert producers[0].messages == 3
 
