@@ -1,6 +1,6 @@
 """One RabbitMQ node for all processes of a test run, configured as on a local cluster.
 
-The first test that needs the node starts it, in the directory $TEST_BROKER. If the user has set that
+The first test that needs the node starts it, in the directory $TEST_RABBITMQ. If the user has set that
 variable, the node keeps running for later runs, until this file is run as a script.
 """
 
@@ -27,7 +27,7 @@ from clusterkit.ops.inventory.model import Cluster
 from clusterkit.ops.state import secrets
 from clusterkit.runtime._util.rabbitmq_api import ERRORS, HttpApi
 
-VARIABLE = "TEST_BROKER"
+VARIABLE = "TEST_RABBITMQ"
 PORTS = ("amqp", "distribution", "management", "epmd")
 _HOME = ".cluster/shared"
 #: The servers that this process has started.
@@ -35,7 +35,7 @@ _STARTED: list[subprocess.Popen[bytes]] = []
 
 
 class SharedBroker:
-    """The node in $TEST_BROKER. Creating an instance starts the node, unless it is running."""
+    """The node in $TEST_RABBITMQ. Creating an instance starts the node, unless it is running."""
 
     def __init__(self) -> None:
         directory = _directory()
@@ -89,7 +89,7 @@ def stop() -> None:
 
 @contextlib.contextmanager
 def for_this_run() -> Iterator[None]:
-    """Set $TEST_BROKER, and stop the node after the block. Do neither if the variable is already set."""
+    """Set $TEST_RABBITMQ, and stop the node after the block. Do neither if the variable is already set."""
     if os.environ.get(VARIABLE):
         yield
         return
