@@ -126,9 +126,11 @@ def test_each_error_callback_of_nested_chords_is_called_once(app: Celery, inner_
     heard, added = app.signature("heard"), app.signature("add", (1, 2))
     body = heard.clone() if inner_body == "task" else group([heard.clone()], app=app)
     inner = chord([app.signature("fail"), added.clone()], body, app=app)
-    inner.link_error(app.signature("count", (f"inner {inner_body}",), immutable=True))
+    with pytest.warns(PendingDeprecationWarning, match="chord_header=False"):  # Celery's default
+        inner.link_error(app.signature("count", (f"inner {inner_body}",), immutable=True))
     outer = chord([added.clone(), inner], heard.clone(), app=app)
-    outer.link_error(app.signature("count", (f"outer {inner_body}",), immutable=True))
+    with pytest.warns(PendingDeprecationWarning, match="chord_header=False"):  # Celery's default
+        outer.link_error(app.signature("count", (f"outer {inner_body}",), immutable=True))
     with pytest.raises(ChordError):
         end(app, outer.apply_async().id)
     assert end(app, app.signature("heard", ("all callbacks have run",)).apply_async().id)

@@ -55,6 +55,10 @@ class Node:
 
 @pytest.fixture(params=["gevent", "eventlet"])
 def node(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Node:
+    if request.param == "eventlet":
+        with monkeypatch.context() as patch:  # its import would make every later fork of this process warn
+            patch.setattr("os.register_at_fork", lambda **_: None)
+            importlib.import_module("eventlet")
     made = Node(request.param)
     monkeypatch.setattr("time.sleep", made.library.sleep)  # as in a real worker
     return made

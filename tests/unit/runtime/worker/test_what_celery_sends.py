@@ -56,7 +56,8 @@ def times() -> None:
 def stamped() -> None:
     whole = chord([add.s(1), chain(add.s(2), add.s(3))], add.s().on_error(add.s(9)))
     whole.stamp(Stamps())
-    whole.link_error(add.s(8))
+    with pytest.warns(PendingDeprecationWarning, match="chord_header=False"):  # Celery's default
+        whole.link_error(add.s(8))
     whole.apply_async()
 
 
