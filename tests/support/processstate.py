@@ -17,6 +17,7 @@ from typing import Any, Final
 from celery import _state, signals
 from celery.app import trace
 from celery.worker import state, strategy
+from kombu import pools
 
 # Imported before any test, because they connect signals and apply patches only on their first import.
 import clusterkit.runtime._worker.consumer
@@ -98,6 +99,7 @@ def _celery() -> Iterator[Undo]:
             yield functools.partial(setattr, one, "receivers", [*one.receivers])
             yield one.sender_receivers_cache.clear
     yield from map(_contents, (_state._on_app_finalizers, trace._localized, trace._patched))
+    yield from map(_contents, (pools.connections, pools.producers))  # a connection remembers declarations
     yield state.reset_state
 
 
