@@ -18,6 +18,7 @@ import livecluster
 import longruns
 import pytest
 import sharedbroker
+from cputime import CpuTime
 from labcluster import MEASUREMENTS
 from progress import Progress
 from tiers import COLLECTED, TIER, is_selected, may_have_tests
@@ -77,6 +78,10 @@ def pytest_configure(config: pytest.Config) -> None:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     cleanup = contextlib.ExitStack()
     config.add_cleanup(cleanup.close)
+    cpu_time = cleanup.enter_context(
+        contextlib.closing(CpuTime(containers=TIER in {"test-hosts", "test-long"}))
+    )
+    config.pluginmanager.register(cpu_time)
     cleanup.enter_context(sharedbroker.for_this_run())
     reporter = config.pluginmanager.getplugin("terminalreporter")
     if reporter and (TIER or config.getoption("numprocesses", None)):
