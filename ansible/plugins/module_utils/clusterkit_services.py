@@ -162,11 +162,12 @@ def attempts(service: Installed) -> int:
 
 def wait_until(condition: Callable[[], bool], timeout: float, pause: float = 0.05) -> bool:
     """Poll `condition` for up to `timeout` seconds and return whether it became true."""
-    deadline = time.monotonic() + timeout
+    started = time.monotonic()
     while not condition():
-        if time.monotonic() > deadline:
+        if (waited := time.monotonic() - started) > timeout:
             return False
-        time.sleep(pause)
+        # Back off: 20 queries of supervisord a second take CPU time from the services that are starting.
+        time.sleep(max(pause, min(waited / 5, 0.3)))
     return True
 
 
