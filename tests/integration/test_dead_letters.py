@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import forkserver
 import pytest
 from celery import Celery
 from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
@@ -31,7 +32,7 @@ def clusterkit(cluster: LocalCluster, *arguments: str, code: int = 0) -> subproc
     done = subprocess.run(
         [BIN / "clusterkit", *arguments, "--cluster", cluster.directory],
         cwd=ROOT,
-        env=ENVIRONMENT,
+        env=forkserver.environment(ENVIRONMENT),
         capture_output=True,
         text=True,
         timeout=WAIT_TIMEOUT,

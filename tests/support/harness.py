@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import forkserver
 import psutil
 import pytest
 import yaml
@@ -93,10 +94,12 @@ class LocalCluster:
         make itself exits with 2 on any failure, and prints the command's exit code in its last line.
         """
         command = ["make", target, f"CLUSTER={self.directory}", *variables]
+        # `up --full` must change nothing even with another hash seed, which forks share.
+        forked = "FULL=1" not in variables
         done = subprocess.run(
             command,
             cwd=ROOT,
-            env=ENVIRONMENT,
+            env=forkserver.environment(ENVIRONMENT) if forked else ENVIRONMENT,
             capture_output=True,
             text=True,
             timeout=timeout,
@@ -200,7 +203,7 @@ class LocalCluster:
         done = subprocess.run(
             command,
             cwd=ROOT,
-            env=ENVIRONMENT,
+            env=forkserver.environment(ENVIRONMENT),
             capture_output=True,
             text=True,
             timeout=MAKE_TIMEOUT,

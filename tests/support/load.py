@@ -18,6 +18,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
+import forkserver
 from celery import Celery
 from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster
 from redis import Redis
@@ -77,7 +78,7 @@ def repair(cluster: LocalCluster, error: str) -> str:
     done = subprocess.run(
         [BIN / "clusterkit", *arguments],
         cwd=ROOT,
-        env=ENVIRONMENT,
+        env=forkserver.environment(ENVIRONMENT),
         capture_output=True,
         text=True,
         check=False,

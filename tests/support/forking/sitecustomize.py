@@ -1,0 +1,30 @@
+"""Hands a starting Python process over to its fork server (`forkserver.py`), and exits as the fork does."""
+
+# ruff: noqa: PTH109 - `pathlib` or `socket` would double this process's CPU time
+
+import _socket
+import marshal
+import os
+import struct
+import sys
+
+
+def _hand_over(program: str) -> None:
+    server = _socket.socket(_socket.AF_UNIX)
+    server.connect(f"{os.environ['TEST_FORK_SERVERS']}/{program}")
+    server.sendmsg([b"."], [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, struct.pack("3i", 0, 1, 2))])
+    server.sendall(marshal.dumps((sys.prefix, sys.orig_argv[1:], dict(os.environ), os.getcwd())))
+    if (code := server.recv(8)) != b"refused":
+        os._exit(int(code or 1))
+    server.close()
+
+
+match sys.orig_argv[1:]:
+    case ["-m", "clusterkit.ops.cli.make", *_]:
+        _hand_over("command")
+    case [script, *_] if script.endswith("/bin/clusterkit"):
+        _hand_over("command")
+    case [script, *_] if script.endswith("/ansible/bin/ansible-playbook"):
+        _hand_over("playbook")
+    case [] if "CLUSTERKIT_RUN" in os.environ:  # Ansible passes a module on standard input
+        _hand_over("module")
