@@ -12,6 +12,7 @@ import redis.exceptions
 from amqp.exceptions import ChannelError
 from kombu.exceptions import OperationalError
 
+from clusterkit.runtime import client
 from clusterkit.runtime._util.pipes import is_read
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import (
@@ -26,7 +27,7 @@ from clusterkit.runtime.errors import (
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-__all__ = ["argument_parser", "read_arguments", "run"]
+__all__ = ["argument_parser", "read_arguments", "run", "submit"]
 
 
 def argument_parser(description: str | None, **options: Any) -> argparse.ArgumentParser:
@@ -60,6 +61,48 @@ def read_arguments(text: str) -> tuple[list[Any], dict[str, Any]]:
         f"ARGS is neither a list nor an object: {text}",
         next_step=f"pass the task's arguments as a JSON list or object; did you mean '[{text}]'?",
     )
+
+
+def submit(  # noqa: PLR0913 - the options of a command
+    cluster: str,
+    task: str,
+    args: str = "[]",
+    *,
+    listed: bool = False,
+    queue: str = "",
+    countdown: int | None = None,
+    wait: bool = False,
+    timeout: float | None = None,
+    on_progress: Callable[[int, int], None] | None = None,
+    resume: Callable[[str], str] = lambda _: "",
+) -> str:
+    """Do the work of `clusterkit submit`, and return its output. Notices go to standard error.
+
+    The output is the task's id; with `wait`, its result as JSON; with `listed`, the tasks and their queues.
+    `args` is as for `read_arguments`. The last three parameters are those of `client.wait`, except that
+    `resume` is a function of the task's id.
+
+    Raises:
+        ClusterkitError: the input is invalid, or connecting, sending or waiting failed.
+    """
+    if not (task or listed):
+        raise BadInputError("no task name was given", next_step="pass a task name or --list")
+    positional, keywords = read_arguments(args)
+    app = client.connect(cluster=cluster)
+    if not client.known_tasks(app) and (listed or not queue):
+        sys.stderr.write("only external nodes know the tasks and their queues; choose with --queue\n")
+    if listed:
+        return "\n".join(f"{name:40} {where}" for name, where in client.known_tasks(app).items())
+    default = client.queue_of(app, task)
+    # Before sending: a Ctrl-C between sending and waiting would advise sending the task again.
+    paused = client.pause_of(app, queue or default)
+    result = app.send_task(task, positional, keywords, queue=queue or default, countdown=countdown)
+    sys.stderr.write(f"submitted task {result.id}\n")
+    if paused:
+        sys.stderr.write(f"the task waits until its queue is resumed: {paused}\n")
+    if not wait:
+        return str(result.id)
+    return json.dumps(client.wait(result, timeout=timeout, on_progress=on_progress, resume=resume(result.id)))
 
 
 def run(main: Callable[[], int | None], *, on_error: Callable[[ClusterkitError], int] = report) -> NoReturn:

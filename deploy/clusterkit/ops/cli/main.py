@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import sys
 import webbrowser
@@ -530,41 +529,25 @@ def submit(
       clusterkit submit tasks.probes.sleep '[5]' --no-wait --countdown 60
     """
     from clusterkit.ops.common.progress import task_bar
-    from clusterkit.runtime import client, script
+    from clusterkit.runtime import script
 
-    if not (task or listed):
-        raise BadInputError(
-            "no task name was given", next_step="pass a task name, or --list to list the tasks"
-        )
-    positional, keywords = script.read_arguments(args)
     places = (ROOT / "deploy" / "clusters" / cluster, Path(cluster).expanduser())
     if any((place / VAULT_FILE).exists() for place in places):
         load_deployed(cluster)  # the connection file of a cluster on hosts is a cache, which this rebuilds
 
-    def send() -> None:
-        celery = client.connect(cluster=cluster)
-        if not client.known_tasks(celery) and (listed or not queue):
-            typer.echo("only external nodes know the tasks and their queues; choose with --queue", err=True)
-        if listed:
-            typer.echo("\n".join(f"{name:40} {where}" for name, where in client.known_tasks(celery).items()))
-            return
-        default = client.queue_of(celery, task)
-        paused = client.pause_of(celery, queue or default)
-        result = celery.send_task(task, positional, keywords, queue=queue or default, countdown=countdown)
-        typer.echo(f"submitted task {result.id}", err=True)
-        if paused:
-            typer.echo(f"the task waits until its queue is resumed: {paused}", err=True)
-        # The default hint names a script that only a checkout has.
-        state = f"clusterkit task show {result.id} --cluster {quote(cluster)} shows the task's state"
-        resume = state if resources.INSTALLED else ""
-        if not wait:
-            typer.echo(result.id)
-            return
-        with task_bar() as show:
-            value = client.wait(result, timeout=timeout, on_progress=show, resume=resume)
-        typer.echo(json.dumps(value))
+    def resume(task_id: str) -> str:
+        state = f"clusterkit task show {task_id} --cluster {quote(cluster)} shows the task's state"
+        return state if resources.INSTALLED else ""  # the default hint names a script of the checkout
 
-    script.run(send, on_error=report)
+    def send() -> None:
+        with task_bar() as show:
+            output = script.submit(
+                cluster, task, args, listed=listed, queue=queue, countdown=countdown,
+                wait=wait, timeout=timeout, on_progress=show, resume=resume,
+            )  # fmt: skip
+        typer.echo(output)
+
+    script.run(send)
 
 
 @app.command()
