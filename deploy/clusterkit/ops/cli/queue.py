@@ -43,8 +43,7 @@ def list_queues(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -
     for one in found["queues"]:
         table.add_row(one["name"], *(shown(key, one[key]) for key in NUMBERS))
     stdout.print(table, f"delayed tasks of all queues: {found['delayed']:,}")
-    notes = [f"queue {one['name']} {one['problem']}" for one in found["queues"] if one["problem"]]
-    for note in (*notes, *(Pause(**one["paused"]) for one in found["queues"] if one["paused"])):
+    for note in (*found["problems"], *(Pause(**one["paused"]) for one in found["queues"] if one["paused"])):
         stdout.print(str(note), markup=False, highlight=False, soft_wrap=True)
 
 

@@ -14,6 +14,7 @@ from clusterkit.ops.remote.playbook import FREE_SPACE
 from clusterkit.ops.state import audit, deployed, drain_marks, lock, releases, snapshot
 from clusterkit.ops.state.dev_session import APP_SERVICES
 from clusterkit.runtime._config.celery_settings import describe_tested
+from clusterkit.runtime._queues.health import list_names, of_broker
 from clusterkit.runtime._queues.pausing import UNSUPPORTED
 from clusterkit.runtime.contract.node_name import logical
 
@@ -41,7 +42,6 @@ _IF_PERSISTENT: Final = "if this lasts more than a minute"
 _MAX_OUTBOX_AGE: Final = 60
 #: Allowed clock offset in seconds; the same as in ansible/playbooks/preflight.yml.
 _CLOCK_TOLERANCE: Final = 30
-_MAX_NAMES: Final = 3
 #: The number of recent audit log entries to search for an unfinished deployment.
 _COMMANDS: Final = 200
 
@@ -117,24 +117,12 @@ def of_brokers(
 
 
 def _of_broker(cluster: Cluster, node: Node, host: str | None, *, alive: bool) -> list[Finding]:
-    alarms = [kind for kind, on in (("memory", node.memory_alarm), ("disk", node.disk_alarm)) if on]
-    problems = [
-        Finding(f"the broker is blocking publishers: {node.name}: {kind} alarm", ALARM_ADVICE[kind])
-        for kind in alarms
-    ]
-    if not node.running and alive:
-        what = "is running, but its peers cannot see it and it refuses clients"
-        advice = "check the network between the brokers; the node rejoins once it is up and reaches them"
-    elif not node.running:
-        what = "is down, or cut off from the others"
-        lost = f"; if its host is lost, run `{cluster.command('broker replace', host)}`" if host else ""
-        advice = f"start it with `{up(cluster)}`{lost}"
-    elif node.partitioned_from:
-        what = f"reports a partition from {', '.join(node.partitioned_from)}"
-        advice = "check the network between the brokers; the node rejoins once it reaches them"
-    else:
-        return problems
-    return [*problems, Finding(f"broker node {node.name} {what}", advice)]
+    lost = f"; if its host is lost, run `{cluster.command('broker replace', host)}`" if host else ""
+    advice = ALARM_ADVICE | {
+        "down": f"start it with `{up(cluster)}`{lost}",
+        "cut off": "check the network between the brokers; the node rejoins once it is up and reaches them",
+    }
+    return [Finding(one.what, advice[one.rule]) for one in of_broker(node, alive=alive)]
 
 
 def of_node(cluster: Cluster, node: NodeStatus) -> Finding:
@@ -392,12 +380,6 @@ def of_deployment(cluster: Cluster) -> list[Finding]:
             what = f"the deployment by {entry.who} at {entry.since} did not finish ({entry.outcome})"
             return [Finding(f"{what}, so some services may have their old settings", f"run `{up(cluster)}`")]
     return []
-
-
-def list_names(names: list[str]) -> str:
-    """Format ``names`` for a message: the first three names, followed by the number of remaining names."""
-    more = len(names) - _MAX_NAMES
-    return ", ".join(names[:_MAX_NAMES]) + (f" and {more} more" if more > 0 else "")
 
 
 def of_store(write_error: str) -> list[Finding]:

@@ -9,11 +9,12 @@ from typing import TYPE_CHECKING, Any, Final
 from clusterkit.ops.config import topology
 from clusterkit.ops.config.topology import DELAY_EXCHANGE, EXCHANGE
 from clusterkit.ops.health.findings import Finding, Severity
-from clusterkit.ops.health.problems import list_names, restart, restart_broker, up
+from clusterkit.ops.health.problems import restart, restart_broker, up
 from clusterkit.ops.inventory import loader
 from clusterkit.runtime._config.capabilities import fitted
+from clusterkit.runtime._queues import health
 from clusterkit.runtime._util.quorum_members import UNKNOWN
-from clusterkit.runtime.contract.failure_record import FAILED, NEARLY_FULL, capacity
+from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
 
 if TYPE_CHECKING:
@@ -35,11 +36,11 @@ def check(facts: Facts, consumed: Collection[str]) -> Iterator[Finding]:
     """Compare the broker's contents with the inventory. ``consumed`` names queues that have a worker."""
     cluster, queues, declared = facts.cluster, facts.queues, facts.declared
     yield from _missing(fitted(topology.declared(cluster), facts.version), cluster, queues, declared)
-    yield from _task_queues(cluster, queues, consumed)
-    yield from _notifier(cluster, queues)
-    yield from _full(cluster, queues, declared["policies"])
-    if FAILED in queues:
-        yield from _failed_tasks(cluster, queues[FAILED])
+    yield from _classic(cluster, queues)
+    for one in health.of_queues(queues, cluster.queues, cluster.served_queues, consumed):
+        severity = Severity.REMARK if one.is_remark else Severity.PROBLEM
+        in_app = one.rule == "unserved" and not one.is_remark
+        yield Finding(one.what, _advice(cluster, one), severity, in_app=in_app)
     for name, held in facts.blocked.items():
         yield Finding(
             f"{held} dead letters cannot leave queue {name}",
@@ -75,8 +76,8 @@ def _missing(
         for one in wanted["policies"]
         if policies.get(one["name"]) != one["definition"]
     ]
-    problems = [Finding(f"{_subject(missing)} not declared", up(cluster))] if missing else []
-    outdated = Finding(f"{_subject(different)} different from the inventory", up(cluster))
+    problems = [Finding(f"{health.subject(missing)} not declared", up(cluster))] if missing else []
+    outdated = Finding(f"{health.subject(different)} different from the inventory", up(cluster))
     return problems + ([outdated] if different else [])
 
 
@@ -84,31 +85,32 @@ def _binding_key(binding: dict[str, Any]) -> tuple[str, ...]:
     return tuple(binding[key] for key in ("source", "destination", "destination_type", "routing_key"))
 
 
-def _subject(names: Iterable[str]) -> str:
-    unique = list(dict.fromkeys(names))
-    return f"{list_names(unique)} {'is' if len(unique) == 1 else 'are'}"
-
-
-def _task_queues(cluster: Cluster, queues: dict[str, Queue], consumed: Collection[str]) -> list[Finding]:
-    problems = []
+def _classic(cluster: Cluster, queues: dict[str, Queue]) -> Iterator[Finding]:
     for queue in (queues[name] for name in cluster.queues if name in queues):
         if queue.type != "quorum" and not cluster.stock:
             remove = cluster.command("queue remove", queue.name, "--to", "NEW")
-            problems.append(
-                Finding(
-                    f"queue {queue.name} is a {queue.type} queue, not a quorum queue",
-                    f"rename it in the inventory, run `{up(cluster)}`, then `{remove}`",
-                )
+            yield Finding(
+                f"queue {queue.name} is a {queue.type} queue, not a quorum queue",
+                f"rename it in the inventory, run `{up(cluster)}`, then `{remove}`",
             )
-        # The broker's consumer count is up to 5 s old, and 0 just after a restart, so trust the workers.
-        elif queue.counted and not queue.consumers and queue.name not in consumed:
-            advice = _consumer_advice(cluster, queue.name)
-            if queue.name in cluster.served_queues:
-                problems.append(Finding(f"queue {queue.name} has no consumer", advice, in_app=True))
-            elif queue.ready:
-                what = f"{queue.ready} tasks wait in queue {queue.name}, whose nodes are scaled to zero"
-                problems.append(Finding(what, advice, Severity.REMARK))
-    return problems
+
+
+def _advice(cluster: Cluster, problem: health.Problem) -> str:
+    if problem.name == NOTIFICATIONS:
+        # One worker node on each host runs the notifier, and it is not known here which.
+        nodes = [f"worker-{node.name}" for node in cluster.worker_nodes if node.hosts]
+        return restart(cluster, *nodes) if nodes else _without_hosts(cluster, cluster.default_queue)
+    if problem.name == DEAD_LETTERS:
+        return f"inspect them with `{cluster.command('failed list --dead')}`, then retry or drop them"
+    if problem.name == FAILED:
+        setting = "failed_max_length" if problem.rule == "full" else "failed_max_mib"
+        return (
+            f"inspect them with `{cluster.command('failed list')}`, then retry or drop them,"
+            f" or raise {setting} in the inventory"
+        )
+    if problem.rule == "full":
+        return f"add worker processes, or raise max_length in the inventory and run `{up(cluster)}`"
+    return _consumer_advice(cluster, problem.name)
 
 
 def _consumer_advice(cluster: Cluster, queue: str) -> str:
@@ -127,70 +129,18 @@ def _without_hosts(cluster: Cluster, queue: str) -> str:
     return restart(cluster, f"worker-{nodes[0].name}")
 
 
-def _notifier(cluster: Cluster, queues: dict[str, Queue]) -> list[Finding]:
-    notifications = queues.get(NOTIFICATIONS)
-    if not notifications or not notifications.ready or notifications.consumers:
-        return []
-    # One worker node on each host runs the notifier, and it is not known here which.
-    nodes = [f"worker-{node.name}" for node in cluster.worker_nodes if node.hosts]
-    return [
-        Finding(
-            f"the callers of {notifications.ready} dead-lettered tasks are still waiting: no worker node is"
-            " running the dead-letter notifier",
-            restart(cluster, *nodes) if nodes else _without_hosts(cluster, cluster.default_queue),
-            Severity.PROBLEM if cluster.served_queues else Severity.REMARK,
-            in_app=True,
-        )
-    ]
-
-
-def _full(cluster: Cluster, queues: dict[str, Queue], policies: list[dict[str, Any]]) -> list[Finding]:
-    limits = {policy["name"]: policy["definition"].get("max-length") for policy in policies}
-    problems = []
-    for queue in (queues[name] for name in (*cluster.queues, DEAD_LETTERS) if name in queues):
-        limit = limits.get(queue.name)
-        if limit is None or queue.ready < limit:
-            continue
-        if queue.name == DEAD_LETTERS:
-            what = "new dead letters stay in their source queues"
-            advice = f"inspect them with `{cluster.command('failed list --dead')}`, then retry or drop them"
-        else:
-            what = "publishers are refused"
-            advice = f"add worker processes, or raise max_length in the inventory and run `{up(cluster)}`"
-        problems.append(
-            Finding(f"queue {queue.name} is full with {queue.ready} messages, and {what}", advice)
-        )
-    return problems
-
-
-def _failed_tasks(cluster: Cluster, queue: Queue) -> Iterator[Finding]:
-    kept = queue.messages
-    limit = capacity(queue.settings, kept, queue.size)
-    setting = "failed_max_length" if limit == queue.settings.get("max-length") else "failed_max_mib"
-    advice = (
-        f"inspect them with `{cluster.command('failed list')}`, then retry or drop them,"
-        f" or raise {setting} in the inventory"
-    )
-    if 0 < limit <= kept:
-        what = f"queue {FAILED} is full with {kept} failed tasks, and each new one drops the oldest"
-        yield Finding(what, advice)
-    elif 0 < NEARLY_FULL * limit <= kept:
-        what = f"{kept} failed tasks are kept, and beyond {limit} the oldest will be dropped"
-        yield Finding(what, advice, Severity.REMARK)
-
-
 def of_members(cluster: Cluster, node: str, queues: list[str]) -> Finding:
     """Return a problem for quorum ``queues`` whose replicas are down on the running broker ``node``."""
     if node == UNKNOWN:
         return Finding(
-            f"all broker nodes run, but a replica of queue {_subject(queues)} down",
+            health.of_replicas(node, queues),
             f"if a broker's disk is full, free up space first; {restart_broker(cluster)}, which repairs the"
             " replica or names the host to restart first",
         )
     repair = f"if its disk is full, free up space first; {restart_broker(cluster, node)}"
     if len(cluster.group("brokers")) == 1:  # a restart has no other replica to rebuild a corrupt one from
         repair += ", but save the messages first: docs/howto/brokers.md#a-single-broker"
-    return Finding(f"broker node {node} runs, but its replica of queue {_subject(queues)} down", repair)
+    return Finding(health.of_replicas(node, queues), repair)
 
 
 def _obsolete(

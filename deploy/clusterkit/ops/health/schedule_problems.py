@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Any, Final
 from kombu.utils.encoding import bytes_to_str
 
 from clusterkit.ops.health.findings import Finding
-from clusterkit.ops.health.problems import list_names, restart
+from clusterkit.ops.health.problems import restart
+from clusterkit.runtime._queues.health import list_names
 from clusterkit.runtime.contract.schedule_keys import DUE, EPOCH, LOCK, PREFIX
 from clusterkit.runtime.services.scheduler import last_run_in_future
 

@@ -57,7 +57,7 @@ class Broker:
 
     def nodes(self) -> list[dict[str, Any]]:
         """Return the broker nodes with their alarms, disk space and memory use, from the HTTP API."""
-        columns = "name,running,mem_alarm,disk_free_alarm,disk_free,mem_used,mem_limit"
+        columns = "name,running,partitions,mem_alarm,disk_free_alarm,disk_free,mem_used,mem_limit"
         return list(self._api.request("GET", f"nodes?columns={columns}"))
 
     def query(self, path: str) -> Any:

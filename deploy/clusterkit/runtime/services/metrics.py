@@ -255,7 +255,7 @@ class Metrics:
 
     def values(self) -> Iterator[Value]:
         """Yield the samples from the result store and the broker, and whether each of the two answered."""
-        for source, values in (("results", self._of_store), ("broker", self._of_broker)):
+        for source, values in (("results", self.of_store), ("broker", self._of_broker)):
             try:
                 found, up = list(values()), 1
             except Exception as error:  # noqa: BLE001 - the other source is still exported
@@ -264,7 +264,8 @@ class Metrics:
             yield "clusterkit_source_up", (source,), (up,)
             yield from found
 
-    def _of_store(self) -> Iterator[Value]:
+    def of_store(self) -> Iterator[Value]:
+        """Yield the samples from the result store. Raise `RedisError` if it does not answer."""
         reports = counters.read(self._store)
         expected = json.loads(self._store.get(counters.EXPECTED) or "{}")
         yield "clusterkit_scheduler_up", (), (self._store.exists(schedule_keys.LOCK),)

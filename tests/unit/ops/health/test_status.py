@@ -419,7 +419,8 @@ def test_advises_undraining_a_host_that_consumes_the_queue(inventory: Inventory)
 
 
 def test_reports_full_queue() -> None:
-    full = replace(QUEUES["celery.dead"], ready=topology.DEAD_LETTERS_MAX_LENGTH)
+    limit = topology.DEAD_LETTERS_MAX_LENGTH
+    full = replace(QUEUES["celery.dead"], ready=limit, settings={"max-length": limit})
     (problem,) = collect(queues={**QUEUES, "celery.dead": full}).problems
     assert "celery.dead is full" in problem
     assert "clusterkit failed list --dead" in problem

@@ -16,6 +16,7 @@ from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.contract import counters, pauses
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
 from clusterkit.runtime.contract.failure_record import FAILED
+from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.services.flower.site import Site
 
@@ -44,7 +45,7 @@ def row(store: Store, name: str, *, out: float = 10, growth: float = 0, **more: 
         ({"message_stats": [], "effective_policy_definition": []}, {"out_rate": 0}),  # it never had an ack
         ({"out": 0}, {"wait": None, "empty_in": None}),
         ({"messages_ready": 0}, {"wait": 0, "empty_in": 0}),
-        ({"messages_ready": 0, "consumers": 0}, {"wait": None, "empty_in": 0, "problem": ""}),
+        ({"messages_ready": 0, "consumers": 0}, {"wait": None, "empty_in": 0, "problem": "has no consumer"}),
         ({"consumers": 0, "growth": -4}, {"wait": None, "empty_in": None, "problem": "has no consumer"}),
         (
             {"effective_policy_definition": {"max-length": 600}},
@@ -95,24 +96,42 @@ def site(store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Site:
     return Site(str(tmp_path / "retry"), "http://127.0.0.1:1/api/")
 
 
-def test_a_resumed_queue_is_no_problem_until_the_statistics_can_show_its_consumers(
-    site: Site, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("final", "problem"), [(False, ""), (True, "has no consumer")])
+def test_a_resumed_queue_is_no_problem_while_a_worker_reports_it(
+    store: Store, final: bool, problem: str
 ) -> None:
-    name, now = site.file.queues[0], time.monotonic()
-    item = {"name": name, "messages_ready": 3, "messages_unacknowledged": 0, "consumers": 0}
-    monkeypatch.setattr(site.broker, "query", lambda _: [item])
-    monkeypatch.setattr(time, "monotonic", lambda: now)
-    for age, problem in ((1, ""), (60, overview.UNSERVED)):
-        site.resumed[name] = now - age
-        assert site.queues()["queues"][0]["problem"] == problem
+    report = counters.Report("prefork", "r1", 1, 0, ("resumed",), final, {})
+    counters.write(store_client(store.file("worker"), retry_for=0), "resumed@h1", report)
+    assert row(store, "resumed", consumers=0)["problem"] == problem
 
 
-@pytest.mark.parametrize("kept", [9, 10])
-def test_the_pages_report_a_full_queue_of_failed_tasks(
-    site: Site, monkeypatch: pytest.MonkeyPatch, kept: int
+def test_only_a_queue_whose_nodes_all_scale_to_zero_may_lack_a_consumer(store: Store) -> None:
+    expected = {"nodes": {"one@h1": ["mixed"]}, "external": {"web": [["mixed", "idle"], True]}}
+    with store.admin(store.addresses[0]) as admin:
+        admin.set(counters.EXPECTED, json.dumps(expected))
+        found = [row(store, name, consumers=0)["problem"] for name in ("mixed", "idle")]
+        admin.delete(counters.EXPECTED)
+    assert found == ["has no consumer", ""]
+
+
+@pytest.mark.parametrize(
+    ("name", "ready", "node", "problem"),
+    [
+        (FAILED, 9, {}, ""),
+        (FAILED, 10, {}, "drops the oldest"),
+        (DEAD_LETTERS, 10, {}, "new dead letters stay in their source queues"),
+        (NOTIFICATIONS, 1, {}, "no worker node is running the dead-letter notifier"),
+        (FAILED, 0, {"partitions": ["rabbit@h2"]}, "reports a partition from rabbit@h2"),
+        (FAILED, 0, {"mem_alarm": True}, "memory alarm"),
+    ],
+)
+def test_the_banner_applies_the_rules_of_the_status(  # noqa: PLR0913, PLR0917
+    site: Site, monkeypatch: pytest.MonkeyPatch, name: str, ready: int, node: dict[str, Any], problem: str
 ) -> None:
     assert site.problems() == ["the broker does not answer"]
-    failed = {"name": FAILED, "messages_ready": kept, "effective_policy_definition": {"max-length": 10}}
-    monkeypatch.setattr(site.broker, "nodes", list)
-    monkeypatch.setattr(site.broker, "queues", lambda: [failed])
-    assert ["drops the oldest" in one for one in site.problems()] == [True] * (kept == 10)
+    item = {"name": name, "messages_ready": ready, "effective_policy_definition": {"max-length": 10}}
+    items = [item, *({"name": one} for one in site.file.queues)]
+    monkeypatch.setattr(site.broker, "nodes", lambda: [{"name": "rabbit@h1", "running": True} | node])
+    monkeypatch.setattr(site.broker, "queues", lambda: items)
+    monkeypatch.setattr(site.broker, "query", lambda path: items if path.startswith("queues/") else None)
+    assert [problem in one for one in site.problems()] == [True] * bool(problem)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from typing import TYPE_CHECKING, Any, Final
 
 from flower.views.broker import BrokerView
@@ -61,7 +60,6 @@ class QueuesPage(Page):
         if paused:
             changed = pausing.save(site.admin_store, queue, self.who, self.get_body_argument("reason", ""))
         else:
-            site.resumed[queue] = time.monotonic()
             changed = bool(site.admin_store.delete(pauses.PREFIX + queue))
         site.forget(site.queues)
         if site.file.result_master:

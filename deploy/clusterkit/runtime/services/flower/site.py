@@ -11,33 +11,23 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from redis.exceptions import RedisError
 
-from clusterkit.runtime._queues import overview
+from clusterkit.runtime._queues import health, overview
+from clusterkit.runtime._queues.statistics import Node
 from clusterkit.runtime._store.connection import store_client
+from clusterkit.runtime._util.quorum_members import members_down
+from clusterkit.runtime._util.rabbitmq_api import ERRORS
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
 from clusterkit.runtime.contract.counters import EXPECTED
-from clusterkit.runtime.contract.failure_record import FAILED
-from clusterkit.runtime.contract.schedule_keys import LOCK
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
 from clusterkit.runtime.services.exporter import Broker, Certificates
-from clusterkit.runtime.services.metrics import SOURCES, Metrics
+from clusterkit.runtime.services.metrics import Metrics
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
 _TIMEOUT: Final = 8.0  # seconds
 #: Seconds for which an answer is reused: the interval of RabbitMQ's statistics.
 _FRESH: Final = 5.0
-#: Seconds after a resume in which those statistics may still show a queue without consumers.
-_RESUMING: Final = 3 * _FRESH
-#: Metric -> whether any value but 0 is the problem (or else 0 is), and the problem, with the metric's labels.
-_PROBLEMS: Final = {
-    "clusterkit_source_up": (False, "the {0} does not answer"),
-    "clusterkit_broker_up": (False, "broker node {0} is down, or cut off from the others"),
-    "clusterkit_broker_alarm": (True, "the broker is blocking publishers: {0}: {1} alarm"),
-    "clusterkit_broker_replicas_down": (True, "replicas of queues are down on broker node {0}"),
-    "clusterkit_store_replicas_missing": (True, "a replica of the result store is down or lags"),
-    "clusterkit_node_consuming": (False, "worker node {0} is down, or does not consume all of its queues"),
-}
 _T = TypeVar("_T")
 
 
@@ -52,8 +42,6 @@ class Site:
         self._metrics = Metrics(self.store, self.broker, self.file.queues, Certificates(self.store))
         self._answers: dict[Callable[[], Any], tuple[float, Any]] = {}
         self._lock = threading.RLock()
-        #: Queue -> the monotonic time at which a page resumed it.
-        self.resumed: dict[str, float] = {}
 
     def cached(self, read: Callable[[], _T], seconds: float = _FRESH) -> _T:
         """Return ``read()``, or its result of the last ``seconds``, so that more viewers add no load."""
@@ -76,38 +64,39 @@ class Site:
             self._answers.pop(read, None)
 
     def problems(self) -> list[str]:
-        """Return the cluster's problems that show in its metrics. This sends nothing to the workers."""
-        values = list(self._metrics.values())
-        found = [
-            _PROBLEMS[name][1].format(*(SOURCES.get(label, label) for label in labels))
-            for name, labels, value in values
-            if name in _PROBLEMS and bool(value[0]) == _PROBLEMS[name][0]
-        ]
-        latest = {name: value[0] for name, _, value in values}
-        if 0 < latest.get("clusterkit_failed_tasks_capacity", 0) <= latest["clusterkit_failed_tasks_kept"]:
-            found.append(f"queue {FAILED} is full, and each new failed task drops the oldest")
-        with contextlib.suppress(ClusterkitError, RedisError):  # `found` names the server that is down
-            stored: Any = self.store.get(EXPECTED)
-            expected = json.loads(stored or "{}")
-            if expected.get("scheduler") and not self.store.exists(LOCK):
-                found.append("no scheduler is active")
-            external = expected.get("external", {}).values()
-            may_wait = {name for names, scales_to_zero in external if scales_to_zero for name in names}
-            found += [
-                f"queue {one['name']} {one['problem']}"
-                for one in self.cached(self.queues)["queues"]
-                if one["problem"] and not (one["name"] in may_wait and one["problem"] == overview.UNSERVED)
-            ]
+        """Return the problems that show in the broker and the result store. No worker is asked."""
+        found: list[str] = []
+        for server, read in (("result store", self._of_store), ("broker", self._of_broker)):
+            try:
+                found += read()
+            except (RedisError, ClusterkitError, *ERRORS):
+                found.append(f"the {server} does not answer")
         return found
+
+    def _of_broker(self) -> Iterator[str]:
+        nodes = [Node.from_api(one) for one in self.broker.nodes()]
+        yield from (one.what for node in nodes for one in health.of_broker(node))
+        running = [node.name for node in nodes if node.running]
+        down = members_down(self.broker.queues(), running, self.broker.query, self.file.vhost)
+        yield from (health.of_replicas(node, queues) for node, queues in down.items())
+        with contextlib.suppress(RedisError):  # `_of_store` reports that
+            yield from self.cached(self.queues)["problems"]
+
+    def _of_store(self) -> Iterator[str]:
+        """Yield the stopped services. The status asks their hosts instead, which Flower cannot do."""
+        stored: Any = self.store.get(EXPECTED)
+        expected = json.loads(stored or "{}")
+        for name, labels, (value, *_) in self._metrics.of_store():
+            if name == "clusterkit_node_consuming" and not value:
+                yield f"worker node {labels[0]} is down, or does not consume all of its queues"
+            elif name == "clusterkit_store_replicas_missing" and value:
+                yield "a replica of the result store is down or lags"
+            elif name == "clusterkit_scheduler_up" and not value and expected.get("scheduler"):
+                yield "no scheduler is active"
 
     def queues(self) -> dict[str, Any]:
         """Return `overview.read` of the cluster's queues."""
-        found = overview.read(self._get, self.store, self.file.queues, self.file.vhost)
-        recently = time.monotonic() - _RESUMING
-        for one in found["queues"]:
-            if one["problem"] == overview.UNSERVED and self.resumed.get(one["name"], recently) > recently:
-                one["problem"] = ""
-        return found
+        return overview.read(self._get, self.store, self.file.queues, self.file.vhost)
 
     def last_hour(self) -> dict[str, list[dict[str, int]]]:
         """Return RabbitMQ's samples of each queue's ready messages: one per minute, newest first."""

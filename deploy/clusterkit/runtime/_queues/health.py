@@ -1,0 +1,106 @@
+"""The rules by which `cluster status`, `queue list` and the pages' banner judge the broker and its queues.
+
+The status adds advice to each `Problem`, because only the command has the inventory.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+
+from clusterkit.runtime._util.quorum_members import UNKNOWN
+from clusterkit.runtime.contract.failure_record import FAILED, NEARLY_FULL, capacity
+from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Iterator, Mapping
+
+    from clusterkit.runtime._queues.statistics import Node, Queue
+
+_MAX_NAMES: Final = 3
+
+
+class Problem(NamedTuple):
+    """``what`` is wrong with the queue or broker node ``name``. A remark leaves the cluster healthy."""
+
+    rule: Literal["memory", "disk", "down", "cut off", "unserved", "full", "too large"]
+    name: str
+    what: str
+    is_remark: bool = False
+
+
+def of_broker(node: Node, *, alive: bool = False) -> Iterator[Problem]:
+    """Yield the problems of a broker node. ``alive`` means that its process is known to run."""
+    name = node.name
+    if node.memory_alarm:
+        yield Problem("memory", name, f"the broker is blocking publishers: {name}: memory alarm")
+    if node.disk_alarm:
+        yield Problem("disk", name, f"the broker is blocking publishers: {name}: disk alarm")
+    if not node.running and alive:
+        what = f"broker node {name} is running, but its peers cannot see it and it refuses clients"
+        yield Problem("cut off", name, what)
+    elif not node.running:
+        yield Problem("down", name, f"broker node {name} is down, or cut off from the others")
+    elif peers := ", ".join(node.partitioned_from):
+        yield Problem("cut off", name, f"broker node {name} reports a partition from {peers}")
+
+
+def of_replicas(node: str, queues: list[str]) -> str:
+    """Describe an item of `quorum_members.members_down`."""
+    whose = "all broker nodes run, but a" if node == UNKNOWN else f"broker node {node} runs, but its"
+    return f"{whose} replica of queue {subject(queues)} down"
+
+
+def of_queues(
+    queues: Mapping[str, Queue], names: Collection[str], served: Collection[str], consumed: Collection[str]
+) -> Iterator[Problem]:
+    """Yield the problems of the task queues ``names``, and of the queues for failures.
+
+    ``served`` are the queues that must have a consumer. ``consumed`` are paused, or reported by a worker: the
+    broker's consumer count is up to 5 s old, and 0 just after a restart or a resume.
+    """
+    for name in names:
+        queue = queues.get(name)
+        if not queue or not queue.counted or queue.consumers or name in consumed:
+            continue
+        if name in served:
+            yield Problem("unserved", name, f"queue {name} has no consumer")
+        elif queue.ready:
+            what = f"{queue.ready} tasks wait in queue {name}, whose nodes are scaled to zero"
+            yield Problem("unserved", name, what, is_remark=True)
+    if (queue := queues.get(NOTIFICATIONS)) and queue.ready and not queue.consumers:
+        what = (
+            f"the callers of {queue.ready} dead-lettered tasks are still waiting: no worker node is running"
+            " the dead-letter notifier"
+        )
+        yield Problem("unserved", NOTIFICATIONS, what, is_remark=not served)
+    for name in (*names, DEAD_LETTERS):
+        if (queue := queues.get(name)) and queue.ready >= queue.settings.get("max-length", queue.ready + 1):
+            effect = (
+                "publishers are refused" if name in names else "new dead letters stay in their source queues"
+            )
+            yield Problem("full", name, f"queue {name} is full with {queue.ready} messages, and {effect}")
+    if FAILED in queues:
+        yield from _of_failed_tasks(queues[FAILED])
+
+
+def _of_failed_tasks(queue: Queue) -> Iterator[Problem]:
+    kept = queue.messages
+    limit = capacity(queue.settings, kept, queue.size)
+    if 0 < NEARLY_FULL * limit <= kept:
+        what = f"queue {FAILED} is full with {kept} failed tasks, and each new one drops the oldest"
+        if kept < limit:
+            what = f"{kept} failed tasks are kept, and beyond {limit} the oldest will be dropped"
+        by_length = limit == queue.settings.get("max-length")
+        yield Problem("full" if by_length else "too large", FAILED, what, is_remark=kept < limit)
+
+
+def list_names(names: list[str]) -> str:
+    """Format ``names`` for a message: the first three names, followed by the number of remaining names."""
+    more = len(names) - _MAX_NAMES
+    return ", ".join(names[:_MAX_NAMES]) + (f" and {more} more" if more > 0 else "")
+
+
+def subject(names: Iterable[str]) -> str:
+    """Return `list_names` of the distinct ``names``, followed by "is" or "are"."""
+    unique = list(dict.fromkeys(names))
+    return f"{list_names(unique)} {'is' if len(unique) == 1 else 'are'}"
