@@ -15,7 +15,7 @@ unexport PYTHONDONTWRITEBYTECODE
 COMMANDS := \
   cluster-preflight cluster-plan cluster-up cluster-status cluster-doctor cluster-metrics cluster-logs \
   cluster-restart cluster-release cluster-rollback cluster-releases cluster-scale cluster-discover cluster-tune \
-  cluster-drain cluster-undrain cluster-upgrade cluster-move cluster-backup cluster-restore cluster-audit \
+  cluster-drain cluster-undrain cluster-upgrade cluster-backup cluster-restore cluster-audit \
   cluster-import cluster-autoscale cluster-rotate cluster-takeover cluster-down cluster-destroy \
   broker-restart broker-upgrade broker-remove broker-replace \
   task-show failed-list failed-show failed-retry failed-drop \

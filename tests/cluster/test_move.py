@@ -118,10 +118,10 @@ class Move:
         return self.app.AsyncResult(self.ids[name]).get(timeout=WAIT_TIMEOUT)
 
 
-def interrupted_move(old: LocalCluster, *variables: str) -> str:
+def interrupted_move(old: LocalCluster, new: LocalCluster, *variables: str) -> str:
     """Start a move, press Ctrl-C once messages are moving, and return the output."""
     before = old.waiting(PARKED)
-    command = ["make", "cluster-move", f"CLUSTER={old.directory}", *variables]
+    command = ["make", "cluster-import", f"CLUSTER={new.directory}", *variables]
     with subprocess.Popen(
         command, cwd=ROOT, env=ENVIRONMENT, stderr=subprocess.PIPE, text=True, start_new_session=True
     ) as moving:
@@ -144,20 +144,22 @@ def has_a_producer(cluster: LocalCluster) -> bool:
 def move(old: LocalCluster, forky: LabCluster) -> Move:
     ids, app = leave_work(old), old.producer()
     confirmed = [result.id for result in submit_many(ECHO, range(BACKLOG), app=app, queue=PARKED)]
-    to = (f"TO={forky.directory}", "YES=yes")
+    source = (f"FROM={old.directory}", "YES=yes")
     forky.healthy()
-    schedule_report = json.loads(old.make("cluster-move", *to, "SCHEDULE_ONLY=yes", "JSON=yes").stdout)
+    schedule_report = json.loads(
+        forky.make("cluster-import", *source, "SCHEDULE_ONLY=yes", "JSON=yes").stdout
+    )
     with sending(app, confirmed):
         eventually(lambda: has_a_producer(old), what="the broker lists the producer", cluster=old)
-        refusal = old.make("cluster-move", *to, code=4).stderr
+        refusal = forky.make("cluster-import", *source, code=4).stderr
         started = time.monotonic()
         # An unacknowledged message keeps the move from finishing, however late Ctrl-C arrives.
         with transport.connected(old.model) as connection, transport.Reader(connection, PARKED, 1) as reader:
             assert reader.next(WAIT_TIMEOUT)
-            interruption = interrupted_move(old, *to, "FORCE=yes")
+            interruption = interrupted_move(old, forky, *source, "FORCE=yes", "ALLOW_MISSING=yes")
     left = {service.name for service in checks.services(old.model) if service.state != "missing"}
     assert not [name for name in left if name.startswith(("worker-", "scheduler"))], "a boot would start them"
-    assert "is empty" in old.make("cluster-move", *to, "FORCE=yes").stdout
+    assert "is empty" in forky.make("cluster-import", *source, "FORCE=yes", "ALLOW_MISSING=yes").stdout
     seconds = time.monotonic() - started
     MEASUREMENTS.append(
         f"{old.name} moved to Debian 14, interrupted once: {len(confirmed)} tasks, {seconds:.0f} s"
@@ -232,7 +234,7 @@ def test_moving_back_to_the_old_cluster_keeps_the_data(
 ) -> None:
     old.up()
     try:
-        forky.make("cluster-move", f"TO={old.directory}", "YES=yes", "FORCE=yes")
+        old.make("cluster-import", f"FROM={forky.directory}", "YES=yes", "FORCE=yes", "ALLOW_MISSING=yes")
     finally:
         forky.up()
     assert old.producer().AsyncResult(move.ids["chord"]).get(timeout=WAIT_TIMEOUT) == ["default", PARKED]

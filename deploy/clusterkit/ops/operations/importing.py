@@ -1,6 +1,6 @@
-"""Import the tasks, results and chords of a Celery installation that clusterkit did not deploy.
+"""Import the tasks, results and chords of a Celery installation. For a cluster, see `import_cluster`.
 
-As in `move`, a message is removed from the old broker only after the cluster has confirmed its copy, and
+A message is removed from the old broker only after the cluster has confirmed its copy, and
 results come before messages. The command saves no state, so it resumes wherever it was killed.
 """
 
@@ -12,18 +12,20 @@ import hashlib
 import time
 from collections import Counter
 from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
 import redis.exceptions
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.operations import move
 from clusterkit.ops.operations.store_migration import Copier
 from clusterkit.ops.queues import shovel, sources
 from clusterkit.ops.queues.server_url import GUIDE
 from clusterkit.ops.queues.sources import Effect
 from clusterkit.ops.queues.transport import Publisher, connected, interruptible
 from clusterkit.ops.remote import session
+from clusterkit.ops.remote.replies import from_all
 from clusterkit.ops.state import releases
 from clusterkit.ops.state.lock import audited
 from clusterkit.runtime._queues.dead_message import readable
@@ -31,6 +33,7 @@ from clusterkit.runtime._store.connection import RETRY_TIMEOUT, store_client
 from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.headers import UNREADABLE
+from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.contract.size_limits import LARGEST_MESSAGE
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError, InterruptedByUserError
 
@@ -48,6 +51,9 @@ _BATCH: Final = 500
 #: Messages per queue whose headers a survey reads.
 _SAMPLE: Final = 10_000
 _POLL_INTERVAL: Final = 0.5  # seconds
+_PING_TIMEOUT: Final = 60.0  # seconds
+#: The share of the new result store's memory that may be in use afterwards. Its own tasks need the rest.
+_MAX_MEMORY_SHARE: Final = 0.9
 
 
 @dataclass(frozen=True)
@@ -75,6 +81,8 @@ class Report:
     missing_tasks: set[str] = field(default_factory=set)
     results: int = 0
     chords: int = 0
+    schedule: list[str] = field(default_factory=list)
+    """The periodic tasks that were added to the old cluster at run time."""
     problems: list[str] = field(default_factory=list)
     """After a survey, why the import cannot start. After an import, what it could not move."""
     warnings: list[str] = field(default_factory=list)
@@ -83,6 +91,24 @@ class Report:
     def total(self) -> int:
         """The number of waiting and delayed tasks."""
         return self.waiting.total() + self.delayed.total()
+
+    def require_tasks(self, *, allow_missing: bool) -> None:
+        """Add a problem for the ``missing_tasks``."""
+        if self.missing_tasks and not allow_missing:
+            self.problems.append(
+                f"the cluster's app lacks tasks: {_names(self.missing_tasks)}; deploy them, or pass"
+                " --allow-missing to dead-letter their messages"
+            )
+
+    def require_memory(self, store: Any, needed: int) -> None:
+        """Add a problem if the cluster's result ``store`` cannot take ``needed`` more bytes."""
+        info = store.info("memory")
+        free = max(_MAX_MEMORY_SHARE * info["maxmemory"] - info["used_memory"], 0)
+        if info["maxmemory"] and needed > free:
+            self.problems.append(
+                f"the cluster is too small: its result store has {free / 1e6:,.0f} MB free, but the results"
+                f" need {needed / 1e6:,.0f} MB"
+            )
 
     def to_json(self) -> dict[str, Any]:
         """Return the report as a JSON-serializable dict."""
@@ -164,11 +190,7 @@ class Import:
                 f"the cluster accepts only JSON, but there are messages in {_names(formats)}: set"
                 " `serializers` in the inventory, or pass --allow-missing to dead-letter them"
             )
-        if report.missing_tasks and not request.allow_missing:
-            report.problems.append(
-                f"the cluster's app lacks tasks: {_names(report.missing_tasks)}; deploy them, or pass"
-                " --allow-missing to dead-letter their messages"
-            )
+        report.require_tasks(allow_missing=request.allow_missing)
         report.warnings += [*self._undecodable(report), *self._left_out()]
         if unread := unread - report.missing_queues:
             report.warnings.append(
@@ -190,8 +212,7 @@ class Import:
             copier.copy(everything=True)
             report.results, report.chords = copier.results, copier.chords
             report.warnings += copier.problems()
-            if lack := move.lack_of_memory(self._store.info("memory"), copier.size):
-                report.problems.append(f"the cluster is too small: {lack}")
+            report.require_memory(self._store, copier.size)
         is_named = self._request.results is not None and self._request.results is not self._request.broker
         if self._file.app_backend:
             report.warnings += ["no results are copied: the app keeps its own backend"] if is_named else []
@@ -218,7 +239,7 @@ class Import:
                 copier.copy(progress.doing)
                 self._revoke(copier.revoked)
                 # Nodes handle commands in order, so a reply confirms the revokes.
-                if copier.revoked and (silent := move.unresponsive_nodes(cluster)):
+                if copier.revoked and (silent := unresponsive_nodes(cluster)):
                     progress.notify(f"these nodes did not confirm the revoked tasks: {', '.join(silent)}")
                 progress.done(
                     f"{copier.results:,} results, {copier.chords:,} chords", changed=bool(copier.size)
@@ -380,6 +401,15 @@ class Import:
                     f"another command is importing from {broker}", next_step="wait for it, or stop it"
                 ) from None
             yield
+
+
+def unresponsive_nodes(cluster: Cluster) -> list[str]:
+    """Return the worker nodes that miss a Celery ping, except solo nodes, which cannot reply while busy."""
+    nodes = cluster.expected_nodes()
+    ping = partial(session.operator_app(cluster).control.ping, timeout=_PING_TIMEOUT)
+    replied = set(map(logical, from_all(cluster, lambda limit: [*chain(*ping(limit=limit))], list)))
+    nodes += cluster.absent(replied)
+    return [name for name, node in nodes if name not in replied and node.pool != "solo"]
 
 
 def _delay(message: Message) -> int:

@@ -1,4 +1,4 @@
-"""Move or copy task results, chord counters and revoked task ids from one result store to another.
+"""Copy task results, chord counters and revoked task ids from one result store to another.
 
 Each value is read and written with the commands for its Redis type. DUMP and MIGRATE are unsuitable: a server
 rejects dumps from a newer version, and the two servers may be unable to reach each other.
@@ -6,6 +6,7 @@ rejects dumps from a newer version, and the two servers may be unable to reach e
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import json
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -14,6 +15,7 @@ from celery import states
 from celery.backends.base import KeyValueStoreBackend
 
 from clusterkit.ops.queues import sources
+from clusterkit.ops.queues.server_url import ServerUrl
 from clusterkit.runtime._store import rejections, revokes, settled
 from clusterkit.runtime._store.replication import wait_for_replica
 
@@ -22,12 +24,12 @@ if TYPE_CHECKING:
 
     import redis
 
-    from clusterkit.ops.queues.server_url import ServerUrl
-
 _RESULT: Final = KeyValueStoreBackend.task_keyprefix
 _GROUP: Final = KeyValueStoreBackend.group_keyprefix
+#: The common prefix of those two.
+_CELERY: Final = "celery-task"
 #: Prefixes of the keys about tasks. Other keys (metrics, locks, rate limits) belong to the cluster.
-_PREFIXES: Final = (_RESULT, _GROUP, revokes.KEY, rejections.PREFIX, settled.PREFIX)
+_PREFIXES: Final = (_CELERY, revokes.KEY, rejections.PREFIX, settled.PREFIX)
 _BATCH_SIZE: Final = 200
 #: PTTL replies for a missing key and for a key without expiry.
 _MISSING, _NO_EXPIRY = -2, -1
@@ -42,26 +44,6 @@ for _, value in ipairs(ARGV) do
 end
 return added
 """
-
-
-def move(old: redis.Redis, new: redis.Redis, report: Callable[[str], None], *, replicated: bool) -> int:
-    """Move all task-related keys with their remaining TTLs, and return the number of results moved.
-
-    Each key is deleted from ``old`` only after ``new`` has stored the key. With ``replicated``, a replica of
-    ``new`` must have the key too. Results that already exist in ``new`` are not overwritten.
-
-    Raises:
-        redis.exceptions.RedisError: a store is unreachable or full.
-    """
-    results = 0
-    for prefix in _PREFIXES:
-        keys = old.scan_iter(f"{prefix}*", count=_BATCH_SIZE)
-        while batch := list(itertools.islice(keys, _BATCH_SIZE)):
-            _merge(new, _fetch(old, batch), replicated=replicated)
-            deleted: Any = old.delete(*batch)  # a stale chord counter would corrupt a move back
-            results += deleted if prefix == _RESULT else 0
-            report(f"{results} results moved")
-    return results
 
 
 class _Entry(NamedTuple):
@@ -101,15 +83,21 @@ def _merge(store: redis.Redis, entries: list[_Entry], *, replicated: bool) -> se
 
 
 class Copier:
-    """Copies results, groups and chord counters from a stock Celery backend, which stays unchanged.
+    """Copies the keys about tasks, with their remaining TTLs. Nothing in ``new`` is overwritten.
 
-    Nothing in ``new`` is overwritten. If ``new`` is None, the keys are only counted. ``size`` estimates their
-    memory in bytes, and ``revoked`` lists the ids of the tasks in the state REVOKED.
+    ``old`` is the URL of a stock Celery backend, which stays unchanged, or a client of another cluster's
+    store. A cluster's key is deleted once ``new`` (with ``replicated``, also its replica) has stored it: a
+    stale chord counter would corrupt an import in the other direction.
+
+    If ``new`` is None, the keys are only counted. For a stock backend, ``size`` estimates their memory in
+    bytes, and ``revoked`` lists the ids of the tasks in the state REVOKED.
     """
 
-    def __init__(self, url: ServerUrl, new: Any, *, replicated: bool) -> None:
-        self._url, self._old, self._new, self._replicated = url, url.redis(), new, replicated
-        prefix = url.options.get("global_keyprefix", "")
+    def __init__(self, old: ServerUrl | redis.Redis, new: Any, *, replicated: bool) -> None:
+        self._url = old if isinstance(old, ServerUrl) else None
+        self._old: Any = self._url.redis() if self._url else old
+        self._new, self._replicated = new, replicated
+        prefix = self._url.options.get("global_keyprefix", "") if self._url else ""
         self._prefix = prefix if prefix[-1:] in ":_-." else f"{prefix}_"  # Celery's rule
         #: A key that was copied is not copied again: the cluster may have deleted it since.
         self._done: set[bytes] = set()
@@ -138,20 +126,28 @@ class Copier:
         """
         start = len(self._prefix.encode())
         grown: dict[bytes, _Entry] = {}
-        pattern = sources.glob(self._prefix + (_GROUP if groups_only else "celery-task"))
-        keys = (
-            key for key in self._old.scan_iter(pattern, sources.SCAN_COUNT) if key[start:] not in self._done
+        prefixes = [_GROUP] if groups_only else [_CELERY] if self._url else _PREFIXES
+        scans = (
+            self._old.scan_iter(sources.glob(self._prefix + one), sources.SCAN_COUNT) for one in prefixes
         )
+        keys = (key for scan in scans for key in scan if key[start:] not in self._done)
         while True:
-            with self._url.errors():
+            with self._url.errors() if self._url else contextlib.nullcontext():
                 if not (batch := list(itertools.islice(keys, _BATCH_SIZE))):
                     break
                 found = [entry._replace(key=entry.key[start:]) for entry in _fetch(self._old, batch)]
-            entries = [entry for entry in found if self._accept(entry, everything=everything)]
-            changed = (
-                _merge(self._new, entries, replicated=self._replicated) if self._new is not None else set()
+            entries = [one for one in found if not self._url or self._accept(one, everything=everything)]
+            if self._new is not None:
+                changed = _merge(self._new, entries, replicated=self._replicated)
+                grown |= {
+                    one.key[:-2]: one for one in entries if one.key in changed and one.key[-2:] == b".j"
+                }
+                if not self._url:
+                    self._old.delete(*batch)
+            self.results += sum(one.key.startswith(_RESULT.encode()) for one in entries)
+            self.chords += sum(
+                one.key.startswith(_GROUP.encode()) and one.key[-2:] == b".s" for one in entries
             )
-            grown |= {one.key[:-2]: one for one in entries if one.key in changed and one.key.endswith(b".j")}
             if report:
                 report(f"{self.results:,} results copied")
         self._stranded += [
@@ -183,8 +179,6 @@ class Copier:
             self._lengths[key] = len(values)
         if state == states.REVOKED:
             self.revoked.append(key.decode().removeprefix(_RESULT))
-        self.results += is_result
-        self.chords += not is_result and suffix == b".s"
         self.size += _KEY_OVERHEAD + len(key) + sum(map(len, values))
         return True
 

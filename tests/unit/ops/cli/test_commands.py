@@ -13,7 +13,7 @@ import pytest
 import vaults
 from typer.testing import CliRunner, Result
 
-from clusterkit.ops.cli import backup, console, failed, options, release
+from clusterkit.ops.cli import backup, console, failed, importing, options, release
 from clusterkit.ops.cli.main import app
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.health.models import NodeStatus
@@ -116,6 +116,24 @@ def test_failed_drop_requires_yes_without_a_terminal(inventory: Inventory) -> No
         failed._confirm_drop(inventory.load(), Survey(9, matched=3), DEAD, yes=False)
     assert "repeat the command with --yes" in refusal.value.next_step
     failed._confirm_drop(inventory.load(), Survey(9, matched=3), DEAD, yes=True)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("blue --queue cpu", "need a URL"),
+        ("blue --idle 5", "need a URL"),
+        ("redis://old --schedule-only", "needs a cluster"),
+        ("ann:s3cret@old", "is not a valid URL"),
+    ],
+)
+def test_import_refuses_options_that_do_not_fit_its_source(arguments: str, message: str, call: Call) -> None:
+    assert message in str(refused(call("cluster", "import", "--from", *arguments.split()), BadInputError))
+
+
+def test_import_from_a_cluster_has_no_default_destination() -> None:
+    with pytest.raises(BadInputError, match="no cluster to import into"):
+        importing.import_tasks("blue", yes=True)
 
 
 def test_drill_requires_drills_enabled(call: Call) -> None:

@@ -15,8 +15,9 @@ from resultstore import Store, running
 
 from clusterkit.ops.common.errors import DeployError
 from clusterkit.ops.config import cluster_files
-from clusterkit.ops.operations import move, schedule, store_migration
+from clusterkit.ops.operations import import_cluster, schedule
 from clusterkit.ops.operations.schedule import ScheduleEntry
+from clusterkit.ops.operations.store_migration import Copier
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.remote.management import Queue
 from clusterkit.ops.state import secrets
@@ -47,6 +48,11 @@ def two_stores(server: Store, *, decode: bool = False) -> tuple[Any, Any]:
     return old, new
 
 
+def move_keys(old: Any, new: Any, *, replicated: bool) -> int:
+    (copier := Copier(old, new, replicated=replicated)).copy()
+    return copier.results
+
+
 def test_moves_task_keys_with_their_ttl_and_leaves_cluster_keys(server: Store) -> None:
     old, new = two_stores(server)
     for number in range(450):
@@ -55,7 +61,8 @@ def test_moves_task_keys_with_their_ttl_and_leaves_cluster_keys(server: Store) -
     old.expire(f"{CHORD}.j", DAY)
     old.sadd(f"{CHORD}.d", "a", "b")
     old.mset({LOCK: 1, counters.EXPECTED: 1})
-    assert store_migration.move(old, new, print, replicated=False) == 450
+    assert (move_keys(old, None, replicated=False), old.dbsize()) == (450, 454), "counting deletes nothing"
+    assert move_keys(old, new, replicated=False) == 450
     assert set(old.keys()) == {LOCK.encode(), counters.EXPECTED.encode()}
     assert (new.dbsize(), new.get(RESULT)) == (452, b"\xff")
     assert (new.lrange(f"{CHORD}.j", 0, -1), new.smembers(f"{CHORD}.d")) == ([b"b", b"a"], {b"a", b"b"})
@@ -69,7 +76,7 @@ def test_keeps_existing_keys_in_the_new_store(server: Store) -> None:
     new.set(RESULT, "new")
     old.zadd(revokes.KEY, {"old": 1, "both": 2})
     new.zadd(revokes.KEY, {"new": 3, "both": 4})
-    store_migration.move(old, new, print, replicated=False)
+    move_keys(old, new, replicated=False)
     assert new.get(RESULT) == b"new"
     assert dict(new.zrange(revokes.KEY, 0, -1, withscores=True)) == {b"old": 1, b"new": 3, b"both": 4}
 
@@ -81,9 +88,9 @@ def test_deletes_nothing_before_replication_and_retries_idempotently(
     old, new = two_stores(server)
     old.rpush(f"{CHORD}.j", "part")
     with pytest.raises(NotConfirmedError):
-        store_migration.move(old, new, print, replicated=True)
+        move_keys(old, new, replicated=True)
     assert old.llen(f"{CHORD}.j") == 1
-    store_migration.move(old, new, print, replicated=False)
+    move_keys(old, new, replicated=False)
     assert (old.dbsize(), new.llen(f"{CHORD}.j")) == (0, 1)
 
 
@@ -128,8 +135,7 @@ def test_new_cluster_needs_the_apps_tasks_but_not_builtin_ones(inventory: Invent
     for cluster, names in ((old, ["app.kept", "app.gone", "clusterkit.drill"]), (new, ["app.kept"])):
         file = cluster_files.cluster_file(cluster, secrets.of(cluster), "producer", dict.fromkeys(names))
         cluster_files.write(file, cluster.state_dir / "client.json")
-    (problem,) = move._missing_tasks(old, new)
-    assert "lacks tasks: app.gone;" in problem
+    assert import_cluster._missing_tasks(old, new) == {"app.gone"}
 
 
 @pytest.mark.parametrize(
@@ -145,7 +151,7 @@ def test_new_cluster_needs_room_for_the_failed_tasks(
 
     monkeypatch.setattr(session, "monitor", lambda _: broker(target))
     cluster = inventory.load()
-    found = "".join(move._no_room_for_failed_tasks(cluster, cluster, broker(source)))
+    found = "".join(import_cluster._no_room_for_failed_tasks(cluster, cluster, broker(source)))
     assert problem in found if problem else not found
 
 
@@ -166,7 +172,7 @@ def test_failed_move_keeps_the_next_step_and_says_how_to_resume(
     monkeypatch.setattr(playbook, "run", Mock(side_effect=error))
     cluster = inventory.load()
     with pytest.raises(ClusterkitError) as raised:
-        move.move(cluster, cluster, QUIET)
+        import_cluster.ClusterImport(cluster, cluster).run(QUIET)
     assert raised.value.next_step == f"nothing is lost; {advice}"
 
 
@@ -175,6 +181,6 @@ def test_failed_stop_keeps_the_next_step_and_says_that_the_move_is_complete(
 ) -> None:
     monkeypatch.setattr(playbook, "run", Mock(side_effect=DeployError("failed", next_step="check the key")))
     with pytest.raises(DeployError) as raised:
-        move.stop(inventory.load(), QUIET)
+        import_cluster.stop(inventory.load(), QUIET)
     assert raised.value.next_step.startswith("the move is complete; run clusterkit cluster down")
     assert raised.value.next_step.endswith("If that command fails too: check the key")
