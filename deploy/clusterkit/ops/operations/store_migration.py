@@ -16,8 +16,8 @@ from celery.backends.base import KeyValueStoreBackend
 
 from clusterkit.ops.queues import sources
 from clusterkit.ops.queues.server_url import ServerUrl
-from clusterkit.runtime._store import rejections, revokes, settled
 from clusterkit.runtime._store.replication import wait_for_replica
+from clusterkit.runtime.contract.store_keys import CHECKPOINTS, REJECTIONS, REVOKED, SETTLED
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -29,7 +29,7 @@ _GROUP: Final = KeyValueStoreBackend.group_keyprefix
 #: The common prefix of those two.
 _CELERY: Final = "celery-task"
 #: Prefixes of the keys about tasks. Other keys (metrics, locks, rate limits) belong to the cluster.
-_PREFIXES: Final = (_CELERY, revokes.KEY, rejections.PREFIX, settled.PREFIX)
+_PREFIXES: Final = (_CELERY, REVOKED, REJECTIONS, SETTLED, CHECKPOINTS)
 _BATCH_SIZE: Final = 200
 #: PTTL replies for a missing key and for a key without expiry.
 _MISSING, _NO_EXPIRY = -2, -1
