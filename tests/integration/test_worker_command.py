@@ -23,7 +23,7 @@ from clusterkit.ops.config.roles import scheduler, worker
 from clusterkit.ops.inventory.model import WorkerNode
 from clusterkit.ops.queues import transport
 from clusterkit.ops.remote.session import operator_app
-from clusterkit.runtime import __version__
+from clusterkit.runtime import contract
 from clusterkit.runtime.contract import node_file, store_keys
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.headers import DELIVERIES
@@ -210,13 +210,24 @@ def test_a_broker_outage_does_not_fail_liveness_but_a_hang_does(
 
 def test_a_node_refuses_a_cluster_of_another_version(cluster: LocalCluster, replicas: Replicas) -> None:
     store = operator_app(cluster.model).backend.client
-    assert store.getset(store_keys.VERSION, "99.1.0") == __version__.encode()
+    assert store.getset(store_keys.VERSION, "99.1.0") == contract.VERSION.encode()
     try:
         name = replicas.start(replicas.export())
         assert replicas.nodes[name].wait(WAIT_TIMEOUT) == 2
     finally:
-        store.set(store_keys.VERSION, __version__)
-    assert f"runs clusterkit 99.1.0, but this node has {__version__}" in replicas.log(name)
+        store.set(store_keys.VERSION, contract.VERSION)
+    assert f"has contract version 99.1.0, but this node has {contract.VERSION}" in replicas.log(name)
+
+
+def test_a_node_of_another_minor_release_starts(replicas: Replicas) -> None:
+    (replicas.folder / "modules" / "sitecustomize.py").write_text(
+        "import clusterkit.runtime as kit\nkit.__version__ = '0.99.0'\nprint('is 0.99.0', flush=True)\n"
+    )
+    name = replicas.start_from_folder(replicas.export(pool="solo"))
+    node = replicas.nodes[name]
+    eventually(lambda: node.poll() is not None or not replicas.probe("ready"), what="the node is ready")
+    assert node.poll() is None, replicas.log(name)
+    assert "is 0.99.0" in replicas.log(name)
 
 
 def test_an_external_scheduler_is_ready_as_a_standby(cluster: LocalCluster, replicas: Replicas) -> None:

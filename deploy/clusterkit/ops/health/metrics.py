@@ -15,7 +15,7 @@ from clusterkit.ops.config.servers import CA_FILE
 from clusterkit.ops.health import certificates
 from clusterkit.ops.state import secrets
 from clusterkit.ops.state.secrets import METRICS_USER
-from clusterkit.runtime import __version__
+from clusterkit.runtime import contract
 from clusterkit.runtime.contract import store_keys
 from clusterkit.runtime.contract.counters import EXPECTED
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
@@ -49,7 +49,7 @@ def expect(cluster: Cluster, store: redis.Redis) -> None:
     # A full or unreachable store must not block a drain, or the `up` that would repair it.
     with contextlib.suppress(RedisError):
         store.set(EXPECTED, json.dumps(expected))
-        store.set(store_keys.VERSION, __version__)  # for external nodes
+        store.set(store_keys.VERSION, contract.VERSION)  # for external nodes
 
 
 def login(cluster: Cluster) -> tuple[str, str]:

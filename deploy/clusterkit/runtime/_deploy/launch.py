@@ -19,7 +19,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from clusterkit.runtime import __version__
+from clusterkit.runtime import contract
 from clusterkit.runtime._util import probes
 
 if TYPE_CHECKING:
@@ -137,9 +137,9 @@ def _read_export(folder: Path, value: str) -> tuple[str, NodeFile]:
         node_file.unpacked(value) if value else {name: (folder / name).read_text("utf-8") for name in names}
     )
     settings, cluster = (json.loads(files[name]) for name in names)
-    if (version := settings["version"]) != __version__:
+    if (version := settings["version"]) != contract.VERSION:
         _fail(
-            f"the export is from clusterkit {version}, but the installed wheel is {__version__}",
+            f"the export has contract version {version}, but the installed wheel has {contract.VERSION}",
             EXPORT_AGAIN,
         )
     if cluster["ca_file"] and value:

@@ -12,6 +12,7 @@ from celery.app.utils import find_app
 from kombu.utils.encoding import bytes_to_str
 
 import clusterkit.runtime
+from clusterkit.runtime import contract
 from clusterkit.runtime._compat import apps, registry, versions
 from clusterkit.runtime._config.app_setup import set_up
 from clusterkit.runtime._deploy.launch import EXPORT_AGAIN
@@ -61,7 +62,7 @@ def warn_of_overrides(app: Celery, node: str) -> None:
 
 
 def check_cluster_version(app: Celery) -> None:
-    """Exit unless the cluster was deployed with this major and minor version of clusterkit.
+    """Exit unless the cluster was deployed with this version of the contract.
 
     A node must be able to start while the result store is down, so an error of the store is only logged.
     """
@@ -69,7 +70,7 @@ def check_cluster_version(app: Celery) -> None:
 
     from clusterkit.runtime._store.connection import store_client  # noqa: PLC0415
 
-    own = clusterkit.runtime.__version__
+    own = contract.VERSION
     try:
         with contextlib.closing(
             store_client(app.conf.clusterkit_cluster_file, retry_for=0, timeout=2)
@@ -78,8 +79,8 @@ def check_cluster_version(app: Celery) -> None:
     except (RedisError, OSError, ClusterkitError) as error:
         logging.getLogger(__name__).warning("cannot check the cluster's version: %s", error)
         return
-    if found.split(".")[:2] != own.split(".")[:2]:
-        problem = f"the cluster runs clusterkit {found}, but this node has {own}"
+    if found != own:
+        problem = f"the cluster has contract version {found}, but this node has {own}"
         sys.exit(report(BadInputError(problem, next_step=EXPORT_AGAIN)))
 
 

@@ -11,7 +11,7 @@ import zlib
 from dataclasses import asdict, dataclass, field
 from typing import Final, Literal, TypedDict
 
-from clusterkit.runtime import __version__
+from clusterkit.runtime import contract
 
 CLUSTER_FILE: Final = "cluster.json"
 NODE_FILE: Final = "node.json"
@@ -45,6 +45,8 @@ class AutoConcurrency(TypedDict, total=False):
 class NodeFile:
     """The settings of an external worker node or scheduler. They contain no secrets.
 
+    An older wheel refuses an unknown field, so put a new value into ``settings`` or ``environment``.
+
     Attributes:
         name: The node's name in the inventory, or ``scheduler``.
         options: The options of ``celery worker`` or ``celery beat``, except the name and the concurrency.
@@ -52,7 +54,7 @@ class NodeFile:
         secrets: The names of the variables that the process must already have.
         requires: Each optional module that the node imports -> the runtime's extra that installs it.
         outbox: The app's outbox, whose relay runs beside the scheduler.
-        version: The version of clusterkit that wrote the file. No other version reads it.
+        version: The version of the contract. A wheel with another one refuses the file.
     """
 
     name: str
@@ -63,7 +65,7 @@ class NodeFile:
     settings: NodeSettings = field(default_factory=NodeSettings)
     auto: AutoConcurrency = field(default_factory=AutoConcurrency)
     outbox: str = ""
-    version: str = __version__
+    version: str = contract.VERSION
 
     def text(self) -> str:
         """Return the content of `NODE_FILE`."""

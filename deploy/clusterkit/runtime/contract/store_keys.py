@@ -11,7 +11,7 @@ from typing import Final
 REVOKED: Final = "clusterkit:revoked"
 #: The list of actions on Flower's pages, as lines of the audit log, and the prefix of their commands.
 AUDIT, AUDIT_PREFIX = "clusterkit:audit", "page: "
-#: The version of clusterkit that last deployed the cluster.
+#: The `contract.VERSION` of the last deployment.
 VERSION: Final = "clusterkit:version"
 #: Written before a WAIT, so that a replica has something to confirm.
 REPLICATED: Final = "clusterkit:moved"

@@ -17,7 +17,7 @@ from harness import ROOT, eventually
 from clusterkit.ops.config.roles import scheduler, worker
 from clusterkit.ops.inventory.loader import load
 from clusterkit.ops.inventory.model import WorkerNode
-from clusterkit.runtime import __version__
+from clusterkit.runtime import contract
 from clusterkit.runtime._util import capacity
 from clusterkit.runtime.contract import node_file
 from clusterkit.runtime.contract.cluster_file import ClusterFile
@@ -115,7 +115,7 @@ def test_the_export_can_be_one_variable_that_tasks_do_not_see(export: Export) ->
 @pytest.mark.parametrize(
     ("changes", "arguments", "variables", "message"),
     [
-        ({"version": "0.1"}, (), {}, f"from clusterkit 0.1, but the installed wheel is {__version__}"),
+        ({"version": "0.1"}, (), {}, f"contract version 0.1, but the installed wheel has {contract.VERSION}"),
         ({"secrets": ["TOKEN", "KEY"]}, (), {"KEY": ""}, "secrets are not set: TOKEN\n"),
         ({"requires": {"json.absent.part": "traces"}}, (), {}, "pip install 'WHEEL[traces]'"),
         ({}, ("run", "--pool=solo"), {}, "--pool=solo would override the inventory"),

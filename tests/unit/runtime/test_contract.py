@@ -1,0 +1,89 @@
+"""The names that running nodes, stored messages, old releases and exports rely on.
+
+If one of these tests fails, restore the name, or raise `contract.VERSION` and record the new names here.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import fields
+from importlib.util import find_spec
+from pathlib import Path
+from types import ModuleType
+
+import pytest
+
+from clusterkit.ops.inventory.model import WorkerNode
+from clusterkit.runtime import contract
+from clusterkit.runtime.contract import headers, manifest, node_file, replies, store_keys
+
+ROOT = Path(__file__).parents[3]
+
+
+def constants(module: ModuleType) -> set[str]:
+    return {value for name, value in vars(module).items() if name.isupper() and isinstance(value, str)}
+
+
+#: Kind -> the current names, and the prefix and the remainders of the names of 0.5.0.
+NAMES = {
+    "headers": (
+        constants(headers),
+        "clusterkit-",
+        (
+            "sent first-sent origin copy-result waiting-since turn deliveries redelivered checkpoint deaths"
+            " failure failure-priority unreadable"
+        ),
+    ),
+    "keys": (constants(store_keys), "clusterkit:", "revoked audit version moved outbox readers:"),
+    "records": (
+        constants(store_keys),
+        "clusterkit:executions:",
+        "rejected: deaths: history: checkpoint: key: rate: requeued:",
+    ),
+    "commands": (constants(replies), "", "sync_pauses requeue_waiting task_outcomes"),
+    "stats": (
+        set(replies.Stats.__annotations__),
+        "clusterkit_",
+        "degraded failed_safeguards fast_path pauses replaced sizing stuck",
+    ),
+    "manifest": (
+        set(manifest.Manifest.__annotations__),
+        "",
+        (
+            "tasks async schedule named declared default_queue urgent unprefixed degraded choices memory"
+            " own_settings defaults weakened"
+        ),
+    ),
+}
+
+
+@pytest.mark.parametrize("kind", NAMES)
+def test_keeps_the_names_of_its_version(kind: str) -> None:
+    current, prefix, names = NAMES[kind]
+    assert (contract.VERSION, {prefix + name for name in names.split()} - current) == ("0.5.0", set())
+
+
+def test_the_node_file_has_no_field_that_an_older_wheel_would_refuse() -> None:
+    names = " ".join(one.name for one in fields(node_file.NodeFile))
+    assert names == "name options environment secrets requires settings auto outbox version"
+
+
+def test_a_nodes_settings_are_keys_of_the_inventory() -> None:
+    assert node_file.NodeSettings.__annotations__.keys() <= WorkerNode.model_fields.keys()
+
+
+def test_every_header_has_a_type() -> None:
+    assert headers.Headers.__annotations__.keys() == constants(headers)
+
+
+def test_commands_name_only_modules_that_older_releases_have() -> None:
+    """After a rollback, this version's service definitions and hooks run in an older release."""
+    files = [*ROOT.glob("deploy/clusterkit/ops/**/*.py"), *ROOT.glob("ansible/library/*.py")]
+    pattern = r'(?:"|-m |--app )clusterkit\.runtime\.([\w.]+)'
+    named = {name for file in files for name in re.findall(pattern, file.read_text())}
+    assert named == {
+        *("_deploy.environment", "_deploy.hook", "_deploy.manifest", "_setup", "app", "outbox"),
+        *("_worker.consumer", "_worker.execute.asyncio_pool"),
+        *("services.deadletter_notifier", "services.entry", "services.exporter"),
+    }
+    assert [name for name in named if not find_spec(f"clusterkit.runtime.{name}")] == []
