@@ -28,7 +28,7 @@ from clusterkit.runtime.contract.queues import DELAY_LEVELS, DELAY_PREFIX, EXCHA
 from clusterkit.runtime.errors import NotAllowedError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterator, Mapping, Sequence
 
     from kombu import Queue
 
@@ -44,6 +44,8 @@ _ADMIN_ROLES = {"operator", "flower"}
 _LONG_DELAY_LEVEL = 19
 #: Task ids per revoke command. A worker needs about 10 ms for that many, and runs tasks between commands.
 _REVOKE_BATCH = 5_000
+#: The parameters of Celery's `broadcast` after `connection`, in order.
+_BROADCAST_OPTIONS = ("reply", "timeout", "limit", "callback", "channel", "pattern", "matcher")
 
 
 class Mailbox(kombu.pidbox.Mailbox):
@@ -88,6 +90,7 @@ class Control(celery.app.control.Control):
     """``app.control`` on a cluster: stores revokes in the result store, and replaces dead connections."""
 
     Mailbox = Mailbox
+    mailbox: Any
 
     def __init__(self, app: Any = None) -> None:
         super().__init__(app)
@@ -96,9 +99,10 @@ class Control(celery.app.control.Control):
     def broadcast(
         self,
         command: str,
-        arguments: dict[str, Any] | None = None,
-        destination: list[str] | None = None,
+        arguments: Mapping[str, Any] | None = None,
+        destination: Sequence[str] | None = None,
         connection: kombu.Connection | None = None,
+        *args: Any,
         **options: Any,
     ) -> Any:
         """Send a control command to workers.
@@ -109,6 +113,7 @@ class Control(celery.app.control.Control):
         Raises:
             NotAllowedError: this process's user may not send this command.
         """
+        options.update(zip(_BROADCAST_OPTIONS, args, strict=False))
         cluster = self.app.conf.get("clusterkit_cluster_file")
         is_inspection = (
             cluster and cluster.producer and command in inspection.COMMANDS and options.get("reply")
@@ -143,8 +148,8 @@ class Control(celery.app.control.Control):
 
     def revoke(
         self,
-        task_id: str | list[str],
-        destination: list[str] | None = None,
+        task_id: str | Sequence[str],
+        destination: Sequence[str] | None = None,
         terminate: bool = False,  # noqa: FBT001, FBT002 - Celery's signature
         signal: str = "SIGTERM",
         **options: Any,
@@ -169,7 +174,7 @@ class Control(celery.app.control.Control):
     def revoke_by_stamped_headers(
         self,
         headers: Mapping[str, Any] | list[str],
-        destination: list[str] | None = None,
+        destination: Sequence[str] | None = None,
         terminate: bool = False,  # noqa: FBT001, FBT002 - Celery's signature
         signal: str = "SIGTERM",
         **options: Any,
@@ -210,7 +215,11 @@ class Control(celery.app.control.Control):
         return 0
 
     def _send_revoke(
-        self, command: str, arguments: dict[str, Any], destination: list[str] | None, options: dict[str, Any]
+        self,
+        command: str,
+        arguments: dict[str, Any],
+        destination: Sequence[str] | None,
+        options: dict[str, Any],
     ) -> Any:
         cluster = self.app.conf.get("clusterkit_cluster_file")
         if not cluster or cluster.role in _ADMIN_ROLES:

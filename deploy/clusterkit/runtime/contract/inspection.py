@@ -18,7 +18,7 @@ from kombu.matcher import match
 from kombu.utils.functional import maybe_list
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping, Sequence
 
 #: The routing key of the commands. With a dot, the binding of a queue named `inspect` would match it.
 ROUTING_KEY: Final = "clusterkit:inspect"
@@ -38,8 +38,8 @@ def ask(  # noqa: PLR0913 - the options of `Control.broadcast`
     app: Any,
     connection: kombu.Connection,
     command: str,
-    arguments: dict[str, Any] | None,
-    destination: list[str] | None,
+    arguments: Mapping[str, Any] | None,
+    destination: Sequence[str] | None,
     *,
     timeout: float | None = 1.0,
     limit: int | None = None,

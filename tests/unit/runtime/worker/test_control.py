@@ -94,3 +94,9 @@ def test_the_control_listener_reconnects_unless_the_worker_has_disconnected(
     pidbox = control.ReconnectingPidbox(consumer)
     pidbox.loop(consumer)
     assert (len(made), pidbox.consumer is not None) == (attempts, connected)
+
+
+def test_broadcast_takes_celerys_positional_arguments() -> None:
+    app = protect(Celery("test", broker="memory://"))
+    assert app.control.broadcast("ping", None, None, None, False) is None
+    assert app.control.broadcast("ping", None, None, None, True, 0.01) == []
