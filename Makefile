@@ -72,6 +72,7 @@ lint: .venv/.ready-dev ## Run ruff, mypy --strict, import-linter and ansible-lin
 # In parallel: each takes one core for a minute.
 	@(cd ansible && ../.venv/bin/ansible-lint -q) & roles=$$!; \
 	  .venv/bin/mypy deploy/clusterkit tasks clients ansible/library ansible/plugins tests; types=$$?; \
+	  .venv/bin/mypy --config-file deploy/mypy-celery.toml || types=1; \
 	  wait $$roles && exit $$types
 
 format: .venv/.ready-dev ## Format the Python code.

@@ -49,14 +49,14 @@ def main() -> None:
                 next_step="pass the --width, --height and --tile of the interrupted run",
             )
     else:
-        result = group(mandelbrot_tile.s(**arguments) for arguments in plan.values()).apply_async()
+        result = group(mandelbrot_tile.s(**arguments) for arguments in plan.values()).apply_async()  # type: ignore[assignment, unused-ignore]
         result.save()
     with Progress(console=Console(stderr=True)) as bar:
         task = bar.add_task("tiles", total=len(plan))
         tiles = client.wait(
             result,
             on_progress=lambda done, _: bar.update(task, completed=done),
-            resume=shlex.join(["python3", *sys.argv, "--resume", result.id]),
+            resume=shlex.join(["python3", *sys.argv, "--resume", str(result.id)]),
         )
     colours = [colour(value) for value in range(PIXEL_MAX + 1)]
     picture = Image.new("RGB", (width, height))

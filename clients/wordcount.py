@@ -54,7 +54,7 @@ def main() -> None:
         counts = client.wait(
             result,
             on_progress=lambda done, _: bar.update(task, completed=done),
-            resume=shlex.join(["python3", *sys.argv, "--resume", result.id]),
+            resume=shlex.join(["python3", *sys.argv, "--resume", str(result.id)]),
         )
     show(merge_counts(counts), options)
 

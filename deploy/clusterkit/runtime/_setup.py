@@ -66,9 +66,9 @@ def configure(app: Celery) -> Celery:
         probe.register(app)
         calls.register(app)
         errbacks.register(app)
-    app.clusterkit_assigned = apps.assigned(app)
+    app.clusterkit_assigned = apps.assigned(app)  # type: ignore[attr-defined, unused-ignore]
     apps.replace(app, "amqp", CapturableAMQP)
-    if app.set_as_current:
+    if app.set_as_current:  # type: ignore[attr-defined, unused-ignore]
         # Celery makes the app current only in the thread that created it. In other threads, such as a web
         # server's, a @shared_task would be sent to a broker on localhost.
         app.set_default()

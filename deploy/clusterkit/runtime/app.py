@@ -8,5 +8,5 @@ from celery import Celery
 from clusterkit.runtime import configure
 
 app = Celery("clusterkit")
-app.clusterkit_tool = True
+app.clusterkit_tool = True  # type: ignore[attr-defined, unused-ignore]
 configure(app)

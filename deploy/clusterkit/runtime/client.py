@@ -369,14 +369,15 @@ def _is_stored_error(result: AsyncResult | GroupResult, error: Exception) -> boo
 
     This compares `error` with the exceptions cached on the results, to avoid querying the store again.
     """
-    waiting, seen = [result], set()
+    waiting: list[AsyncResult | ResultSet | None] = [result]
+    seen = set()
     while waiting:
         one = waiting.pop()
         if one is None or id(one) in seen:
             continue
         seen.add(id(one))
         if isinstance(one, ResultSet):
-            waiting += one.results
+            waiting += one.results or ()
         elif internals.cached_value(one) is error:
             return True
         waiting.append(getattr(one, "parent", None))
@@ -396,9 +397,9 @@ def _wait_for_group(
             _raise_if_never_started(result)
             due = time.monotonic() + _PREDECESSOR_INTERVAL
 
-    options = {"timeout": timeout, "interval": POLL_INTERVAL, "on_interval": check_predecessors}
+    results = partial(tasks.iter_native, timeout, POLL_INTERVAL, on_interval=check_predecessors)
     # A group without tasks has nothing to subscribe to.
-    for task_id, meta in tasks.iter_native(**options) if tasks.results else ():
+    for task_id, meta in results() if tasks.results else ():
         if meta["status"] in celery.states.PROPAGATE_STATES:
             raise meta["result"]
         values[task_id] = meta["result"]
@@ -408,7 +409,10 @@ def _wait_for_group(
 
 
 def _in_order(group: ResultSet, values: dict[str, Any]) -> list[Any]:
-    return [_in_order(one, values) if isinstance(one, ResultSet) else values[one.id] for one in group.results]
+    return [
+        _in_order(one, values) if isinstance(one, ResultSet) else values[one.id]
+        for one in group.results or ()
+    ]
 
 
 def _raise_if_never_started(group: ResultSet) -> None:
@@ -417,6 +421,6 @@ def _raise_if_never_started(group: ResultSet) -> None:
     while parent is not None:
         parent.maybe_throw()
         parent = parent.parent
-    for one in group.results:
+    for one in group.results or ():
         if isinstance(one, ResultSet):
             _raise_if_never_started(one)

@@ -390,15 +390,15 @@ def query_workers(app: Celery, count: int, seconds: float | None = None, *, doct
     # Use a new connection: a pooled one may point to a broker that has since gone down.
     connection = client.connect_broker(app, app.conf.clusterkit_cluster_file, seconds or _TIMEOUT)
     try:
-        options = {"timeout": wait, "connection": connection}
+        inspect = partial(app.control.inspect, timeout=wait, connection=connection)
         # Declaring the reply queue takes several round trips, which must not use up the time for replies.
         with connecting.until(connection, seconds and time.monotonic() + seconds + wait):
-            stats = app.control.inspect(limit=count, **options).stats() or {}
+            stats = inspect(limit=count).stats() or {}
         with connecting.until(connection, seconds and time.monotonic() + seconds + _FOLLOW_UP_TIMEOUT):
-            alive = app.control.inspect([*stats], limit=len(stats), **options)
+            alive = inspect([*stats], limit=len(stats))
             replies = {name: (stats and getattr(alive, name)(*args)) or {} for name, args in commands.items()}
             connection.release()
-    except (OperationalError, *connection.connection_errors, *connection.channel_errors) as error:
+    except (OperationalError, *connection.connection_errors, *connection.channel_errors) as error:  # type: ignore[misc, unused-ignore]
         raise ClusterUnreachableError(
             f"cannot query the worker nodes through the broker: {error}",
             next_step="check that the broker is running and reachable from this machine",

@@ -10,7 +10,7 @@ import threading
 import time
 from collections import Counter
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.operations.canary_rule import Look, Runs, Trial
 from clusterkit.runtime.contract.counters import BAD_OUTCOMES
@@ -216,7 +216,11 @@ def _ask(app: Celery, connection: Connection, nodes: list[str], **arguments: str
             raise _AllAnswered
 
     # kombu 5.7 counts a late reply to an earlier command towards `limit`, and would miss a current one.
-    options = {"timeout": _REPLY_TIMEOUT, "limit": _MAX_MISSED * len(nodes), "callback": receive}
+    options: dict[str, Any] = {
+        "timeout": _REPLY_TIMEOUT,
+        "limit": _MAX_MISSED * len(nodes),
+        "callback": receive,
+    }
     try:
         connection.connect()  # unlike Celery, this does not retry for as long as the broker is down
         app.control.broadcast(OUTCOMES_COMMAND, arguments, nodes, connection, reply=True, **options)

@@ -129,9 +129,8 @@ class _Nodes:
                     queue["name"], destination=[node], reply=True, timeout=_REPLY_TIMEOUT, limit=1
                 )
         # The broker sends pending deliveries before it confirms a cancel, so none is still in flight.
-        replies: list[dict[str, Requeued]] = self._control.broadcast(
-            REQUEUE_COMMAND, reply=True, **self._options()
-        )
+        replies: list[dict[str, Requeued]] | None
+        replies = self._control.broadcast(REQUEUE_COMMAND, reply=True, **self._options())
         self.requeued += sum(answer.get("ok", 0) for reply in replies or () for answer in reply.values())
 
     def running(self) -> tuple[list[RunningTask], list[str]]:

@@ -407,7 +407,7 @@ def unresponsive_nodes(cluster: Cluster) -> list[str]:
     """Return the worker nodes that miss a Celery ping, except solo nodes, which cannot reply while busy."""
     nodes = cluster.expected_nodes()
     ping = partial(session.operator_app(cluster).control.ping, timeout=_PING_TIMEOUT)
-    replied = set(map(logical, from_all(cluster, lambda limit: [*chain(*ping(limit=limit))], list)))
+    replied = set(map(logical, from_all(cluster, lambda limit: [*chain(*ping(limit=limit) or ())], list)))
     nodes += cluster.absent(replied)
     return [name for name, node in nodes if name not in replied and node.pool != "solo"]
 

@@ -11,7 +11,7 @@ import math
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self, cast
 
 from celery.utils import uuid
 
@@ -179,7 +179,7 @@ def tune(cluster: Cluster, app: Celery, *, seconds: float, sample: Sample | None
             )
     elapsed = max((host.seconds for host in found.hosts), default=0.0)
     nodes = app.control.inspect(limit=len(expected(cluster)), timeout=_INSPECT_TIMEOUT)
-    slow = _slow_path(nodes.stats() or {})
+    slow = _slow_path(cast("dict[str, Stats]", nodes.stats() or {}))
     return Tuning(tuple(proposals), unknown, round(elapsed, 1), tuple(effects(cluster, proposals)), slow)
 
 

@@ -244,7 +244,7 @@ class RedisSource:
 def _from_redis(raw: bytes | str | None) -> Message | None:
     """Convert a message in the JSON envelope of kombu's virtual transports. Return None for anything else."""
     try:
-        envelope = json.loads(raw)
+        envelope = json.loads(raw or "")
         given, body = dict(envelope["properties"]), envelope["body"]
         body = base64.b64decode(body) if given.pop("body_encoding", None) == "base64" else body.encode()
         for name in ("delivery_info", "delivery_tag"):

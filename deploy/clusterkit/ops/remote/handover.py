@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import time
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from amqp.exceptions import NotFound, ResourceLocked
 from kombu.exceptions import OperationalError
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from celery import Celery
     from kombu import Connection
 
-    from clusterkit.runtime.contract.replies import ActiveQueue, Stats
+    from clusterkit.runtime.contract.replies import Stats
 
 _REPLY_TIMEOUT: Final = 2.0
 #: Seconds between two checks. RabbitMQ logs each check of a control queue that does not exist yet.
@@ -82,6 +82,7 @@ def wait(
     pending = {pair.new: pair for pair in pairs}
     reasons = dict.fromkeys(pending, "does not answer")
     with app.connection_for_write() as connection:
+        transient: tuple[type[BaseException], ...]
         transient = (OperationalError, OSError, *connection.connection_errors, *connection.channel_errors)
         start = time.monotonic()
         while pending and not canceled() and (waited := time.monotonic() - start) < deadline:
@@ -109,7 +110,7 @@ def _is_listening(app: Celery, connection: Connection, node: str) -> bool:
     connection.connect()
     try:
         with connection.channel() as channel:
-            queue = app.control.mailbox.get_queue(node).name
+            queue = app.control.mailbox.get_queue(node).name  # type: ignore[attr-defined, unused-ignore]
             return bool(channel.queue_declare(queue, passive=True).consumer_count)
     except NotFound:
         return False
@@ -121,8 +122,8 @@ def _check_nodes(
     app: Celery, connection: Connection, names: list[str], pending: dict[str, Pair], reasons: dict[str, str]
 ) -> None:
     nodes = app.control.inspect(names, timeout=_REPLY_TIMEOUT, limit=len(names), connection=connection)
-    stats: dict[str, Stats] = nodes.stats() or {}
-    queues: dict[str, list[ActiveQueue]] = (nodes.active_queues() or {}) if stats else {}
+    stats = cast("dict[str, Stats]", nodes.stats() or {})
+    queues = (nodes.active_queues() or {}) if stats else {}
     for name, found in stats.items():
         pair = pending[name]
         missing = set(pair.queues) - {queue["name"] for queue in queues.get(name, ())}

@@ -178,7 +178,7 @@ def register(app: Celery) -> None:
         """
         backend, request = task.backend, task.request
         deliveries = request.get("x-delivery-count") or 0
-        if claim and not backend.claim(CLAIM + request.id, STARTED, request.id, channel):
+        if claim and not backend.claim(f"{CLAIM}{request.id}", STARTED, request.id, channel):
             # Report it anyway: the sender may have lost the store's reply to its cancellation.
             outcome = _without_run(CancelledError(f"{function} was cancelled before it started"))
             outcome["cancelled"] = True

@@ -131,7 +131,7 @@ def register(app: Celery) -> None:
         task: celery.Task, drill_id: str, number: int, milliseconds: int = 10, kind: Kind = "ok"
     ) -> int:
         """Sleep for `milliseconds`, record the run, and return `number`. `kind` can simulate a fault."""
-        if kind == "requeue" and not task.request.delivery_info["redelivered"]:
+        if kind == "requeue" and not task.request.delivery_info["redelivered"]:  # type: ignore[index, unused-ignore]
             raise Reject(requeue=True)
         record = {
             "task": task.request.id,

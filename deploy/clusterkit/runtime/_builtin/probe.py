@@ -19,7 +19,7 @@ def register(app: Celery) -> None:
 
     # Without events: every deployment and health check would add its probes to Flower's task list.
     @app.task(name=PROBE, ignore_result=False, send_events=False, **BUILT_IN)  # type: ignore[untyped-decorator]
-    def probe(task: celery.Task, note: str = "") -> dict[str, str | int]:
+    def probe(task: celery.Task, note: str = "") -> dict[str, str | int | None]:
         """Return the worker's node name, process id and app release id, together with the caller's `note`."""
         return {
             "node": task.request.hostname,

@@ -162,7 +162,7 @@ class Maker:
                 next_step="call the task directly, or turn task_always_eager off",
             )
         if isinstance(task, celery.local.Proxy):  # from @app.task or @shared_task
-            task = app.tasks.get(task.name) or internals.unwrap_proxy(task)
+            task = app.tasks.get(task.name) or internals.unwrap_proxy(task)  # type: ignore[union-attr, unused-ignore]
         self._app = app
         self._task = task
         self._options = dict(options)
@@ -208,7 +208,7 @@ class Maker:
         if isinstance(self._task, str):
             self._app.send_task(self._task, args, dict(kwargs), **options)
         else:
-            self._task.apply_async(args, dict(kwargs), **options)
+            self._task.apply_async(args, dict(kwargs), **options)  # type: ignore[arg-type, unused-ignore]
         # A task-sent event, if enabled, is the second message.
         captured = producer.captured[0]
         self.declare = captured.declare

@@ -118,7 +118,7 @@ class Pipeline:
         self._window = window
         self._timeout = timeout
         self._connection = app.connection_for_write()
-        self._lost: tuple[type[Exception], ...] = self._connection.recoverable_connection_errors
+        self._lost: tuple[type[Exception], ...] = self._connection.recoverable_connection_errors  # type: ignore[assignment, unused-ignore]
         self._channel: Any = None
         self._tag = 0
         #: Delivery tag -> message, as sent on this connection.

@@ -68,7 +68,7 @@ def attach(app: Celery, cluster: ClusterFile) -> None:
     apps.hold(app, **store_settings(cluster))
     # RedBeat 2.4 keeps its client in this attribute. Its own Sentinel client would reconnect for every
     # schedule entry, and give up during a failover.
-    app.redbeat_redis = store_client(cluster, retry_for=retry_timeout_of(cluster), decode_responses=True)
+    app.redbeat_redis = store_client(cluster, retry_for=retry_timeout_of(cluster), decode_responses=True)  # type: ignore[attr-defined, unused-ignore]
     if cluster.app_backend:
         signals.task_postrun.connect(_copy_result)
 
@@ -82,13 +82,13 @@ def store_of(app: Celery) -> Backend | None:
     if not (cluster and cluster.app_backend):
         return app.backend if isinstance(app.backend, Backend) else None
     if not hasattr(app, "clusterkit_store"):
-        app.clusterkit_store = Backend(app=app, expires=cluster.result_expires)
-    store: Backend = app.clusterkit_store
+        app.clusterkit_store = Backend(app=app, expires=cluster.result_expires)  # type: ignore[attr-defined, unused-ignore]
+    store: Backend = app.clusterkit_store  # type: ignore[attr-defined, unused-ignore]
     return store
 
 
 #: Options of the built-in tasks. Their senders have neither the app's serializers nor its result backend.
-BUILT_IN: Final = {
+BUILT_IN: Final[dict[str, Any]] = {
     "bind": True,
     "shared": False,
     "serializer": "json",
@@ -102,7 +102,7 @@ def _copy_result(task: Any, task_id: str, retval: Any, state: str, **_: Any) -> 
     Senders such as `clusterkit submit` set that header, because they cannot read the app's result backend.
     """
     wanted = task.request.get(COPY_RESULT) and not isinstance(task.backend, Backend)
-    if isinstance(retval, Reject) and not retval.requeue:
+    if isinstance(retval, Reject) and not retval.requeue:  # type: ignore[attr-defined, unused-ignore]
         state = states.FAILURE
     if wanted and state in states.READY_STATES and (store := store_of(task.app)):
         outcome = store.preview(retval) if state == states.SUCCESS else retval
@@ -278,7 +278,7 @@ class Backend(EncodingBackend):
             pipe.get(self.get_key_for_task(task_id))
             pipe.zmscore(revokes.KEY, revokes.members_of(task_id))
             stored, times = pipe.execute()
-        meta = self.decode_result(stored) if stored else {"status": states.PENDING, "result": None}
+        meta: Any = self.decode_result(stored) if stored else {"status": states.PENDING, "result": None}
         return {**meta, **revokes.outcome(task_id, meta["status"], times)}
 
     def revoked_of(self, unfinished: dict[str, str]) -> Iterator[dict[str, Any]]:

@@ -233,7 +233,7 @@ def _group(store: Any, kind: str, name: str, links: Json, events: Callable[[str]
     size = max(
         sum(int(one or 0) for one in sizes) if kind == "chord" and sizes[0] else 0, int(links.get("size", 0))
     )
-    others = states.PENDING
+    others: str = states.PENDING
     finished = store.scard(f"celery-taskset-meta-{name}.d") if kind == "chord" else 0
     if finished > store.zcount(key, history.FAILED, "+inf"):  # records were evicted, or are not written yet
         outcomes, others = _outcomes(store, name), "UNFINISHED"

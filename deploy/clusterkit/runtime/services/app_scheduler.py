@@ -36,7 +36,7 @@ def create(app: Celery, name: str, **options: Any) -> Scheduler:
     # A lazy instance is only for the start-up banner. RedBeat takes the same lock itself.
     if options.get("lazy") or issubclass(own, RedBeatScheduler):
         return own(app=app, **options)
-    lock = app.redbeat_redis.lock(LOCK, timeout=app.conf.redbeat_lock_timeout, thread_local=False)
+    lock = app.redbeat_redis.lock(LOCK, timeout=app.conf.redbeat_lock_timeout, thread_local=False)  # type: ignore[attr-defined, unused-ignore]
     interval: float = app.conf.beat_max_loop_interval
 
     class Locked(own):

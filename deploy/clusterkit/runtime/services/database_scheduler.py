@@ -28,11 +28,11 @@ class DatabaseScheduler(Unlocked):
     lock: Any = None
 
     def __init__(self, app: Celery, **options: Any) -> None:
-        ensure_conf(app)
+        redbeat = ensure_conf(app)
         registry.apply(registry.Role.SCHEDULER)
         self._clock_check = ClockCheck()
-        self.lock_key = app.redbeat_conf.lock_key
-        self.lock_timeout = app.redbeat_conf.lock_timeout
+        self.lock_key = redbeat.lock_key
+        self.lock_timeout = redbeat.lock_timeout
         super().__init__(app, **options)
         # Save after every task, not every three minutes, or a standby that takes over would repeat tasks.
         self.sync_every_tasks = 1

@@ -95,11 +95,16 @@ _REASONS: Final = {
 }
 
 
+class _Request(Context):
+    id: str
+    task: str
+
+
 @dataclass(frozen=True)
 class Notification:
     """The details of a dead-lettered task. `times` is how often its message has been dead-lettered so far."""
 
-    request: Context
+    request: _Request
     queue: str
     reason: str
     times: int
@@ -119,7 +124,7 @@ class Notification:
         death = x_death.last_death(headers)
         kept = {name: fields[name] for name in _REQUEST_FIELDS if _is_valid(name, fields.get(name))}
         queue = str(death.get("queue") or "")
-        request = Context(
+        request = _Request(
             kept,
             id=fields["id"],
             task=str(fields.get("task") or "unknown"),
@@ -213,7 +218,7 @@ class Backend(results.Backend):
         return True
 
 
-def channel_of(request: Context) -> str | None:
+def channel_of(request: _Request) -> str | None:
     """Return the Redis channel on which a `ClusterExecutor` awaits the result, or None for other tasks."""
     args = request.args
     if request.task != CALL or not isinstance(args, list) or len(args) <= _CHANNEL:
@@ -226,7 +231,7 @@ def _is_json(message: amqp.Message) -> bool:
     return bool(message.properties.get("content_type") == "application/json")
 
 
-def _needs_app(request: Context, message: amqp.Message) -> bool:
+def _needs_app(request: _Request, message: amqp.Message) -> bool:
     """Return whether reporting a dead-lettered task needs the app's own result backend or serializer."""
     cluster = app.conf.clusterkit_cluster_file
     if request.task.startswith("clusterkit."):  # or a dead-lettered ERRBACKS task would cause another
@@ -467,7 +472,7 @@ def main(node: str) -> None:
     )
     logging.getLogger("celery").setLevel(logging.WARNING)
     registry.apply(registry.Role.DEAD_LETTER_READER)
-    app.conf.result_backend = app.conf.result_backend.replace(results.__name__, __name__, 1)
+    app.conf["result_backend"] = app.conf.result_backend.replace(results.__name__, __name__, 1)
     stop = threading.Event()
     threading.Thread(target=_exit_with_worker, args=(stop,), daemon=True).start()
     Consumer(Notifier(node), stop).run()

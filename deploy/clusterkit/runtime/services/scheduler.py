@@ -227,12 +227,12 @@ def _report_first_tick(scheduler: BeatScheduler, path: Path) -> None:
 
     def first_tick(*args: Any, **options: Any) -> Any:
         seconds = tick(*args, **options)
-        scheduler.tick = tick
+        scheduler.tick = tick  # type: ignore[method-assign, unused-ignore]
         with contextlib.suppress(OSError):  # the release then waits for the service's `start_seconds`
             path.write_text(str(os.getpid()), encoding="ascii")
         return seconds
 
-    scheduler.tick = first_tick
+    scheduler.tick = first_tick  # type: ignore[method-assign, unused-ignore]
 
 
 def _create(app: Celery, **options: Any) -> BeatScheduler:

@@ -212,7 +212,7 @@ class _Failure:
         error = exception_of(info)
         stand_in: Exception = RuntimeError(safe_repr(error))
         if isinstance(error, Reject):
-            stand_in = Reject(safe_repr(error.reason), error.requeue)
+            stand_in = Reject(safe_repr(error.reason), error.requeue)  # type: ignore[attr-defined, unused-ignore]
         elif isinstance(error, Retry | Ignore):
             stand_in = (Retry if isinstance(error, Retry) else Ignore)(safe_repr(error))
         try:

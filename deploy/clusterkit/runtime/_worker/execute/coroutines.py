@@ -189,7 +189,7 @@ def _deciding_error(task: Any, error: BaseException) -> BaseException:
 
 def _publish(retry: Retry) -> None:
     try:
-        retry.sig.apply_async()
+        retry.sig.apply_async()  # type: ignore[attr-defined, unused-ignore]
     except Exception as error:
         raise Reject(error, requeue=False) from error  # as in `Task.retry`
 
@@ -229,8 +229,8 @@ class _Run:
 
     def defer(self, retry: Retry) -> Retry:
         """Request ``retry``. A request after the end of the attempt has no effect."""
-        if retry.is_eager:
-            retry.is_eager = False
+        if retry.is_eager:  # type: ignore[attr-defined, unused-ignore]
+            retry.is_eager = False  # type: ignore[attr-defined, unused-ignore]
             self._retries.append(retry)
         return retry
 

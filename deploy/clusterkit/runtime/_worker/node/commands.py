@@ -97,7 +97,7 @@ def time_limit(
         if _pool(state) not in pools and not hasattr(state.app.tasks[task_name].Request, "default_limits"):
             return _refused(f"the pool {_pool(state)} does not support {kind} time limits")
     task = state.app.tasks[task_name]
-    task.time_limit, task.soft_time_limit = hard, soft
+    task.time_limit, task.soft_time_limit = hard, soft  # type: ignore[assignment, unused-ignore]
     state.consumer.update_strategies()  # the strategies cache the limits
     logger.info("new time limits of task %s: soft %s, hard %s", task_name, soft, hard)
     return {"ok": "time limits set successfully"}

@@ -7,7 +7,7 @@ doubt, the task runs: delivery is at least once.
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from celery import states
 from celery.app.task import Context
@@ -18,9 +18,6 @@ from clusterkit.runtime._store import backend as results
 from clusterkit.runtime.contract import publish_ids
 from clusterkit.runtime.contract.headers import SENT
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
 logger = get_logger(__name__)
 
 #: Task id and publish time of this process's latest successes, for tasks that store no result. The length is
@@ -28,7 +25,7 @@ logger = get_logger(__name__)
 recent_successes: Final[deque[tuple[str, float | None]]] = deque(maxlen=1_000)
 
 
-def skip(task: Any, task_id: str, request: Mapping[str, Any]) -> bool:
+def skip(task: Any, task_id: str, request: dict[str, Any]) -> bool:
     """Return whether ``request`` is a redelivery that has already succeeded, and must not run again.
 
     Raises:
