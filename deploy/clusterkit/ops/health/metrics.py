@@ -17,7 +17,7 @@ from clusterkit.ops.state import secrets
 from clusterkit.ops.state.secrets import METRICS_USER
 from clusterkit.runtime import contract
 from clusterkit.runtime.contract import store_keys
-from clusterkit.runtime.contract.counters import EXPECTED
+from clusterkit.runtime.contract.counters import EXPECTED, Expected
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 
 if TYPE_CHECKING:
@@ -40,9 +40,9 @@ def expect(cluster: Cluster, store: redis.Redis) -> None:
     """
     cluster = addresses.resolved(cluster).model_copy(update={"skipped": ()})  # their alerts must keep firing
     servers = certificates.servers(cluster) if cluster.tls else []
-    expected = {
+    expected: Expected = {
         "nodes": {name: node.queues for name, node in cluster.expected_nodes()},
-        "external": {name: [node.queues, node.scale_to_zero] for name, node in cluster.external.items()},
+        "external": {name: (node.queues, node.scale_to_zero) for name, node in cluster.external.items()},
         "scheduler": bool(cluster.group("schedulers") or cluster.external_scheduler),
         "servers": [(host, name, cluster.listen_address(host), port) for host, name, port in servers],
     }

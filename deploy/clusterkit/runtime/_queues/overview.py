@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
@@ -63,8 +62,7 @@ def read(get: Callable[[str], Any], store: redis.Redis, names: Sequence[str], vh
 
 def _served(store: redis.Redis, names: Sequence[str]) -> set[str]:
     """Return the queues that must have a consumer: all but those whose nodes may all scale to zero."""
-    stored: Any = store.get(counters.EXPECTED)
-    expected = json.loads(stored or "{}")
+    expected = counters.expected(store)
     nodes = [
         *expected.get("external", {}).values(),
         *((one, False) for one in expected.get("nodes", {}).values()),

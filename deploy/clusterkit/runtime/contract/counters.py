@@ -14,12 +14,12 @@ from bisect import bisect_left
 from collections import Counter, defaultdict, deque
 from copy import deepcopy
 from dataclasses import asdict, dataclass, field, fields
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypedDict
 
 from clusterkit.runtime.contract.store_keys import EXECUTIONS
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
     import redis
 
@@ -33,7 +33,7 @@ INDEX: Final = f"{EXECUTIONS}counts"
 PREFIX: Final = f"{INDEX}:"
 #: Key prefix of the dead-letter counters, followed by `queue:reason`.
 DIED: Final = f"{INDEX}:died:"
-#: Written by each deployment: the inventory's nodes with their queues, and the servers with certificates.
+#: Written by each deployment (`Expected`).
 EXPECTED: Final = "clusterkit:expected"
 
 #: Upper bounds of the histogram buckets in seconds. A final bucket holds the rest.
@@ -224,6 +224,21 @@ class Counters:
 
 
 counters = Counters()
+
+
+class Expected(TypedDict, total=False):
+    """What should be running, according to the last deployment. JSON returns each tuple as a list."""
+
+    nodes: dict[str, Sequence[str]]  # node name -> queues
+    external: dict[str, tuple[Sequence[str], bool]]  # node name -> queues, and whether it may scale to zero
+    scheduler: bool
+    servers: list[tuple[str, str, str, int]]  # host, service, address and port of each TLS endpoint
+
+
+def expected(store: redis.Redis) -> Expected:
+    """Return the record of the last deployment, or {} if the store has none."""
+    found: Expected = json.loads(store.get(EXPECTED) or "{}")
+    return found
 
 
 @dataclass(frozen=True)

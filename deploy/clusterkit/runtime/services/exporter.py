@@ -26,8 +26,8 @@ from redis.exceptions import RedisError
 
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util.rabbitmq_api import ERRORS, HttpApi
+from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
-from clusterkit.runtime.contract.counters import EXPECTED
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.services.metrics import Metrics
 
@@ -83,7 +83,7 @@ class Certificates:
         """Refresh the expiry times in an endless loop. An unreachable server keeps its last known time."""
         while True:
             try:
-                servers = json.loads(self._store.get(EXPECTED) or "{}").get("servers", [])
+                servers = counters.expected(self._store).get("servers", [])
             except RedisError:
                 servers = []
             expiries = {

@@ -7,7 +7,6 @@ and the new worker get different `worker` labels, because a combined counter wou
 from __future__ import annotations
 
 import itertools
-import json
 import logging
 from collections import defaultdict
 from dataclasses import dataclass
@@ -267,7 +266,7 @@ class Metrics:
     def of_store(self) -> Iterator[Value]:
         """Yield the samples from the result store. Raise `RedisError` if it does not answer."""
         reports = counters.read(self._store)
-        expected = json.loads(self._store.get(counters.EXPECTED) or "{}")
+        expected = counters.expected(self._store)
         yield "clusterkit_scheduler_up", (), (self._store.exists(schedule_keys.LOCK),)
         yield from self._of_dead_letters()
         yield from self._of_pauses()
@@ -277,7 +276,7 @@ class Metrics:
         for worker, report in reports.items():
             yield from _of_worker((logical(worker), worker), report)
 
-    def _of_store_health(self, servers: list[list[Any]]) -> Iterator[Value]:
+    def _of_store_health(self, servers: list[tuple[str, str, str, int]]) -> Iterator[Value]:
         info: Any = self._store.info("memory", "replication")
         yield "clusterkit_store_memory_bytes", (), (info["used_memory"],)
         yield "clusterkit_store_memory_limit_bytes", (), (info["maxmemory"],)

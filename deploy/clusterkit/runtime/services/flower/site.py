@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import threading
 import time
@@ -16,8 +15,8 @@ from clusterkit.runtime._queues.statistics import Node
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util.quorum_members import members_down
 from clusterkit.runtime._util.rabbitmq_api import ERRORS
+from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
-from clusterkit.runtime.contract.counters import EXPECTED
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
 from clusterkit.runtime.services.exporter import Broker, Certificates
 from clusterkit.runtime.services.metrics import Metrics
@@ -84,8 +83,7 @@ class Site:
 
     def _of_store(self) -> Iterator[str]:
         """Yield the stopped services. The status asks their hosts instead, which Flower cannot do."""
-        stored: Any = self.store.get(EXPECTED)
-        expected = json.loads(stored or "{}")
+        expected = counters.expected(self.store)
         for name, labels, (value, *_) in self._metrics.of_store():
             if name == "clusterkit_node_consuming" and not value:
                 yield f"worker node {labels[0]} is down, or does not consume all of its queues"
