@@ -4,9 +4,11 @@
 Imports the definitions that are missing or different through the HTTP API, without the policy keys that the
 node's version does not support. `content` replaces `definitions_file`, which may be outdated in check mode.
 
-- Removes users, permissions and policies that are not in the definitions, except for `username`.
-- Keeps unlisted virtual hosts, exchanges, queues and bindings. Keeps the policy named after an unlisted
-  queue, because the queue would drop its dead-lettered messages without it.
+- Changes nothing in a virtual host that the definitions do not list.
+- Removes unlisted permissions and policies. Removes an unlisted user only if it has such a permission and
+  its name matches the regular expression `owned_users`. Never locks out `username`.
+- Keeps unlisted exchanges, queues and bindings. Keeps the policy named after an unlisted queue,
+  because the queue would drop its dead-lettered messages without it.
 - Removes a binding that would route the messages of one listed queue to a second listed queue.
 - Never deletes a queue or exchange that exists with different properties. It fails and names it instead.
 
@@ -17,6 +19,7 @@ from __future__ import annotations
 
 import http.client
 import json
+import re
 import urllib.error
 import urllib.parse
 from collections.abc import Mapping
@@ -42,7 +45,6 @@ KEYS: dict[str, tuple[str, ...]] = {
     "users": ("name",),
     "permissions": ("vhost", "user"),
     "topic_permissions": ("vhost", "user", "exchange"),
-    "global_parameters": ("name",),
     "parameters": ("vhost", "component", "name"),
     "policies": ("vhost", "name"),
     "exchanges": ("vhost", "name"),
@@ -95,7 +97,11 @@ def differing(wanted: Mapping[str, Any], actual: Mapping[str, Any]) -> list[str]
 class Difference:
     """The changes needed to bring RabbitMQ's definitions (users, queues, etc.) to the wanted state."""
 
-    def __init__(self, wanted: Definitions, actual: Definitions, own_name: str) -> None:
+    def __init__(self, wanted: Definitions, actual: Definitions, own_name: str, owned_users: str) -> None:
+        vhosts = {None, *names_of("vhosts", wanted)}  # users belong to no virtual host
+        actual = {key: [one for one in actual.get(key, []) if one.get("vhost") in vhosts] for key in KEYS}
+        owned = {one["user"] for one in actual["permissions"] if re.fullmatch(owned_users, one["user"])}
+        self._leaving = owned - names_of("users", wanted)
         self.missing: dict[str, list[dict[str, Any]]] = {}
         self.obsolete: list[tuple[str, dict[str, Any]]] = []
         self.changes: list[str] = []
@@ -122,15 +128,14 @@ class Difference:
 
     def _find_obsolete(self, section: str, wanted: Definitions, actual: Definitions, own_name: str) -> None:
         names = {identity(section, item) for item in wanted.get(section, [])}
-        users = {user["name"] for user in wanted.get("users", [])}
         old_queues = names_of("queues", actual) - names_of("queues", wanted)
         for item in actual.get(section, []):
             if section == "policies" and item["name"] in old_queues:
                 continue
             owner = item.get("user") or (item["name"] if section == "users" else "")
             # Deleting a user also deletes its permissions. The module's own user must not be locked out.
-            gone = section.endswith("permissions") and owner not in users
-            if identity(section, item) not in names and owner != own_name and not gone:
+            skip = owner not in self._leaving if section == "users" else owner in self._leaving
+            if identity(section, item) not in names and owner != own_name and not skip:
                 self.obsolete.append((section, item))
                 self.changes.append(f"{title(section, item)} is not in the definitions")
 
@@ -182,13 +187,15 @@ def remove(api: Api, section: str, item: Mapping[str, Any]) -> None:
             raise
 
 
-def reconcile(api: Api, wanted: Definitions, own_name: str, *, check_mode: bool) -> list[str]:
+def reconcile(
+    api: Api, wanted: Definitions, own_name: str, owned_users: str, *, check_mode: bool
+) -> list[str]:
     """Apply the `wanted` definitions to the broker, except in check mode, and return the list of changes.
 
     Raises:
         BrokerError: A queue or exchange exists with different properties, or the import had no effect.
     """
-    difference = Difference(wanted, api.request("GET", "definitions"), own_name)
+    difference = Difference(wanted, api.request("GET", "definitions"), own_name, owned_users)
     if difference.conflicts:
         lines = "\n".join(f"  - {line}" for line in difference.conflicts)
         raise BrokerError(
@@ -200,10 +207,10 @@ def reconcile(api: Api, wanted: Definitions, own_name: str, *, check_mode: bool)
     for section, item in difference.obsolete:
         remove(api, section, item)
     # Compare again: deleting a topic permission deletes all of that user's, including wanted ones.
-    missing = Difference(wanted, api.request("GET", "definitions"), own_name).missing
+    missing = Difference(wanted, api.request("GET", "definitions"), own_name, owned_users).missing
     if missing:
         api.request("POST", "definitions", missing)
-    left = Difference(wanted, api.request("GET", "definitions"), own_name).changes
+    left = Difference(wanted, api.request("GET", "definitions"), own_name, owned_users).changes
     if left:
         raise BrokerError(f"the broker accepted the definitions, but differences remain: {'; '.join(left)}")
     return difference.changes
@@ -228,6 +235,7 @@ def main() -> None:
             **CONNECTION,
             "definitions_file": {"type": "path", "required": True},
             "content": {"type": "str", "no_log": True},
+            "owned_users": {"type": "str", "required": True},
             "port": {"type": "int", "required": True},
         },
         supports_check_mode=True,
@@ -243,7 +251,13 @@ def main() -> None:
         module.fail_json(msg=with_node_log(str(error), options["log_file"]))
     try:
         version = version_of(api)
-        changes = reconcile(api, fitted(wanted, version), options["username"], check_mode=module.check_mode)
+        changes = reconcile(
+            api,
+            fitted(wanted, version),
+            options["username"],
+            options["owned_users"],
+            check_mode=module.check_mode,
+        )
     except BrokerError as error:
         module.fail_json(msg=str(error))
     except urllib.error.HTTPError as error:

@@ -129,7 +129,8 @@ def _login(lab: LabCluster, user: str, password: str) -> amqp.Connection:
     address = model.listen_address("h1")
     return amqp.Connection(
         f"{address}:{model.ports.amqp}",
-        userid=user,
+        userid=f"{model.name}.{user}",
+        virtual_host=model.name,
         password=password,
         confirm_publish=True,
         connect_timeout=WAIT_TIMEOUT,
@@ -156,5 +157,5 @@ def test_broker_denies_operations_outside_the_role(lab: LabCluster, role: str) -
 def test_broker_has_no_guest_user(lab: LabCluster) -> None:
     # A failed login would prove nothing: RabbitMQ refuses guest from other hosts anyway.
     users = {user["name"] for user in lab.administrator().definitions()["users"]}
-    assert "operator" in users
+    assert f"{lab.model.name}.operator" in users
     assert "guest" not in users

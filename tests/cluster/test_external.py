@@ -184,9 +184,12 @@ def test_firewall_admits_only_the_worker_networks(cluster: LabCluster, fleet: Re
 def test_scaler_reads_the_length_of_a_queue_and_nothing_more(cluster: LabCluster, export: Path) -> None:
     password = secrets.of(cluster.model).broker["scaler-box"]
     assert any(password in path.read_text() for path in (export / "examples").rglob("*") if path.is_file())
-    url = f"{urls.brokers(cluster.model)[0]}api/queues/%2F/box"
+    url = f"{urls.brokers(cluster.model)[0]}api/queues/{cluster.model.name}/box"
     with httpx.Client(
-        auth=("scaler-box", password), verify=trust(cluster), timeout=WAIT_TIMEOUT, trust_env=False
+        auth=(f"{cluster.model.name}.scaler-box", password),
+        verify=trust(cluster),
+        timeout=WAIT_TIMEOUT,
+        trust_env=False,
     ) as api:
         eventually(lambda: "messages" in api.get(url).json(), what="the queue has statistics", every=1)
         assert api.delete(f"{url}/contents").is_client_error

@@ -78,7 +78,7 @@ def test_the_doctor_reports_a_broker_connection_that_fails_mid_query(cluster: La
         while not query.done() and not any('"stats"' in command for command in commands):
             with contextlib.suppress(TimeoutError):
                 connection.drain_events(timeout=1)
-        broker._request("DELETE", "connections/username/operator", timeout=WAIT_TIMEOUT)
+        broker._request("DELETE", f"connections/username/{broker.vhost}.operator", timeout=WAIT_TIMEOUT)
     with pytest.raises(ClusterUnreachableError, match="cannot query the worker nodes through the broker"):
         query.result()
 
@@ -88,7 +88,7 @@ MEMBER_DOWN = "runs, but its replica of queue cpu is down"
 
 def control_member(cluster: LabCluster, action: str) -> None:
     """Stop or restart h2's member of queue cpu. A full disk stops members only sometimes."""
-    call = f"ra:{action}_server(quorum_queues, {{'%2F_cpu', node()}})."
+    call = f"ra:{action}_server(quorum_queues, {{'{cluster.model.name}_cpu', node()}})."
     cluster.on("h2", f'/opt/clusterkit/bin/rabbitmqctl --quiet eval "{call}"')
 
 

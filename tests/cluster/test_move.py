@@ -137,7 +137,7 @@ def interrupted_move(old: LocalCluster, new: LocalCluster, *variables: str) -> s
 
 
 def has_a_producer(cluster: LocalCluster) -> bool:
-    return {"user": "producer"} in cluster.broker().items("connections", "user")
+    return {"user": f"{cluster.model.name}.producer"} in cluster.broker().items("connections", "user")
 
 
 @pytest.fixture(scope="module")

@@ -133,7 +133,7 @@ def suspend_channel(cluster: LocalCluster, queue: str) -> None:
         command = [str(cluster.home / "bin" / "rabbitmqctl"), "--quiet", *arguments]
         return subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
-    listed = ctl("list_consumers", "queue_name", "channel_pid")
+    listed = ctl("list_consumers", "-p", cluster.name, "queue_name", "channel_pid")
     # A node that has just changed its prefetch count has two consumers on the queue.
     channel = re.findall(rf"^{queue}\s+(<\S+>)", listed, re.MULTILINE)[0]
     ctl("eval", f'sys:suspend(rabbit_misc:string_to_pid("{channel}")).')

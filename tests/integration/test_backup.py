@@ -18,7 +18,6 @@ from clusterkit.runtime import client
 
 QUEUE = {
     "name": "audit",
-    "vhost": "/",
     "durable": True,
     "auto_delete": False,
     "arguments": {"x-queue-type": "quorum"},
@@ -46,7 +45,7 @@ def test_restores_a_destroyed_cluster_from_its_backup(cluster: LocalCluster, tmp
     )
     entry.save()
     broker = session.administrator(cluster.model)
-    broker.add_definitions({"queues": [QUEUE]})
+    broker.add_definitions({"queues": [QUEUE | {"vhost": broker.vhost}]})
 
     cluster.make("cluster-backup", f"FILE={file}", f"PASSWORD_FILE={password}")
     assert file.stat().st_mode & 0o777 == 0o600
@@ -62,7 +61,7 @@ def test_restores_a_destroyed_cluster_from_its_backup(cluster: LocalCluster, tmp
     done = json.loads(
         cluster.make("cluster-restore", f"FILE={file}", f"PASSWORD_FILE={password}", "JSON=1").stdout
     )
-    assert done["definitions"] == ["queue audit"]
+    assert done["definitions"] == [f"queue audit in {cluster.name}"]
     assert (cluster.home / "vault.yml").read_bytes() == secrets
     app = client.connect(path=old_client)
     assert app.send_task("tasks.probes.echo", ["as before"]).get(timeout=WAIT_TIMEOUT) == "as before"

@@ -8,7 +8,9 @@ import re
 import signal
 import socket
 import subprocess
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import psutil
 import pytest
@@ -54,12 +56,54 @@ def test_a_release_recognizes_connection_errors_of_the_result_store(cluster: Loc
     subprocess.run([cluster.release_bin / "python", "-I", "-c", code], check=True)
 
 
-def test_second_up_reports_no_change(cluster: LocalCluster) -> None:
+def login(user: str, vhost: str) -> dict[str, Any]:
+    """Return the definitions of a user with full access to ``vhost``."""
+    access = {"user": user, "vhost": vhost, "write": ".*", "read": ".*"}
+    return {
+        "users": [{"name": user, "password_hash": "", "tags": ["policymaker"]}],
+        "permissions": [access | {"configure": ".*"}],
+        "topic_permissions": [access | {"exchange": "celery"}],
+    }
+
+
+@pytest.fixture
+def tenant(cluster: LocalCluster) -> Iterator[Callable[[], dict[str, Any]]]:
+    """Add another virtual host with names like the cluster's. Yield a function that reads its definitions."""
+    broker, user = cluster.administrator(), "producer-other"
+    route = {"source": "celery", "destination": "io", "destination_type": "queue", "routing_key": "cpu"}
+    own = {"vhost": "other", "durable": True, "auto_delete": False, "arguments": {}}
+    added = login(user, "other") | {
+        "policies": [{"vhost": "other", "name": "cpu", "pattern": ".", "definition": {"max-length": 7}}],
+        "exchanges": [own | {"name": "celery", "type": "topic"}],
+        "queues": [own | {"name": "io"}],
+        "bindings": [{"vhost": "other", "arguments": {}, **route}],
+    }
+    broker.add_definitions({"vhosts": [{"name": "other"}], **added})
+
+    def read() -> dict[str, Any]:
+        found = broker.definitions()
+        return {
+            kind: [one for one in found[kind] if one.get("vhost") == "other" or one.get("name") == user]
+            for kind in added
+        }
+
+    yield read
+    broker._request("DELETE", "vhosts/other")
+    broker.remove_user(user)
+
+
+def test_second_up_reports_no_change_and_leaves_another_virtual_host_alone(
+    cluster: LocalCluster, tenant: Callable[[], dict[str, Any]]
+) -> None:
+    before = tenant()
+    assert all(before.values())
     again = cluster.make("cluster-up")
     assert "no change" in again.stdout
     assert "changed:" not in again.stderr
     assert "Preflight" not in again.stderr, "the baseline makes the preflight checks unnecessary"
     every_step = cluster.make("cluster-up", "FULL=1")
+    assert tenant() == before
+    assert cluster.broker().get("overview")["cluster_name"] == cluster.name
     assert "no change" in every_step.stdout
     assert "Preflight" in every_step.stderr
 
@@ -73,11 +117,13 @@ def test_detects_manual_changes_and_up_reverts_them(cluster: LocalCluster) -> No
         subprocess.run([*map(str, command)], check=True, capture_output=True)
 
     # Only the first difference is reported, so make the changes in reverse order of the checks.
-    change(home / "bin/rabbitmqctl", "add_user", "stranger", "a password")
-    assert baseline.broker_change(cluster.model, before) == "users stranger"
-    change(home / "bin/rabbitmqctl", "clear_policy", "cpu")
+    change(home / "bin/rabbitmqctl", "clear_policy", "-p", cluster.name, "cpu")
     assert baseline.broker_change(cluster.model, before) == "policies cpu"
     assert "policy cpu is different from the inventory" in str(cluster.status()["problems"])
+    broker, added = cluster.administrator(), ["stranger", f"{cluster.name}.stranger"]
+    for user in added:
+        broker.add_definitions(login(user, cluster.name))
+    assert baseline.broker_change(cluster.model, before) in {f"permissions {user}" for user in added}
     change("chmod", "o+r", home / "scheduler/cluster.json")
     assert before.changes(*baseline.query_hosts(cluster.model)) == {"localhost": "scheduler/cluster.json"}
     change(home / "bin/supervisorctl", "stop", "flower")
@@ -91,6 +137,9 @@ def test_detects_manual_changes_and_up_reverts_them(cluster: LocalCluster) -> No
     after = Baseline.load(cluster.model)
     assert after
     assert after.broker == before.broker
+    assert {one["name"] for one in broker.get("users")}.intersection(added) == {"stranger"}
+    assert broker.get("users/stranger/permissions") == []
+    broker.remove_user("stranger")
     assert (home / "scheduler/cluster.json").stat().st_mode & 0o777 == 0o600
     cluster.healthy()
 

@@ -26,7 +26,6 @@ if TYPE_CHECKING:
 #: A schedule entry for a task that no longer exists. It is never due.
 ENTRY = {"name": "old", "task": "shop.gone", "args": [], "kwargs": {}, "options": {}, "enabled": True}
 POLICY = {
-    "vhost": "/",
     "name": "ours",
     "pattern": "^cpu$",
     "apply-to": "queues",
@@ -52,14 +51,14 @@ def misconfigured(cluster: LocalCluster, writable: Path) -> Iterator[LocalCluste
     no_directory.touch()
     broker = cluster.administrator()
     try:
-        broker.add_definitions({"policies": [POLICY], "users": [USER]})
+        broker.add_definitions({"policies": [POLICY | {"vhost": broker.vhost}], "users": [USER]})
         schedule.write(store, [ScheduleEntry("old", {"definition": json.dumps(ENTRY)}, None)])
         store.config_set("maxmemory-policy", "volatile-lru")
         limit(app, 90_000)
         cluster.settings(worker_nodes=CHANGED, writable=[str(no_directory)])
         # The HTTP API shows a queue's policy with its statistics, which update every 5 s.
         eventually(
-            lambda: "ours" in {queue.get("policy") for queue in broker.items("queues/%2F", "name", "policy")},
+            lambda: "ours" in {queue.policy for queue in broker.queues().values()},
             what="the policy counts",
             every=0.5,
         )

@@ -27,7 +27,7 @@ from ports import free_ports
 
 from clusterkit.ops.config.topology import DELAY_BITS, definitions, matrix
 from clusterkit.ops.inventory.loader import load
-from clusterkit.ops.state.secrets import ROLES, of
+from clusterkit.ops.state.secrets import ROLES, generate
 from clusterkit.runtime._config.capabilities import fitted
 from clusterkit.runtime._setup import configure, join
 from clusterkit.runtime.bulk import submit_many
@@ -257,7 +257,7 @@ def prepare(home: Path, programs: Path) -> Broker:
     (inventory / "hosts.yml").write_text(HOSTS)
     (inventory / "group_vars" / "all.yml").write_text(GROUP_VARS)
     cluster = load(inventory, home)
-    secrets = of(cluster)
+    secrets = generate(cluster.own_users)  # with the names of a 0.5.0 cluster, which no other live test has
     amqp_port, distribution, management, epmd = free_ports(4)
     wanted = fitted(definitions(cluster, secrets), "3.10")  # definitions that every version accepts
     (home / "definitions.json").write_text(json.dumps(wanted))

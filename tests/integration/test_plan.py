@@ -47,7 +47,7 @@ def plan_and_apply(cluster: LocalCluster) -> set[str]:
 
 def test_predicts_the_repair_of_manual_changes(cluster: LocalCluster) -> None:
     subprocess.run([cluster.home / "bin/supervisorctl", "stop", "scheduler"], check=True)
-    subprocess.run([cluster.home / "bin/rabbitmqctl", "clear_policy", "cpu"], check=True)
+    subprocess.run([cluster.home / "bin/rabbitmqctl", "clear_policy", "-p", cluster.name, "cpu"], check=True)
     (cluster.home / "worker/cluster.json").chmod(0o640)
     expected = {"start service scheduler", "change queue cpu", "change file worker/cluster.json"}
     assert plan_and_apply(cluster) >= expected
@@ -106,7 +106,11 @@ def test_predicts_changes_to_worker_nodes(own: LocalCluster) -> None:
 def test_predicts_server_restarts_and_a_new_user(own: LocalCluster) -> None:
     edit(own, log_level="WARNING", ports={"results": PORT_BASE + 1_001}, producers=[{"name": "shop"}])
     user = own.model.producers[0].user
-    expected = {"restart broker rabbitmq", "restart result store valkey", f"add broker user {user}"}
+    expected = {
+        "restart broker rabbitmq",
+        "restart result store valkey",
+        f"add broker user {own.name}.{user}",
+    }
     assert plan_and_apply(own) >= expected
 
 

@@ -120,7 +120,14 @@ def children(cluster: LocalCluster, node: str) -> int:
 def waiting(cluster: LocalCluster, queue: str) -> tuple[int, int]:
     """Return a queue's ready and unacknowledged counts from rabbitmqctl; the HTTP API's counts lag."""
     output = rabbitmqctl(
-        cluster, "list_queues", "--no-table-headers", "name", "messages_ready", "messages_unacknowledged"
+        cluster,
+        "list_queues",
+        "-p",
+        cluster.name,
+        "--no-table-headers",
+        "name",
+        "messages_ready",
+        "messages_unacknowledged",
     )
     found = {line.split()[0]: line.split()[1:] for line in output.splitlines() if line.strip()}
     return int(found[queue][0]), int(found[queue][1])
@@ -251,7 +258,7 @@ def test_delayed_tasks_arrive_soon_after_their_queue_recovers(cluster: LocalClus
     """With RabbitMQ's default retry interval, a queue without a leader makes them 3 to 6 minutes late."""
 
     def control_queue(step: str) -> None:
-        name = 'rabbit_misc:r(<<"/">>, queue, <<"gevent">>)'
+        name = f'rabbit_misc:r(<<"{cluster.name}">>, queue, <<"gevent">>)'
         queue = f"amqqueue:get_pid(element(2, rabbit_amqqueue:lookup({name})))"
         rabbitmqctl(cluster, "eval", f"ok = ra:{step}(quorum_queues, {queue}).")
 
@@ -280,7 +287,8 @@ def test_task_exceeding_the_consumer_timeout_is_dead_lettered(
             definition = {**policy["definition"], "consumer-timeout": min(milliseconds, own)}
             rabbitmqctl(
                 cluster,
-                *("set_policy", "--apply-to", "queues", "gevent", policy["pattern"], json.dumps(definition)),
+                *("set_policy", "-p", cluster.name),
+                *("--apply-to", "queues", "gevent", policy["pattern"], json.dumps(definition)),
             )
         rabbitmqctl(cluster, "eval", f"application:set_env(rabbit, consumer_timeout, {milliseconds}).")
         rabbitmqctl(cluster, "eval", f"application:set_env(rabbit, channel_tick_interval, {tick}).")

@@ -9,7 +9,7 @@ import shutil
 import tarfile
 import uuid
 from collections.abc import Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -50,31 +50,18 @@ class LiveCluster(LocalCluster):
     def file(self, role: str) -> ClusterFile:
         """Return the cluster file of ``role``, such as `worker`, `producer` or `operator`."""
         model = self.model
-        return self._moved(cluster_files.cluster_file(model, secrets.of(model), role))
-
-    def _moved(self, file: ClusterFile) -> ClusterFile:
-        url = file.broker_url.replace("://", f"://{self.name}.").removesuffix("/") + self.name
-        return replace(file, broker_url=url)
+        return cluster_files.cluster_file(model, secrets.of(model), role)
 
     def declare(self) -> None:
         """Create the virtual host with its users and topology, or restore what a test has removed."""
         model = self.model
         wanted = fitted(topology.definitions(model, secrets.of(model)), self.shared.version)
-        del wanted["global_parameters"]
-        for section, items in wanted.items():
-            for item in items:
-                item["name" if section == "vhosts" else "vhost"] = self.name
-                if (key := "name" if section == "users" else "user") in item:
-                    item[key] = f"{self.name}.{item[key]}"
         self.shared.api.request("POST", "definitions", wanted)
 
     def write_files(self, tasks: dict[str, str | None]) -> None:
         """Write the cluster files of producers, commands and workers. ``tasks`` maps names to queues."""
         model = self.model
         cluster_files.write_here(model, secrets.of(model), tasks)
-        for name in ("operator", *(one.name for one in model.all_producers)):
-            path = self.home / "operator.json" if name == "operator" else cluster_files.path_of(model, name)
-            cluster_files.write(self._moved(ClusterFile.load(path)), path)
         (self.home / "worker").mkdir(exist_ok=True)
         cluster_files.write(self.file("worker"), self.home / "worker" / "cluster.json")
 

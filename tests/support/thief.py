@@ -48,6 +48,9 @@ class Thief:
         # Without verification, a failed login means that the server refused the password.
         self.tls = unverified()
 
+    def login(self, role: str) -> tuple[str, str]:
+        return role if role == INTRUDER else f"{self.model.name}.{role}", self.secrets.broker[role]
+
     def add_administrator(self) -> None:
         self.secrets = replace(
             self.secrets,
@@ -56,9 +59,9 @@ class Thief:
         )
         for path, body in {
             "users": {"password": INTRUDER, "tags": "administrator"},
-            "permissions/%2F": {"configure": ".*", "write": ".*", "read": ".*"},
+            f"permissions/{self.model.name}": {"configure": ".*", "write": ".*", "read": ".*"},
         }.items():
-            url, login = urls.brokers(self.model)[0], ("operator", self.secrets.broker["operator"])
+            url, login = urls.brokers(self.model)[0], self.login("operator")
             httpx.put(
                 f"{url}api/{path}/{INTRUDER}", json=body, auth=login, verify=self.tls, timeout=60
             ).raise_for_status()
@@ -72,8 +75,8 @@ class Thief:
     def broker(self, address: str, user: str) -> Any:
         connection = amqp.Connection(
             f"{address}:{self.model.ports.amqp}",
-            user,
-            self.secrets.broker[user],
+            *self.login(user),
+            virtual_host=self.model.name,
             ssl={"cert_reqs": ssl.CERT_NONE},
         )
         connection.connect()
@@ -129,7 +132,7 @@ class Thief:
         ]
         pages += [(urls.metrics(self.model)[0], *login) for login in self.secrets.metrics.items()]
         pages += [
-            (f"{url}api/whoami", user, self.secrets.broker[user])
+            (f"{url}api/whoami", *self.login(user))
             for url in urls.brokers(self.model)
             for user in self.secrets.broker.keys() & {"operator", "monitor", "flower", INTRUDER}
         ]

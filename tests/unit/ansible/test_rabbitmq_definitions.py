@@ -71,7 +71,7 @@ def changes(change: Callable[[dict[str, Any]], object]) -> Any:
     """Return the difference between the wanted definitions and a copy modified by `change`."""
     actual = as_exported(definitions())
     change(actual)
-    return rabbitmq_definitions.Difference(definitions(), actual, "operator")
+    return rabbitmq_definitions.Difference(definitions(), actual, "operator", "guest|operator|node-.*")
 
 
 def test_ignores_extra_fields_on_broker() -> None:
@@ -109,15 +109,26 @@ def test_removes_unlisted_users_permissions_and_policies_but_not_queues() -> Non
     def change(actual: dict[str, Any]) -> None:
         actual["users"].append(user("guest", "administrator"))
         actual["permissions"].append(permission("guest"))
-        actual["permissions"].append({**permission("worker"), "vhost": "other"})
+        actual["users"].append(user("visitor"))
+        actual["permissions"].append(permission("visitor"))
         actual["policies"].append({"vhost": "/", "name": "foreign"})
         actual["queues"].append(queue("of-somebody"))
 
     assert changes(change).changes == [
         "policy foreign in / is not in the definitions",
-        "permission worker in other is not in the definitions",
+        "permission visitor in / is not in the definitions",
         "user guest is not in the definitions",
     ]
+
+
+def test_ignores_other_virtual_hosts_and_their_users() -> None:
+    def change(actual: dict[str, Any]) -> None:
+        actual["users"].append(user("node-exporter"))
+        actual["permissions"] += [permission(one) | {"vhost": "other"} for one in ("worker", "node-exporter")]
+        actual["policies"].append({"vhost": "other", "name": "foreign"})
+        actual["bindings"].append(binding("cpu") | {"vhost": "other"})
+
+    assert changes(change).changes == []
 
 
 def test_unlisted_queue_keeps_its_dead_letter_policy() -> None:
@@ -143,7 +154,9 @@ def test_never_removes_own_user() -> None:
     wanted = definitions()
     wanted["users"] = wanted["users"][1:]
     wanted["permissions"] = wanted["permissions"][1:]
-    assert rabbitmq_definitions.Difference(wanted, actual, "operator").obsolete == []
+    assert (
+        rabbitmq_definitions.Difference(wanted, actual, "operator", "guest|operator|node-.*").obsolete == []
+    )
 
 
 def test_accepts_tags_as_a_string() -> None:
@@ -157,9 +170,13 @@ def test_accepts_tags_as_a_string() -> None:
 def test_accepts_omitted_false_values() -> None:
     wanted, actual = definitions(), as_exported(definitions())  # as RabbitMQ 4.3 exports it
     wanted["exchanges"][0]["internal"] = False
-    assert rabbitmq_definitions.Difference(wanted, actual, "operator").conflicts == []
+    assert (
+        rabbitmq_definitions.Difference(wanted, actual, "operator", "guest|operator|node-.*").conflicts == []
+    )
     actual["exchanges"][0]["internal"] = True
-    (conflict,) = rabbitmq_definitions.Difference(wanted, actual, "operator").conflicts
+    (conflict,) = rabbitmq_definitions.Difference(
+        wanted, actual, "operator", "guest|operator|node-.*"
+    ).conflicts
     assert conflict == "exchange celery in /: internal is True, wanted False"
 
 
@@ -261,6 +278,7 @@ def apply(call: Call, broker: Broker, tmp_path: Path, **more: Any) -> dict[str, 
         "username": "operator",
         "password": "open-sesame",
         "definitions_file": str(tmp_path / "definitions.json"),
+        "owned_users": "guest",
         "port": 24672,
         "timeout": 10,
         "log_file": str(tmp_path / "rabbitmq.log"),
@@ -282,6 +300,7 @@ def test_a_second_run_changes_nothing(call: Call, broker: Broker, tmp_path: Path
 
 def test_deletes_unlisted_objects(call: Call, broker: Broker, tmp_path: Path) -> None:
     broker.content["users"].append(user("guest"))
+    broker.content["permissions"].append(permission("guest"))
     broker.content["policies"].append({"vhost": "/", "name": "foreign one"})
     assert apply(call, broker, tmp_path)["changed"] is True
     assert broker.requests == ["DELETE policies ['/', 'foreign one']", "DELETE users ['guest']"]
@@ -290,6 +309,7 @@ def test_deletes_unlisted_objects(call: Call, broker: Broker, tmp_path: Path) ->
 def test_check_mode_changes_nothing(call: Call, broker: Broker, tmp_path: Path) -> None:
     del broker.content["queues"][0]
     broker.content["users"].append(user("guest"))
+    broker.content["permissions"].append(permission("guest"))
     result = apply(call, broker, tmp_path, check_mode=True)
     assert result["changes"] == ["queue cpu in / is missing", "user guest is not in the definitions"]
     assert broker.requests == []
@@ -298,6 +318,7 @@ def test_check_mode_changes_nothing(call: Call, broker: Broker, tmp_path: Path) 
 def test_a_conflict_fails_before_anything_is_changed(call: Call, broker: Broker, tmp_path: Path) -> None:
     broker.content["queues"][0]["arguments"] = {}
     broker.content["users"].append(user("guest"))
+    broker.content["permissions"].append(permission("guest"))
     result = apply(call, broker, tmp_path)
     assert result["failed"]
     assert "queue cpu in /: x-queue-type is absent, wanted quorum" in result["msg"]

@@ -149,10 +149,7 @@ def _show(done: Restored, name: str) -> None:
     for what in done.definitions:
         print_line(f"declared   {what}")
     for what in done.not_restored:
-        print_line(
-            f"skipped    {what}: it is not in the inventory, so the next deployment would remove it",
-            markup=False,
-        )
+        print_line(f"skipped    {what}: it is not in the inventory", markup=False)
     kept = f"; {len(done.kept)} already defined by the app" if done.kept else ""
     print_line(f"schedule   {done.schedule} entries restored{kept}")
     print_line(f"restored   cluster {name}, {done.deployed.seconds:.0f} s. {_EXCLUDED}")

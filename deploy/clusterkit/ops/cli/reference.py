@@ -183,6 +183,10 @@ default cluster, whose queues are `default`, `cpu` and `io`. Tasks are published
 delayed tasks to `celery_delayed_27`. Names that end in `pidbox` carry control commands, and `celeryev`
 carries events. The "routing keys" rows are topic permissions; the pattern `(?!)` matches no key.
 
+A cluster named `shop` has the virtual host `shop`, and the names of its RabbitMQ users start with `shop.`, as
+in `shop.worker`. A cluster that clusterkit 0.5.0 created keeps the virtual host `/` and the names without a
+prefix. A deployment removes other users' permissions in that virtual host, and changes no other virtual host.
+
 Every cluster has two built-in producers, `client` and `revoker`, for scripts on the machine from which you
 deploy. Each [producer](../howto/producers.md) that you add to the inventory gets the user `producer-<name>`.
 That user has the permissions of the user `producer`, limited to its own queues. With `revoke: true`, it has

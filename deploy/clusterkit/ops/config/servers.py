@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
+
+from clusterkit.runtime.contract.cluster_file import NODE, PRODUCER, SCALER
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
@@ -55,6 +58,12 @@ class Servers:
     def vhost(self) -> str:
         """The only virtual host that a deployment changes."""
         return self.secrets.scope.vhost
+
+    @property
+    def owned_users(self) -> str:
+        """A regular expression for the broker users that a deployment may delete if they are obsolete."""
+        prefix = self.secrets.scope.user_prefix
+        return f"{re.escape(prefix)}.+" if prefix else f"({PRODUCER}|{NODE}|{SCALER})[^.]+"
 
     def user(self, role: str) -> str:
         """Return the name of the broker user of ``role``."""

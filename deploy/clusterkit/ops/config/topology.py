@@ -213,9 +213,6 @@ def definitions(cluster: Cluster, secrets: Secrets) -> dict[str, Any]:
     servers = Servers(cluster, secrets)
     vhost, users = servers.vhost, {servers.user(one.role): one for one in matrix(cluster)}
     return {
-        # Without a cluster name, RabbitMQ derives one from the host name and resolves it at every login.
-        # That sometimes takes 5 s if the name is not in /etc/hosts (4.0.5).
-        "global_parameters": [{"name": "cluster_name", "value": cluster.name}],
         "vhosts": [{"name": vhost}],
         "users": [_user(user, secrets.broker[one.role], one.tags) for user, one in users.items()],
         "permissions": [

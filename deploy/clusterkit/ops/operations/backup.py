@@ -268,7 +268,7 @@ class Restored:
     definitions: tuple[str, ...]
     """The user-defined broker objects that were declared again, such as ``queue reports``."""
     not_restored: tuple[str, ...]
-    """Users, permissions and policies that were skipped because the next deployment would delete them."""
+    """Users, permissions and policies that were skipped because they are not in the inventory."""
     schedule: int
     """The number of schedule entries restored."""
     kept: tuple[str, ...]

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 _PHASE: Final = "Changes since the last run"
 #: Definition sections that clusterkit manages exclusively, so any other entry is a manual change.
-_SECTIONS: Final = ("vhosts", "users", "permissions", "topic_permissions", "policies")
+_SECTIONS: Final = ("users", "permissions", "topic_permissions", "policies")
 #: The number of recent audit log entries to search for commands that changed a host.
 _COMMANDS: Final = 10_000
 #: Roles whose hosts form a quorum, and must therefore all be in the play.
@@ -261,16 +261,22 @@ def _host_state(outcome: Outcome) -> State:
 
 
 def _broker_state(cluster: Cluster) -> list[str]:
-    """Describe the broker's version, users, permissions, policies, bindings, nodes and queues in lines.
+    """Describe the broker's version and nodes, and the cluster's virtual host with its users, in lines.
 
     Raises:
         ClusterUnreachableError: the broker is not responding.
     """
     broker = session.administrator(cluster)
     version = broker.version()  # a new version has feature flags that a full run must enable
-    definitions = broker.definitions()
+    found = broker.definitions()
+    definitions = {
+        section: [one for one in found[section] if one.get("vhost") == broker.vhost]
+        for section in (*_SECTIONS, "bindings")
+    }
+    users = {one["user"] for one in definitions["permissions"]}
+    definitions["users"] = [one for one in found["users"] if one["name"] in users]
     nodes = broker.items("nodes", "name", "being_drained")
-    queues = broker.items("queues", "name", "type", "arguments", "leader", "members", "online")
+    queues = broker.items(broker.scoped("queues"), "name", "type", "arguments", "leader", "members", "online")
     declared = topology.declared(cluster)
     wanted = {one["name"] for kind in ("queues", "exchanges") for one in declared[kind]}
     bindings = [one for one in definitions["bindings"] if {one["source"], one["destination"]} <= wanted]

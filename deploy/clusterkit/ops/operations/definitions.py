@@ -20,8 +20,8 @@ _KEYS: Final[dict[str, tuple[str, ...]]] = {
     "policies": ("vhost", "name"),
     "parameters": ("vhost", "component", "name"),
 }
-#: Sections in which `up` keeps additions. It removes users, permissions and policies that are not in the
-#: inventory. Parameters belong to plugins that clusterkit does not enable.
+#: Sections in which `up` keeps additions. Users, permissions and policies come only from the inventory.
+#: Parameters belong to plugins that clusterkit does not enable.
 _RESTORABLE: Final = ("vhosts", "exchanges", "queues", "bindings")
 #: Names of objects that RabbitMQ and Celery workers create automatically.
 _AUTOMATIC: Final = re.compile(r"|amq\..*|celeryev.*|.*celery\.pidbox")

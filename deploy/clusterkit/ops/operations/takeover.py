@@ -83,7 +83,7 @@ def steps(cluster: Cluster) -> str:
 Replace the CA and all passwords of cluster {cluster.name} on {", ".join(cluster.hosts)}:
   1. Stop the worker nodes. Running tasks get up to {longest} s to finish.
   2. Stop all other services, which closes every connection. Queued tasks and results are kept.
-  3. Delete the broker users that are not in the inventory.
+  3. Delete the broker users that are not in the inventory, also those of other virtual hosts.
   4. Deploy the inventory with the new secrets and the current release.
 No task runs during steps 2 to 4, which take minutes (6 on an overloaded three-host lab).
 Producers and external nodes are refused from step 2 until you give them a new export.

@@ -47,6 +47,9 @@ if TYPE_CHECKING:
 
 #: In the state directory.
 SEALED_FILE, PASSWORD_FILE = "sealed", "vault-password"
+#: Shared with the hosts in plain text. It exists if the vault has a `vhost`, which `reset` must know even
+#: if the vault is unreadable.
+_OWN_VHOST_FILE: Final = "own-vhost"
 #: In the state directory: the hosts' copy of `vault.yml`, written when this clone's file is outdated.
 _NEWEST_FILE: Final = "newest-vault.yml"
 GUIDE: Final = "docs/howto/team.md"
@@ -99,14 +102,14 @@ class Section:
                 _refuse_if_deployed(cluster)
                 if _is_writable(cluster):
                     _refuse_in_ci(cluster)
-                    _start_empty(cluster)
-            content = {}
+                    _start_empty(cluster, own_vhost=True)
+            content, vhost = {}, cluster.name
             if has_secrets(cluster):
                 current = _load(cluster)
-                content = current.vault[self.name]
+                content, vhost = current.vault[self.name], current.vault.get("vhost", "")
                 if content and self.name == "ca":
                     content = {**content, "hosts": current.hosts}
-            yield OpenedSection(self, content)
+            yield OpenedSection(self, content, vhost)
 
     def damaged(self, reason: str) -> PreflightError:
         """Return the error to raise for invalid content; ``reason`` must not quote the content."""
@@ -119,6 +122,8 @@ class OpenedSection:
 
     section: Section
     content: Mapping[str, Any] = field(repr=False)
+    vhost: str
+    """The cluster's own virtual host, or "" if clusterkit 0.5.0 created the cluster."""
 
     def save(self, content: Mapping[str, Any]) -> None:
         """Encrypt and save ``content``, unless this command may only read the secrets."""
@@ -246,13 +251,14 @@ def reset(cluster: Cluster) -> None:
     """Replace `vault.yml` with an empty one, even if it is unreadable, so that new secrets are generated.
 
     The new file is encrypted with the environment's vault password, or else with a newly generated one.
-    Other clones then need the new file. The caller must hold the cluster lock.
+    Other clones then need the new file. The virtual host stays, because it has the queued tasks.
+    The caller must hold the cluster lock.
 
     Raises:
         PreflightError: the environment's vault password is unusable; nothing was changed.
     """
     with locked(cluster.state_dir):
-        _start_empty(cluster)
+        _start_empty(cluster, own_vhost=(cluster.state_dir / _OWN_VHOST_FILE).exists())
 
 
 def saved_password(cluster: Cluster) -> vault.Vault | None:
@@ -359,12 +365,13 @@ def _users(passwords: Mapping[str, Any]) -> set[tuple[str, str]]:
     return {(group, user) for group, users in passwords.items() if isinstance(users, dict) for user in users}
 
 
-def _start_empty(cluster: Cluster) -> None:
+def _start_empty(cluster: Cluster, *, own_vhost: bool) -> None:
     from cryptography.fernet import Fernet  # noqa: PLC0415 - see `_cipher`
 
     key, password_file = Fernet.generate_key().decode(), cluster.state_dir / PASSWORD_FILE
     content = {
         "cluster": cluster.name,
+        **({"vhost": cluster.name} if own_vhost else {}),
         "revision": 1,
         "changed": _now(),
         "key": key,
@@ -492,6 +499,10 @@ def _seal(cluster: Cluster, sealed: _Sealed) -> None:
 def _write_sealed(cluster: Cluster, sealed: _Sealed) -> None:
     plain = zlib.compress(json.dumps(asdict(sealed)).encode())
     write_private(cluster.state_dir / SEALED_FILE, _cipher(sealed.vault["key"]).encrypt(plain))
+    if "vhost" in sealed.vault:
+        write_private(cluster.state_dir / _OWN_VHOST_FILE, b"")
+    else:
+        (cluster.state_dir / _OWN_VHOST_FILE).unlink(missing_ok=True)
     _pushers[cluster.state_dir]()
 
 

@@ -80,7 +80,7 @@ def of(cluster: Cluster) -> Secrets:
     return Secrets(
         **{group: {user: complete[group][user] for user in names} for group, names in users.items()},
         erlang_cookie=complete["erlang_cookie"],
-        scope=Scope(),
+        scope=Scope.named(file.vhost) if file.vhost else Scope(),
     )
 
 

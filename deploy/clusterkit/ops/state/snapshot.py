@@ -33,7 +33,7 @@ _RELEASES: Final = "releases.json"
 FILES: Final = (
     *(_RELEASES, ROUTING_FILE, SCALE_FILE, "drained.json", "variables.json", BASELINE, "sealed"),
     *("broker-upgrade.json", "takeover.json", SCALED_FILE, "autoscale.unfinished", "autoscale.failed"),
-    *("deployed.json", APP_SETTINGS_FILE),
+    *("deployed.json", APP_SETTINGS_FILE, "own-vhost"),
 )
 #: In the state directory: the last snapshot that was read or written, without its files.
 STAMP: Final = "snapshot.json"

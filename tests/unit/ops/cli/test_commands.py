@@ -265,7 +265,7 @@ def test_restore_does_not_overwrite_different_secrets(
     before = file.read_bytes()
     error = refused(call("cluster", "restore", *backup_of_test, "--keep"), BadInputError)
     assert str(error).splitlines()[1:] == [
-        f"  {one}" for one in (file, state / "vault-password", state / "sealed")
+        f"  {one}" for one in (file, state / "vault-password", state / "sealed", state / "own-vhost")
     ]
     assert "--force moves them aside" in error.next_step
     assert file.read_bytes() == before

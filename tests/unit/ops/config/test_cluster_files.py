@@ -76,7 +76,7 @@ def test_producer_file_is_deleted_when_it_leaves_the_inventory(inventory: Invent
     path = cluster_files.path_of(cluster, "web")
     file = ClusterFile.load(path)
     assert (file.producer, file.tasks, path.stat().st_mode & 0o777) == ("web", {"tasks.add": "cpu"}, 0o600)
-    assert file.broker_url.startswith("amqps://producer-web:")
+    assert file.broker_url.startswith("amqps://test.producer-web:")
     assert file.result_url.startswith("rediss://producer-web:")
     inventory.settings(producers="producers: []")
     cluster = inventory.load()

@@ -9,6 +9,7 @@ import base64
 import hashlib
 import json
 import re
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 from unittest.mock import MagicMock
 
@@ -18,8 +19,9 @@ from kombu.transport.native_delayed_delivery import (
     declare_native_delayed_delivery_exchanges_and_queues,
 )
 
+from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.config.topology import consumer_timeout_ms, definitions, matrix, password_hash
-from clusterkit.ops.state.secrets import ROLES, Secrets
+from clusterkit.ops.state.secrets import ROLES, Scope, Secrets
 from clusterkit.runtime.contract.queues import EXCHANGE, REVOKES, queues
 
 if TYPE_CHECKING:
@@ -321,5 +323,15 @@ def test_consumer_timeout_is_per_queue(inventory: Inventory) -> None:
     assert consumer_timeout_ms(inventory.load(), "io") == 1_800_000
 
 
-def test_definitions_set_the_cluster_name(document: dict[str, Any]) -> None:
-    assert document["global_parameters"] == [{"name": "cluster_name", "value": "test"}]
+def test_definitions_stay_inside_the_scope(cluster: Cluster) -> None:
+    found = definitions(cluster, replace(SECRETS, scope=Scope.named("shop")))
+    assert found.pop("vhosts") == [{"name": "shop"}]
+    assert {one["name"] for one in found.pop("users")} == {f"shop.{role}" for role in ROLES}
+    assert {one["vhost"] for items in found.values() for one in items} == {"shop"}
+
+
+@pytest.mark.parametrize(("scope", "owned"), [(Scope(), "node-a"), (Scope.named("node-b"), "node-b.node-a")])
+def test_owns_no_user_of_another_cluster(cluster: Cluster, scope: Scope, owned: str) -> None:
+    pattern = Servers(cluster, replace(SECRETS, scope=scope)).owned_users
+    users = ("guest", "node-a", "node-b.node-a", "node-b2.worker")
+    assert [user for user in users if re.fullmatch(pattern, user)] == [owned]

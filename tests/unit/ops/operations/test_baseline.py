@@ -261,6 +261,7 @@ def test_new_broker_version_counts_as_a_change(private: Cluster, monkeypatch: py
             version=lambda: version,
             definitions=lambda: dict.fromkeys((*baseline._SECTIONS, "bindings"), ()),
             items=lambda *_: (),
+            scoped=str,
         )
         monkeypatch.setattr(session, "administrator", lambda _: broker)
         return baseline._broker_state(private)

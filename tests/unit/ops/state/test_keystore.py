@@ -168,10 +168,28 @@ def test_a_reset_needs_no_old_password_and_locks_out_old_clones(
         patch.setenv(PASSWORD_VARIABLE, "new")
         with cluster_lock(first, state_only=True):
             keystore.reset(first)
-        assert all(value != old[name] for name, value in deploy(first).items())
+        assert [name for name, value in deploy(first).items() if value == old[name]] == ["scope"]
     for command in (read, deploy):
         with pytest.raises(PreflightError, match="does not match the hosts"):
             command(second)
+
+
+@pytest.mark.parametrize("own_vhost", [True, False], ids=["new", "from 0.5.0"])
+def test_names_survive_a_new_clone_and_a_reset_without_the_vault(
+    inventory: Inventory, own_vhost: bool
+) -> None:
+    first = inventory.load()
+    if not own_vhost:
+        with cluster_lock(first):
+            keystore._start_empty(first, own_vhost=False)
+    scope = secrets.Scope("test", "test.") if own_vhost else secrets.Scope("/", "")
+    assert deploy(first)["scope"] == deploy(clone(first))["scope"] == scope
+    third = clone(first, "third")
+    keystore.path_of(third).unlink()
+    shared.pull(third)
+    with cluster_lock(third, state_only=True):
+        keystore.reset(third)
+    assert deploy(third)["scope"] == scope
 
 
 def test_read_only_commands_store_nothing(inventory: Inventory) -> None:

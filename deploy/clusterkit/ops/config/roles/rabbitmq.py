@@ -103,7 +103,8 @@ class _Node:
     def entry(self, documents: dict[str, str]) -> dict[str, Any]:
         """Return the node's entry. The first four keys hold the arguments of modules."""
         cluster, port = self.cluster, self.cluster.ports.amqp
-        operator = Servers(cluster, self.secrets).api("operator")
+        servers = Servers(cluster, self.secrets)
+        operator = servers.api("operator")
         connection = {
             "url": self.url,
             "username": operator.user,
@@ -136,6 +137,7 @@ class _Node:
                 **connection,
                 "port": port,
                 "definitions_file": f"{self.directory}/definitions.json",
+                "owned_users": servers.owned_users,
             },
             "hosts": list(self.members),
             "program": self.server,

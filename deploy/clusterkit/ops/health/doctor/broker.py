@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
@@ -51,7 +52,7 @@ def foreign_policy(facts: Facts) -> Iterator[Finding]:
             seen=f"{names[0]}: {json.dumps(facts.queues[names[0]].settings)}",
             fix=facts.cluster.command("cluster up") + " removes it"
             if kind == "policy"
-            else facts.on_host("brokers", f"rabbitmqctl clear_operator_policy {policy}"),
+            else facts.on_host("brokers", f"rabbitmqctl clear_operator_policy -p {_vhost(facts)} {policy}"),
         )
 
 
@@ -117,8 +118,14 @@ def queue_paused(facts: Facts) -> Iterator[Finding]:
 
 @rule(Severity.WARNING, "https://www.rabbitmq.com/docs/access-control")
 def foreign_permissions(facts: Facts) -> Iterator[Finding]:
-    """Report RabbitMQ users (such as `guest`), passwords and permissions that differ from the inventory."""
-    found, wanted = _by_user(facts.access), _by_user(facts.expected_access)
+    """Report RabbitMQ users (such as `guest`), passwords and permissions that differ from the inventory.
+
+    A user of other virtual hosts is reported only if it is an administrator.
+    """
+    vhost = _vhost(facts)
+    found, wanted = _by_user(facts.access, vhost), _by_user(facts.expected_access, vhost)
+    tenants = {one["user"] for one in facts.access["permissions"]}
+    tenants -= {one["user"] for one in facts.access["permissions"] if one["vhost"] == vhost}
     up = facts.cluster.command("cluster up")
     for name in sorted(found.keys() | wanted.keys()):
         have, want = found.get(name, {}), wanted.get(name, {})
@@ -133,11 +140,12 @@ def foreign_permissions(facts: Facts) -> Iterator[Finding]:
                 seen="; ".join(other),
                 fix=f"{up} restores it",
             )
-        elif other:
+        elif other and (name not in tenants or "administrator" in have["tags"]):
+            delete = facts.on_host("brokers", f"rabbitmqctl delete_user {shlex.quote(name)}")
             yield Finding(
                 f"broker user {name!r} is not managed by clusterkit",
                 seen="; ".join(other),
-                fix=f"{up} removes it; add your own applications to `producers` in the inventory",
+                fix=f"{delete}; add your own applications to `producers` in the inventory",
             )
 
 
@@ -168,14 +176,20 @@ def _short(value: Any) -> str:
     return text if len(text) <= _MAX_LENGTH else f"{text[:_MAX_LENGTH]}..."
 
 
-def _by_user(access: dict[str, list[dict[str, Any]]]) -> dict[str, dict[str, Any]]:
-    """Return each user's tags, password hash and permissions (with keys such as `configure /`)."""
+def _vhost(facts: Facts) -> str:
+    return str(facts.expected_access["permissions"][0]["vhost"])
+
+
+def _by_user(access: dict[str, list[dict[str, Any]]], vhost: str) -> dict[str, dict[str, Any]]:
+    """Return each user's tags, password hash and permissions in ``vhost`` (keys such as `configure /`)."""
     found: dict[str, dict[str, Any]] = {
         user["name"]: {"tags": sorted(user["tags"]), "password": user["password_hash"]}
         for user in access["users"]
     }
     for one in (*access["permissions"], *access["topic_permissions"]):
-        place = one.get("exchange") or one["vhost"]
+        if one["vhost"] != vhost:
+            continue
+        place = one.get("exchange") or vhost
         may = {f"{key} {place}": one[key] for key in ("configure", "write", "read") if key in one}
         found.setdefault(one["user"], {}).update(may)
     return found

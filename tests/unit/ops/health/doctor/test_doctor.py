@@ -180,7 +180,20 @@ def test_findings_are_unique_and_sorted_by_severity(ill: Facts) -> None:
 
 def test_fix_for_operator_policy_is_a_rabbitmqctl_command(ill: Facts) -> None:
     (found,) = (finding for finding in judge(ill) if "operator policy" in finding.what)
-    assert found.fix.endswith("/bin/rabbitmqctl clear_operator_policy short")
+    assert found.fix.endswith("/bin/rabbitmqctl clear_operator_policy -p / short")
+
+
+@pytest.mark.parametrize(("tag", "reported"), [("policymaker", False), ("administrator", True)])
+def test_reports_a_user_of_another_virtual_host_only_as_an_administrator(
+    inventory: Inventory, tag: str, reported: bool
+) -> None:
+    facts = recorded("healthy", inventory)
+    facts.access["users"].append({"name": "eve", "tags": [tag], "password_hash": ""})
+    facts.access["permissions"] += [
+        {"user": one, "vhost": "other", "read": "."} for one in ("eve", "operator")
+    ]
+    fixes = [one.fix for one in judge(facts) if "broker user" in one.what]
+    assert ["rabbitmqctl delete_user eve" in fix for fix in fixes] == [True] * reported
 
 
 def test_fix_for_node_on_a_removed_host_is_a_systemctl_command(inventory: Inventory) -> None:
