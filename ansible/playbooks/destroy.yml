@@ -12,10 +12,10 @@
     - name: Remove the cluster's host names and firewall rules
       host_network:
         cluster: "{{ cluster.name }}"
-      when: cluster.tls
+      when: cluster.on_hosts
 
     # Raw, because a module would delete its own cached code while it runs.
     - name: Remove the Ansible module cache
       ansible.builtin.raw: rm -rf /var/cache/clusterkit
       changed_when: true
-      when: cluster.tls
+      when: cluster.on_hosts

@@ -8,5 +8,5 @@
     - name: Read the host's CA certificate
       ansible.builtin.raw: if test -e {{ cluster.home | quote }}/ca.pem; then cat {{ cluster.home | quote }}/ca.pem; fi && sleep 0
       changed_when: false
-      when: cluster.tls
+      when: cluster.has_ca
       register: identity_ca

@@ -8,4 +8,4 @@
     - name: Start or stop log shipping
       ansible.builtin.import_role:
         name: logs
-      when: cluster.tls
+      when: cluster.systemd

@@ -8,4 +8,4 @@
     - name: Run Prometheus and Alertmanager
       ansible.builtin.include_role:
         name: prometheus
-      when: cluster.tls
+      when: cluster.on_hosts

@@ -8,4 +8,4 @@
     - name: Run the proxy in front of Flower
       ansible.builtin.include_role:
         name: proxy
-      when: cluster.tls
+      when: cluster.on_hosts

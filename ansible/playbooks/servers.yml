@@ -8,7 +8,7 @@
     - name: Configure host names and the firewall
       ansible.builtin.import_role:
         name: host
-      when: cluster.tls
+      when: cluster.on_hosts
 
 # RabbitMQ takes about 10 s to boot. The result store starts meanwhile.
 - name: Broker

@@ -64,7 +64,7 @@ def print_export(cluster: Cluster, paths: list[Path], firewall: str, then: str, 
         print_json([str(path) for path in paths])
         return
     private = f"cluster {cluster.name} is private to this machine: other machines cannot connect"
-    note = firewall if cluster.tls else private
+    note = firewall if cluster.on_hosts else private
     for line in filter(None, (*paths, note and f"note      {note}", f"next      {then}")):
         print_line(line)
 

@@ -77,7 +77,7 @@ def load(name: str, *, containers: bool = False, secrets: bool = True) -> Cluste
     cluster = loader.load(name, ROOT)
     loaded[:] = [cluster]
     identity.check_inventory(cluster)
-    if cluster.tls:
+    if cluster.on_hosts:
         shared.pull(cluster)
         if secrets:
             keystore.refresh(cluster)
@@ -123,7 +123,7 @@ def load_deployed(name: str, *, containers: bool = False, connects: bool = True)
     if not keystore.has_secrets(cluster):
         there = (
             "commit its vault.yml there, and run git pull here"
-            if cluster.tls
+            if cluster.on_hosts
             else "run the command there, or restore its backup here"
         )
         raise NoClusterError(

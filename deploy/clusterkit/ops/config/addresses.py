@@ -20,7 +20,7 @@ def resolved(cluster: Cluster) -> Cluster:
     Raises:
         PreflightError: An address cannot be resolved, or two hosts have the same address.
     """
-    if not cluster.tls:
+    if not cluster.on_hosts:
         return cluster
     problems: list[str] = []
     hosts = {name: _resolve(host, problems) for name, host in cluster.hosts.items()}

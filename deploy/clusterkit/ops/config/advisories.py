@@ -72,7 +72,7 @@ class Affected:
 
 def exposure(cluster: Cluster) -> str:
     """Return who can reach the servers besides the cluster's hosts and operators, or "" if nobody can."""
-    if not cluster.tls:
+    if not cluster.on_hosts:
         return "" if ipaddress.ip_address(cluster.bind_address).is_loopback else "other machines"
     return (
         ", ".join(cluster.client_networks + cluster.worker_networks) if cluster.firewall else "every network"
@@ -125,7 +125,7 @@ def _backported(
 
 
 def _fix(cluster: Cluster, package: str, minimum: str) -> str:
-    if not cluster.tls:
+    if not cluster.on_hosts:
         return f"use {minimum} or later; until clusterkit pins it, keep this cluster on loopback ({_GUIDE})"
     if package == VALKEY:
         how = f"upgrade the package with apt, then run {cluster.command('cluster restart', 'valkey')}"

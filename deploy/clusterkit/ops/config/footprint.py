@@ -51,12 +51,12 @@ def command(cluster: Cluster) -> str:
     faked. A directory's fingerprint is only its mode and owner, because services write to some directories.
     """
     skipped = " -o ".join(f"-name {quote(name)}" for name in _EXCLUDED)
-    places = f"{join(_MANAGED)} {_OUTSIDE if cluster.tls else ''} {_PACKAGES}"
+    places = f"{join(_MANAGED)} {_OUTSIDE if cluster.on_hosts else ''} {_PACKAGES}"
     output_format = r"-type d -printf '%p: %m %u\n' -o -printf '%p: %i %C@\n'"
     steps = [rf"find {places} \( {skipped} \) -prune -o {output_format}"]
     if writable := sorted({path for paths in host_requirements.writable(cluster).values() for path in paths}):
         steps.append(f"stat --format='%n: %F' {join(writable)}")
-    if cluster.tls and cluster.firewall:
+    if cluster.on_hosts and cluster.firewall:
         steps.append(
             f"echo firewall: $(nft --stateless list table inet clusterkit_{cluster.name} | sha256sum)"
         )

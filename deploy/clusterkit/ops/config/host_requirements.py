@@ -109,11 +109,11 @@ def _servers(cluster: Cluster, host: Host) -> Iterator[dict[str, list[str]]]:
 
 
 def _others(cluster: Cluster, host: Host) -> Iterator[dict[str, list[str]]]:
-    if cluster.tls and "monitors" in host.groups:
+    if cluster.on_hosts and "monitors" in host.groups:
         yield _PROXY
     if cluster.prometheus and "monitors" in host.groups:
         yield from _PROMETHEUS
-    if cluster.tls and cluster.firewall:
+    if cluster.on_hosts and cluster.firewall:
         yield _FIREWALL
     if _RUN_THE_APP & {*host.groups}:
         yield from ({"names": [name], "provides": []} for name in cluster.system_packages)

@@ -65,17 +65,17 @@ def listeners(cluster: Cluster, host: Host) -> Iterator[Listener]:
     has = {
         "": True,
         "sentinel": cluster.sentinel,
-        "proxy": cluster.tls,
+        "proxy": cluster.on_hosts,
         "prometheus": cluster.prometheus,
         "peers": cluster.prometheus and len(cluster.group("monitors")) > 1,
     }
     for name, port in PORTS.items():
         if port.group in host.groups and has[port.needs]:
             # A proxied service listens only on loopback.
-            behind = cluster.tls and not port.sources
+            behind = cluster.on_hosts and not port.sources
             address = _LOOPBACK if behind else cluster.listen_address(host.name)
             yield Listener(name, address, port.service)
-    if cluster.tls and "monitors" in host.groups:
+    if cluster.on_hosts and "monitors" in host.groups:
         yield Listener("flower", _LOOPBACK, "Flower's proxy to RabbitMQ's HTTP API")
 
 
@@ -111,7 +111,7 @@ def firewall(cluster: Cluster) -> dict[str, list[dict[str, Any]]]:
 
     Host addresses must already be resolved (``addresses.resolved``).
     """
-    wanted = cluster.tls and cluster.firewall
+    wanted = cluster.on_hosts and cluster.firewall
     return {name: list(openings(cluster, host)) if wanted else [] for name, host in cluster.hosts.items()}
 
 
@@ -120,7 +120,7 @@ def names(cluster: Cluster) -> dict[str, list[dict[str, str]]]:
 
     Worker hosts are not listed on other hosts, so adding a worker host changes no existing /etc/hosts file.
     """
-    if not cluster.tls:
+    if not cluster.on_hosts:
         return {name: [] for name in cluster.hosts}
     return {name: list(_lines(cluster, host)) for name, host in cluster.hosts.items()}
 

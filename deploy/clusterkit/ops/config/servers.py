@@ -78,7 +78,7 @@ class Servers:
         """
         cluster, ca_file = self.cluster, self._ca_file(role)
         addresses = self._addresses("brokers", cluster.ports.amqp)
-        if cluster.tls and role in ROLES_ON_HOSTS:
+        if cluster.on_hosts and role in ROLES_ON_HOSTS:
             addresses = (f"{cluster.internal_name('brokers')}:{cluster.ports.amqp}",)
         login = self.user(role), self.secrets.broker[role]
         return Endpoint("amqps" if ca_file else "amqp", addresses, *login, ca_file, quote(self.vhost))
@@ -103,4 +103,4 @@ class Servers:
 
     def _ca_file(self, role: str) -> str:
         directory = self.cluster.home if role in ROLES_ON_HOSTS else self.cluster.state_dir
-        return str(directory / CA_FILE) if self.cluster.tls else ""
+        return str(directory / CA_FILE) if self.cluster.has_ca else ""

@@ -285,7 +285,8 @@ def members(cluster: Cluster) -> list[dict[str, str]]:
     return [
         {
             "name": host,
-            "node": f"rabbit-{cluster.name}@{cluster.internal_name(host) if cluster.tls else 'localhost'}",
+            "node": f"rabbit-{cluster.name}@"
+            + (cluster.internal_name(host) if cluster.on_hosts else "localhost"),
             "address": cluster.listen_address(host),
         }
         for host in cluster.group("brokers")

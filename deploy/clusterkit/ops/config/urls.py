@@ -22,12 +22,12 @@ def flower_pages(cluster: Cluster) -> dict[str, str]:
     """Return Flower's URLs by user name: `admin`, and on systemd clusters also the read-only `viewer`."""
     place = f"{cluster.listen_address(cluster.group('monitors')[0])}:{cluster.ports.flower}"
     page = f"{_scheme(cluster)}://{place.removesuffix(':443')}/"
-    return {"viewer": page, "admin": f"{page}{flower.ADMIN_PREFIX}/"} if cluster.tls else {"admin": page}
+    return {"viewer": page, "admin": f"{page}{flower.ADMIN_PREFIX}/"} if cluster.on_hosts else {"admin": page}
 
 
 def metrics(cluster: Cluster) -> list[str]:
     """Return the metrics URL of each monitor host. All of them serve the same metrics."""
-    port = cluster.ports.flower if cluster.tls else cluster.ports.metrics
+    port = cluster.ports.flower if cluster.on_hosts else cluster.ports.metrics
     return [
         f"{_scheme(cluster)}://{cluster.listen_address(host)}:{port}/metrics"
         for host in cluster.group("monitors")
@@ -43,4 +43,4 @@ def brokers(cluster: Cluster) -> list[str]:
 
 
 def _scheme(cluster: Cluster) -> str:
-    return "https" if cluster.tls else "http"
+    return "https" if cluster.has_ca else "http"

@@ -70,7 +70,7 @@ def _worker_network(cluster: Cluster) -> str:
 def _hosts_with_nftables(cluster: Cluster) -> str:
     return (
         ""
-        if cluster.tls and cluster.firewall
+        if cluster.on_hosts and cluster.firewall
         else "cuts hosts off with nftables: needs hosts with a firewall"
     )
 

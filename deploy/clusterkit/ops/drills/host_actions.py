@@ -92,7 +92,7 @@ class Hosts:
         return self.run({host: f"{script}\n{self._no_safety_net(timer)}" for host, script in scripts.items()})
 
     def _safety_net(self, script: str, timer: Timer) -> str:
-        if self._cluster.tls:
+        if self._cluster.systemd:
             return (
                 f"systemd-run --quiet --collect --unit={timer.unit} --on-active={timer.seconds}"
                 f" /bin/sh -c {quote(script.replace('$', '$$'))}"  # systemd expands a single $
@@ -101,7 +101,7 @@ class Hosts:
         return f"setsid /bin/sh -c {quote(waits)} </dev/null >/dev/null 2>&1 &"
 
     def _no_safety_net(self, timer: Timer) -> str:
-        if self._cluster.tls:
+        if self._cluster.systemd:
             return f"systemctl stop {timer.unit}.timer 2>/dev/null || true"
         pid_file = self._pid_file(timer)
         return f"kill -s TERM -- -$(cat {pid_file}) 2>/dev/null || true; rm -f {pid_file}"
@@ -114,7 +114,7 @@ class Hosts:
 
         The name varies: a rolling update can replace worker-cpu with a service named worker-cpu.b.
         """
-        if self._cluster.tls:
+        if self._cluster.systemd:
             units = f"clusterkit-{service}.service 'clusterkit-{service}.?.service'"
             found = (
                 f"systemctl list-units --plain --no-legend --state=active {units} | cut -d ' ' -f 1 | head -1"
@@ -125,7 +125,7 @@ class Hosts:
         return f'"$({found} | grep . || echo {service})"'
 
     def _main_process(self, service: str) -> str:
-        if self._cluster.tls:
+        if self._cluster.systemd:
             return f"systemctl show --property MainPID --value {self._serving(service)}"
         return f"{self._command('supervisorctl')} pid {self._serving(service)}"
 
@@ -134,7 +134,7 @@ class Hosts:
 
     def kill(self, service: str) -> str:
         """Return a script that kills all processes of a service."""
-        if self._cluster.tls:
+        if self._cluster.systemd:
             return f"systemctl kill --kill-whom=all --signal=KILL {self._serving(service)}"
         return f"kill -s KILL -- -$({self._main_process(service)})"  # the supervisor gives each its own group
 
@@ -182,13 +182,13 @@ echo "killed$killed"
 
     def restart(self, service: str) -> str:
         """Return a script that restarts a service, gracefully."""
-        if self._cluster.tls:
+        if self._cluster.systemd:
             return f"systemctl restart {self._serving(service)}"
         return f"{self._command('supervisorctl')} restart {self._serving(service)}"
 
     def control(self, verb: Literal["start", "stop"], services: list[str]) -> str:
         """Return a script that applies ``verb`` (start or stop) to broker or result store services."""
-        if self._cluster.tls:
+        if self._cluster.systemd:
             return f"systemctl {verb} {' '.join(f'clusterkit-{name}.service' for name in services)}"
         return f"{self._command('supervisorctl')} {verb} {' '.join(services)}"
 

@@ -147,4 +147,4 @@ def _signals_interrupt() -> Iterator[None]:
 def _machine(cluster: Cluster) -> str:
     hosts = len(cluster.hosts)
     where = "1 host" if hosts == 1 else f"{hosts} hosts"
-    return f"{where}, {os.cpu_count()} cores in all" if not cluster.tls else where
+    return f"{where}, {os.cpu_count()} cores in all" if not cluster.on_hosts else where

@@ -184,7 +184,7 @@ def due(found: Certificates, stored: Pki) -> Due:
 
 def require(cluster: Cluster) -> None:
     """Raise PreflightError if ``cluster`` does not use TLS, and so has no certificates."""
-    if not cluster.tls:
+    if not cluster.has_ca:
         raise PreflightError(
             f"cluster {cluster.name!r} has no certificates: it is private to this machine and uses no TLS",
             next_step="no action is needed; if you meant another cluster, pass --cluster NAME",
@@ -206,7 +206,7 @@ def due_of(cluster: Cluster) -> Due:
 
 def check(cluster: Cluster) -> Certificates | None:
     """Fetch the certificate of every server. Return None if the cluster does not use TLS."""
-    return _query_all(cluster) if cluster.tls else None
+    return _query_all(cluster) if cluster.has_ca else None
 
 
 def _query_all(cluster: Cluster) -> Certificates:

@@ -151,7 +151,9 @@ class Facts:
         """Return text that tells the user how to run ``command`` on the hosts of an inventory group."""
         program = f"{self.cluster.home}/bin/{command}"
         return (
-            f"on {' and '.join(self.cluster.group(group))}: sudo {program}" if self.cluster.tls else program
+            f"on {' and '.join(self.cluster.group(group))}: sudo {program}"
+            if self.cluster.on_hosts
+            else program
         )
 
     def queue_of(self, task: str) -> str:

@@ -39,7 +39,7 @@ def expect(cluster: Cluster, store: redis.Redis) -> None:
     Both lists are written to the result store, where the exporter reads them. Redis errors are ignored.
     """
     cluster = addresses.resolved(cluster).model_copy(update={"skipped": ()})  # their alerts must keep firing
-    servers = certificates.servers(cluster) if cluster.tls else []
+    servers = certificates.servers(cluster) if cluster.has_ca else []
     expected: Expected = {
         "nodes": {name: node.queues for name, node in cluster.expected_nodes()},
         "external": {name: (node.queues, node.scale_to_zero) for name, node in cluster.external.items()},
@@ -65,7 +65,7 @@ def read(cluster: Cluster, auth: tuple[str, str]) -> str:
     """
     errors = []
     ca_file = cluster.state_dir / CA_FILE
-    verify = ssl.create_default_context(cafile=ca_file) if cluster.tls else False
+    verify = ssl.create_default_context(cafile=ca_file) if cluster.has_ca else False
     for url in urls.metrics(cluster):
         try:
             response = httpx.get(url, auth=auth, timeout=_TIMEOUT, trust_env=False, verify=verify)
@@ -96,7 +96,7 @@ def export(cluster: Cluster, folder: Path) -> Path:
         password: secrets.of(cluster).metrics[METRICS_USER],
         folder / DASHBOARD: json.dumps(dashboard.load(), indent=2),
     }
-    if cluster.tls:
+    if cluster.has_ca:
         job["tls_config"] = {"ca_file": ca_file.name}
         files[ca_file] = (cluster.state_dir / CA_FILE).read_text(encoding="utf-8")
     contents: dict[Path, dict[str, Any]] = {

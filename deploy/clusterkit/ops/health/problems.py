@@ -156,7 +156,7 @@ def stop_stray(cluster: Cluster, name: str) -> str:
     node, _, host = name.partition("@")
     if host in {mark.host for mark in drain_marks.marks(cluster)}:
         return f"its host is drained; run `{cluster.command('cluster drain', host)}` again"
-    if not cluster.tls:
+    if not cluster.on_hosts:
         return f"stop it; if a deployment started it, `{up(cluster)}` does that"
     if host in cluster.hosts or host in deployed.load(cluster).hosts:
         return f"if another operator added it, run git pull; otherwise `{up(cluster)}` stops it"

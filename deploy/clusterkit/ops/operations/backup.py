@@ -243,7 +243,7 @@ def conflicts(
     cluster = cluster.model_copy(update={"directory": directory})
     if _has_other_secrets(backup, cluster):
         # What was cached from the other cluster's hosts does not match the backup's vault.
-        cached = ("pki", *snapshot.FILES, snapshot.STAMP) if cluster.tls else ()
+        cached = ("pki", *snapshot.FILES, snapshot.STAMP) if cluster.on_hosts else ()
         paths = [
             keystore.path_of(cluster),
             *(cluster.state_dir / n for n in (keystore.PASSWORD_FILE, *cached)),
@@ -257,7 +257,7 @@ def _has_other_secrets(backup: Backup, cluster: Cluster) -> bool:
     if not path.exists() or path.read_bytes() == backup.vault:
         return False
     # The inventory in Git may have a later revision of the vault than the backup.
-    return not (cluster.tls and keystore.is_revision(cluster, backup.vault, backup.password))
+    return not (cluster.on_hosts and keystore.is_revision(cluster, backup.vault, backup.password))
 
 
 @dataclass(frozen=True)

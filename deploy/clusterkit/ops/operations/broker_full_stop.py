@@ -55,7 +55,7 @@ def plan(cluster: Cluster, offers: list[Offer], release: str) -> BrokerUpgrade:
     Raises:
         PreflightError: the cluster is a single-machine cluster, or has no backup from the last 24 hours.
     """
-    if not cluster.tls:
+    if not cluster.on_hosts:
         raise PreflightError(
             f"cannot upgrade RabbitMQ for cluster {cluster.name!r}: the cluster uses this machine's packages,"
             " and clusterkit upgrades packages only on remote hosts",

@@ -27,7 +27,7 @@ class Credentials:
     def load(cls, cluster: Cluster) -> Credentials:
         """Load the credentials and generate missing ones. The hosts' IP addresses must be resolved first."""
         passwords = secrets.of(cluster)
-        certs = pki.ensure(cluster, addresses.identities(cluster)) if cluster.tls else None
+        certs = pki.ensure(cluster, addresses.identities(cluster)) if cluster.has_ca else None
         return cls(passwords, certs)
 
     def write_operator_file(self, cluster: Cluster) -> None:

@@ -22,11 +22,11 @@ def down(cluster: Cluster, console: Console) -> None:
 
 def destroy(cluster: Cluster, console: Console) -> None:
     """Stop all services and delete the cluster's files, including its messages and secrets."""
-    if cluster.tls or cluster.state_dir.exists() or cluster.home.exists():
+    if cluster.on_hosts or cluster.state_dir.exists() or cluster.home.exists():
         with cluster_lock(cluster):
             _run(cluster, "destroy", console)
             shared.clear(cluster)
-    if not cluster.tls:  # the playbook removes the home on hosts, but here Ansible was working in it
+    if not cluster.on_hosts:  # the playbook removes the home on hosts, but here Ansible was working in it
         shutil.rmtree(cluster.home, ignore_errors=True)
     keystore.path_of(cluster).unlink(missing_ok=True)  # before its password
     shutil.rmtree(cluster.state_dir, ignore_errors=True)

@@ -84,7 +84,7 @@ def plan(cluster: Cluster, release: str, console: Console, *, force: bool = Fals
         PreflightError: the upgrade is not possible; lists all reasons.
         ReleaseError: the app cannot be built for the Python version of ``release``.
     """
-    if not cluster.tls:
+    if not cluster.on_hosts:
         raise PreflightError(
             f"cluster {cluster.name!r} runs on this machine, and clusterkit upgrades only remote hosts",
             next_step=f"run {cluster.command('cluster down')}, upgrade the machine, then run"

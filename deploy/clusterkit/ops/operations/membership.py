@@ -52,7 +52,7 @@ def skip(cluster: Cluster, progress: Progress, *, unreachable: bool = False, ser
         allowed |= cluster.hosts.keys() & leaving(cluster)
     if servers:
         allowed -= _server_hosts(cluster)
-    if not (allowed and cluster.tls):
+    if not (allowed and cluster.on_hosts):
         return cluster
     silent = {one.host for one in checks.services(cluster) if one.state in NO_ANSWER}
     rest = cluster.model_copy(update={"skipped": tuple(sorted(silent & allowed))})
@@ -108,7 +108,7 @@ def stop_leaving(cluster: Cluster, progress: Progress) -> None:
     Raises:
         DeployError: the services of a host could not be stopped. A removed host may be unreachable.
     """
-    if not cluster.tls:
+    if not cluster.on_hosts:
         return
     record, left = deployed.load(cluster), leaving(cluster)
     later = {host: record.hosts[host] for host in cluster.skipped if left.pop(host, None)}

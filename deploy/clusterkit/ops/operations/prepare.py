@@ -75,7 +75,7 @@ def prepare(  # noqa: PLR0913 - options by name
     with servers.prefetched(cluster):
         hosts, built = check_and_build(cluster, progress, release_id, check=check, known=known)
         progress.notify(*servers.provide(cluster, progress.doing))
-    if cluster.tls or advisories.exposure(cluster):  # for a cluster on loopback, only when the user asks
+    if cluster.on_hosts or advisories.exposure(cluster):  # for a cluster on loopback, only when the user asks
         _warn_of_advisories(cluster, {name: hosts[name] for name in check if name in hosts}, progress)
     keys = Credentials.load(cluster)
     changes = variable_changes.compare(cluster, environment, keys.secrets)

@@ -45,8 +45,8 @@ def export(cluster: Cluster, name: str, folder: Path) -> list[Path]:
     """
     producer = find(cluster, name)
     file, wheel = start_export(cluster, "producer", name, cluster_files.path_of(cluster, name), folder)
-    # Only programs on this machine can reach a cluster without TLS.
-    installed = f"/etc/clusterkit/{name}" if cluster.tls else str(folder.resolve())
+    # Only programs on this machine can reach a cluster without hosts.
+    installed = f"/etc/clusterkit/{name}" if cluster.on_hosts else str(folder.resolve())
     texts = connection_texts(file) | plain_celery.texts(producer, file, installed)
     for filename, text in producer_guide.texts(producer, file, wheel.name).items():
         texts[filename] = texts.get(filename, "") + text  # a producer named `celery` has one .env file

@@ -59,7 +59,7 @@ def check(cluster: Cluster) -> None:
     A single-machine cluster is refused because it has no CA, and a CI job because it would lose the new
     secrets. If a vault password is set, it must be usable, because it will encrypt the new secrets.
     """
-    if not cluster.tls:
+    if not cluster.on_hosts:
         raise PreflightError(
             f"cluster {cluster.name!r} is private to this machine, so it cannot be taken over",
             next_step="if its vault password file is lost, put the file back or restore a backup; otherwise"

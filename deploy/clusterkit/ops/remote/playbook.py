@@ -349,7 +349,7 @@ def _run(  # noqa: PLR0913 - options by name
         raise _error(cluster, outcome, runner, playbook, app_secrets(cluster, variables))
     if found := outcome.of(Task.READ_CA):
         identity.check_hosts(cluster, {host: result["stdout"] for host, result in found.items()})
-    elif cluster.tls and (found := outcome.of(Task.FIND_PROBLEMS)):
+    elif cluster.on_hosts and (found := outcome.of(Task.FIND_PROBLEMS)):
         identity.check_hosts(cluster, {host: result["ca"] for host, result in found.items()})
     return outcome
 

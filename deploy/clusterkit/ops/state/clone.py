@@ -45,7 +45,7 @@ class Clone:
     def check_inventory(self) -> None:
         """Raise `PreflightError` if the inventory lacks changes that were deployed from another clone."""
         cluster = self._cluster
-        if not cluster.tls:
+        if not cluster.on_hosts:
             return
         repository = Repository(cluster.directory)
         revision = repository.revision(self._is_inventory, untracked=True)
@@ -58,7 +58,7 @@ class Clone:
     def check_app(self, release_id: str) -> None:
         """Raise `PreflightError` if ``release_id``, built from this clone, lacks code that was deployed."""
         cluster = self._cluster
-        if not cluster.tls or cluster.app.kind != "path":  # otherwise the inventory names the version
+        if not cluster.on_hosts or cluster.app.kind != "path":  # otherwise the inventory names the version
             return
         folder, inventories = Path(cluster.app.location), cluster.root / "deploy" / "clusters"
 

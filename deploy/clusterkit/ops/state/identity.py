@@ -120,7 +120,9 @@ def accepts(cluster: Cluster, host_ca: str) -> bool:
 
 def needs_host_check(cluster: Cluster) -> bool:
     """Return whether this process must still verify that the hosts have this cluster's CA certificate."""
-    return cluster.tls and not _any_ca.get() and (cluster.state_dir, frozenset(cluster.hosts)) not in _checked
+    return (
+        cluster.has_ca and not _any_ca.get() and (cluster.state_dir, frozenset(cluster.hosts)) not in _checked
+    )
 
 
 def _check_home(cluster: Cluster) -> None:

@@ -40,5 +40,5 @@ def _leftovers(cluster: Cluster, command: AuditEntry) -> Iterator[str]:
                 command.since
             ):
                 yield f"{mark.host} takes no tasks until {cluster.command('cluster undrain', mark.host)}"
-    if cluster.tls:
+    if cluster.on_hosts:
         yield f"if its process {command.pid} was only suspended or cut off, its playbook may still be running"

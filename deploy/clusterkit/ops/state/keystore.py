@@ -152,17 +152,17 @@ class OpenedSection:
 
 def path_of(cluster: Cluster) -> Path:
     """Return the path of the cluster's vault file, which may not exist."""
-    return (cluster.directory if cluster.tls else cluster.state_dir) / VAULT_FILE
+    return (cluster.directory if cluster.on_hosts else cluster.state_dir) / VAULT_FILE
 
 
 def belongs_in_git(cluster: Cluster) -> bool:
     """Return whether the vault file must be committed. A lab's inventory is specific to this machine."""
-    return cluster.tls and not (cluster.state_dir / "lab").is_dir()
+    return cluster.on_hosts and not (cluster.state_dir / "lab").is_dir()
 
 
 def _is_writable(cluster: Cluster) -> bool:
     # Only the holder of the cluster lock can update the hosts' copy of the vault.
-    return not vault.is_read_only() and (not cluster.tls or cluster.state_dir in _pushers)
+    return not vault.is_read_only() and (not cluster.on_hosts or cluster.state_dir in _pushers)
 
 
 def _is_deployed(cluster: Cluster) -> bool:
@@ -188,7 +188,7 @@ def refresh(cluster: Cluster) -> bool:
     Raises:
         PreflightError: the vault file is missing, outdated or damaged, or its password is missing or wrong.
     """
-    if not (cluster.tls and has_secrets(cluster)):
+    if not (cluster.on_hosts and has_secrets(cluster)):
         return False
     with locked(cluster.state_dir):
         return _restore_files(cluster, _load(cluster))
@@ -201,7 +201,7 @@ def publishing(cluster: Cluster) -> Iterator[None]:
     The files are stored on the hosts, encrypted. Nothing is uploaded unless this command holds the cluster
     lock.
     """
-    if not (cluster.state_dir in _pushers and cluster.tls and has_secrets(cluster)):
+    if not (cluster.state_dir in _pushers and cluster.on_hosts and has_secrets(cluster)):
         yield
         return
     with locked(cluster.state_dir):  # a concurrent `refresh` would undo the writes
@@ -221,19 +221,19 @@ def writable(cluster: Cluster, push: Callable[[], None]) -> Iterator[None]:
     before, old_password = _bytes_of(path), _bytes_of(password_file)
     is_new_lab = before is None and not belongs_in_git(cluster)
     _pushers[cluster.state_dir] = push
-    if cluster.tls:
+    if cluster.on_hosts:
         hide_cache(cluster.root)
     try:
         yield
     finally:
         del _pushers[cluster.state_dir]
-        if cluster.tls and _bytes_of(password_file) not in {None, old_password}:
+        if cluster.on_hosts and _bytes_of(password_file) not in {None, old_password}:
             sys.stderr.write(
                 f"the vault password is in {password_file}: save it in a password manager. Colleagues and CI"
                 f" jobs need it as {vault.PASSWORD_VARIABLE}; see {GUIDE}\n"
             )
         status = _git_status(path) if belongs_in_git(cluster) and path.exists() else b""
-        if status or (cluster.tls and _bytes_of(path) not in {None, before} and not is_new_lab):
+        if status or (cluster.on_hosts and _bytes_of(path) not in {None, before} and not is_new_lab):
             sys.stderr.write(f"commit and push {path}: other clones cannot operate the cluster without it\n")
             if status.startswith(b"!!"):
                 sys.stderr.write("Git ignores that file: add it with `git add --force`\n")
@@ -294,7 +294,7 @@ def is_revision(cluster: Cluster, stored: bytes, password: bytes) -> bool:
 
 def _given_password(cluster: Cluster) -> vault.Vault | None:
     # A password that is exported for production must not become necessary for the local cluster too.
-    return vault.from_environment() if cluster.tls else None
+    return vault.from_environment() if cluster.on_hosts else None
 
 
 def _password(cluster: Cluster) -> vault.Vault:
@@ -313,7 +313,7 @@ def _password(cluster: Cluster) -> vault.Vault:
         if saved
         else f"{path} cannot be decrypted: it needs a vault password, and {file} does not exist",
         next_step=f"set {variables}; if the password is lost or the file is damaged, {_if_lost(cluster)}"
-        if cluster.tls
+        if cluster.on_hosts
         else _if_lost(cluster),
     )
 
@@ -321,7 +321,7 @@ def _password(cluster: Cluster) -> vault.Vault:
 def _if_lost(cluster: Cluster) -> str:
     last_resort = (
         f"replace all secrets with {cluster.command('cluster takeover')}"
-        if cluster.tls
+        if cluster.on_hosts
         else f"delete the cluster and its queued tasks with {cluster.command('cluster destroy')}"
     )
     if cluster.service_backend == "compose":
@@ -385,7 +385,7 @@ def _start_empty(cluster: Cluster, *, own_vhost: bool) -> None:
     _write_vault(path_of(cluster), content, given or vault.Vault(password_file))
     if given:
         password_file.unlink(missing_ok=True)
-    if cluster.tls:
+    if cluster.on_hosts:
         _write_sealed(cluster, _Sealed(content))
     shutil.rmtree(cluster.state_dir / "pki", ignore_errors=True)  # cached from an earlier CA
 
@@ -394,7 +394,7 @@ def _load(cluster: Cluster) -> _Sealed:
     """Return the secrets from `vault.yml` and the hosts. Raise `PreflightError` if that file is outdated."""
     content = _read_vault(cluster)
     sealed = _read_sealed(cluster, content["key"])
-    if not sealed and cluster.tls and _is_deployed(cluster):
+    if not sealed and cluster.on_hosts and _is_deployed(cluster):
         raise PreflightError(
             f"cluster {cluster.name!r} was not deployed with the secrets in {path_of(cluster)}",
             next_step=f"get the right {VAULT_FILE} from Git; if it is lost, {_if_lost(cluster)}",
@@ -492,7 +492,7 @@ def _seal(cluster: Cluster, sealed: _Sealed) -> None:
     before = _read_sealed(cluster, sealed.vault["key"])
     if before and before.vault != sealed.vault:
         sealed = replace(sealed, superseded=[*before.superseded, _digest(before.vault)])
-    if cluster.tls and sealed != before:
+    if cluster.on_hosts and sealed != before:
         _write_sealed(cluster, sealed)
 
 

@@ -130,7 +130,7 @@ def _locked(cluster: Cluster, *, state_only: bool, local_only: bool) -> Iterator
         _write(file, "")
         stack.callback(_write, file, "")  # text left in an unlocked file means that its holder was killed
         entry = _this_command()
-        if cluster.tls and not local_only:
+        if cluster.on_hosts and not local_only:
             try:
                 earlier = stack.enter_context(
                     shared.locked(cluster, entry, partial(identity.accepts, cluster))

@@ -52,5 +52,5 @@ def forget_replaced(cluster: Cluster) -> None:
 
 
 def _write(cluster: Cluster, marks: dict[str, Any]) -> None:
-    if cluster.tls:  # a cluster on this machine has only one inventory
+    if cluster.on_hosts:  # a cluster on this machine has only one inventory
         write_private(cluster.state_dir / loader.SCALE_FILE, json.dumps(marks).encode())

@@ -73,7 +73,7 @@ def pull(cluster: Cluster) -> None:
     Raises:
         PreflightError: the cluster was last changed by a newer clusterkit, or by 0.4 or earlier.
     """
-    if not cluster.tls or cluster.state_dir in _held:
+    if not cluster.on_hosts or cluster.state_dir in _held:
         return
     quorum = _quorum(cluster)
     view = quorum.read(_READ_TIMEOUT if snapshot.stamp(cluster) else host_link.TIMEOUT)
@@ -115,7 +115,7 @@ def publish_routing(cluster: Cluster, tasks: dict[str, str | None]) -> None:
 
     ``tasks`` maps the name of each task that clients may send to its queue.
     """
-    if cluster.tls:
+    if cluster.on_hosts:
         routing = omitted.Routing(
             queues=tuple(cluster.queues), default_queue=cluster.default_queue, tasks=tasks
         )
@@ -133,7 +133,7 @@ def clear(cluster: Cluster) -> None:
 
 def holder(cluster: Cluster) -> AuditEntry | None:
     """Return the audit entry of the other command that holds the cluster lock on the hosts, or None."""
-    return _quorum(cluster).read(_READ_TIMEOUT).holder if cluster.tls else None
+    return _quorum(cluster).read(_READ_TIMEOUT).holder if cluster.on_hosts else None
 
 
 def push_audit(cluster: Cluster) -> None:
@@ -141,7 +141,7 @@ def push_audit(cluster: Cluster) -> None:
 
     If that fails, the next command that changes the cluster from this checkout uploads them.
     """
-    if cluster.tls and snapshot.stamp(cluster):
+    if cluster.on_hosts and snapshot.stamp(cluster):
         _quorum(cluster).broadcast(_audit_upload(cluster), _GRACE)
 
 

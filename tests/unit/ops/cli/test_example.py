@@ -13,7 +13,7 @@ ROOT = Path(__file__).resolve().parents[4]
 def test_example_inventory_loads_without_warnings() -> None:
     example = loader.load("example", ROOT)
     assert example.warnings == ()
-    assert (example.tls, example.sentinel) == (True, True)
+    assert (example.has_ca, example.sentinel) == (True, True)
     assert example.listen_address("h6") == "192.0.2.6"
 
 

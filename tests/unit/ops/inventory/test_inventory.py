@@ -33,7 +33,7 @@ def test_defaults_are_filled_in(inventory: Inventory) -> None:
     assert cluster.home == Path("/opt/clusterkit")
     assert cluster.state_dir == inventory.root / ".cluster" / "test"
     assert (cluster.result_expires, cluster.log_level) == (86_400, "INFO")
-    assert (cluster.tls, cluster.sentinel, cluster.firewall) == (True, False, True)
+    assert (cluster.on_hosts, cluster.sentinel, cluster.firewall) == (True, False, True)
     assert cluster.default_queue == "default"
     assert cluster.queues["cpu"] == QueueSettings(delivery_limit=20, max_length=1_000_000)
     cpu, io = cluster.worker_nodes
@@ -58,7 +58,7 @@ def test_private_cluster_is_one_host_without_tls(inventory: Inventory) -> None:
     inventory.settings(**PRIVATE)
     cluster = inventory.load()
     assert cluster.home == inventory.root / ".cluster" / "test"
-    assert not cluster.tls
+    assert not cluster.on_hosts
     assert cluster.listen_address("h1") == "127.0.0.1"
     assert cluster.ports == Ports(
         amqp=24_672,
@@ -302,7 +302,9 @@ def test_ansible_variables_are_json_serializable(inventory: Inventory) -> None:
     assert json.loads(json.dumps(inventory.load().to_ansible())) == {
         "name": "test",
         "home": "/opt/clusterkit",
-        "tls": True,
+        "systemd": True,
+        "on_hosts": True,
+        "has_ca": True,
         "sentinel": False,
         "broker_name": "brokers.test.internal",
         "working_hosts": ["h2"],

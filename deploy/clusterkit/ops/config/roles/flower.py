@@ -1,4 +1,4 @@
-"""Data of the role `flower`: the metrics exporter, an admin instance and, with TLS, a read-only instance."""
+"""Data of the role `flower`: the metrics exporter, an admin instance and, on hosts, a read-only instance."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Instance:
 
 def instances(cluster: Cluster) -> list[Instance]:
     """Return the Flower processes of each `monitors` host."""
-    if not cluster.tls:
+    if not cluster.on_hosts:
         return [Instance("flower", cluster.ports.flower)]
     return [
         Instance("flower", cluster.ports.flower_viewer, read_only=True),
@@ -56,9 +56,9 @@ def services(cluster: Cluster) -> list[str]:
 
 def entries(cluster: Cluster, secrets: Secrets, environments: Mapping[str, str]) -> dict[str, dict[str, Any]]:
     """Return the role's data by host. ``environments`` has each host's argument for `services_in`."""
-    address = _LOOPBACK if cluster.tls else cluster.bind_address
+    address = _LOOPBACK if cluster.on_hosts else cluster.bind_address
     # Flower's connection timeout is one second, so on hosts the proxy picks a broker that responds.
-    broker = f"{address}:{cluster.ports.flower if cluster.tls else cluster.ports.management}"
+    broker = f"{address}:{cluster.ports.flower if cluster.on_hosts else cluster.ports.management}"
     urls = [f"http://{address}:{one.port}{one.path}healthcheck" for one in instances(cluster)]
     return {
         host: {

@@ -28,11 +28,11 @@ def entries(cluster: Cluster) -> dict[str, dict[str, Any]]:
             "writable": writable[host],
             "writable_user": worker.owner_of(cluster),
             "devices": sorted({path for node in cluster.nodes_on(host) for path in node.needed_devices}),
-            "clock_tolerance": _CLOCK_TOLERANCE if cluster.tls else 0,
-            "firewall": cluster.tls and cluster.firewall,
+            "clock_tolerance": _CLOCK_TOLERANCE if cluster.on_hosts else 0,
+            "firewall": cluster.on_hosts and cluster.firewall,
             # For the messages.
             "variables_file": cluster.ports_place,
-            "address_variable": "cluster_address" if cluster.tls else "bind_address",
+            "address_variable": "cluster_address" if cluster.on_hosts else "bind_address",
             "stop_command": cluster.command("cluster down"),
             "destroy_command": "clusterkit cluster destroy --cluster {cluster}",
         }

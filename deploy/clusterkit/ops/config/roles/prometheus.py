@@ -26,7 +26,7 @@ def entries(
 
     ``alert_secrets`` has the secrets that the inventory's `alerts` setting refers to.
     """
-    hosts, home = cluster.group("monitors") if cluster.tls else (), cluster.home
+    hosts, home = cluster.group("monitors") if cluster.on_hosts else (), cluster.home
     if not cluster.prometheus:
         patterns = (f"{shlex.quote(str(home))}/{name}/*.yml" for name in ("prometheus", "alertmanager"))
         removal = {

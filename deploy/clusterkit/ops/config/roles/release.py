@@ -44,7 +44,7 @@ def entries(app: App, archives: Mapping[str, Path], helpers: Mapping[str, str]) 
             "cluster_file": json.dumps(public, sort_keys=True),
             "app_environment": packed(app.environment.of("scheduler")),
             "outbox": cluster.outbox,
-            "user": "nobody" if cluster.tls else "",  # never import the app as root
+            "user": "nobody" if cluster.systemd else "",  # never import the app as root
             "helpers": helpers.get(host, ""),
         }
         for host, archive in archives.items()

@@ -52,7 +52,7 @@ def _service(app: App, host: str, name: str, command: str) -> Service:
         "CLUSTERKIT_READY_FILE": f"{app.cluster.home}/scheduler/state/ready",
         "PYTHONUNBUFFERED": "1",  # otherwise the start-up banner reaches the log only when beat exits
     }
-    if app.cluster.tls:  # only then can a deployment skip a host
+    if app.cluster.on_hosts:  # only then can a deployment skip a host
         variables["CLUSTERKIT_HOST"] = host
     return {
         **app.service(name, command, app.cluster_file("scheduler"), variables),

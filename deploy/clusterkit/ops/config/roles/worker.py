@@ -189,4 +189,4 @@ def hook(cluster: Cluster, release: str, request: str) -> dict[str, Any]:
 
 def owner_of(cluster: Cluster) -> str:
     """Return the user who owns the workers' files, or "" if all services run as the operator."""
-    return _USER if cluster.service_backend == "systemd" else ""
+    return _USER if cluster.systemd else ""

@@ -83,7 +83,7 @@ def schedule_overdue(facts: Facts) -> Iterator[Finding]:
 @rule(Severity.WARNING, "docs/howto/backup.md: restoring a cluster requires its passwords and CA")
 def no_backup(facts: Facts) -> Iterator[Finding]:
     """Report passwords and certificates that have no backup, or that changed after the last backup."""
-    if not facts.cluster.tls or facts.cluster.drills:
+    if not facts.cluster.on_hosts or facts.cluster.drills:
         return
     changed = _date(facts.secrets_changed)
     backup = facts.cluster.command("cluster backup", "FILE")
@@ -156,7 +156,7 @@ def workers_may_starve_servers(facts: Facts) -> Iterator[Finding]:
 
     When the host runs out of memory, the kernel kills the largest process, which may be the broker or store.
     """
-    if not facts.cluster.tls:  # `memory_max` requires systemd.
+    if not facts.cluster.systemd:  # `memory_max` requires it
         return
     for host in facts.cluster.hosts:
         servers = [group for group in _STORED_DATA if host in facts.cluster.group(group)]

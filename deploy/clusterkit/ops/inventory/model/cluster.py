@@ -190,9 +190,19 @@ class Cluster(Settings):
         return app_source(self.app_source, self.root)
 
     @property
-    def tls(self) -> bool:
-        """Whether the cluster uses TLS, which is true only with `service_backend: systemd`."""
+    def systemd(self) -> bool:
+        """Whether systemd runs the services, each as its own user and with its log in the journal."""
         return self.service_backend == "systemd"
+
+    @property
+    def on_hosts(self) -> bool:
+        """Whether the cluster runs on hosts that operators share over SSH, not privately on this machine."""
+        return self.systemd
+
+    @property
+    def has_ca(self) -> bool:
+        """Whether the cluster has a CA for the servers it installs. `Servers` says what a role trusts."""
+        return self.on_hosts
 
     @property
     def stock(self) -> bool:
@@ -256,7 +266,7 @@ class Cluster(Settings):
         """Return the graceful shutdown timeout of ``node``, in seconds."""
         if node.external:
             return node.grace_period
-        default = self.longest_task_of(node) + STOP_MARGIN if self.tls else LOCAL_STOP_TIMEOUT
+        default = self.longest_task_of(node) + STOP_MARGIN if self.on_hosts else LOCAL_STOP_TIMEOUT
         return self.stop_timeout or default
 
     def writable_by(self, node: WorkerNode) -> list[str]:
@@ -293,7 +303,9 @@ class Cluster(Settings):
         return {
             "name": self.name,
             "home": str(self.home),
-            "tls": self.tls,
+            "systemd": self.systemd,
+            "on_hosts": self.on_hosts,
+            "has_ca": self.has_ca,
             "sentinel": self.sentinel,
             "broker_name": self.internal_name("brokers"),
             "working_hosts": [host for host in self.hosts if self.nodes_on(host)],
