@@ -91,7 +91,7 @@ function resultStore(cluster) {
   const urls = cluster.result_url.split(";").map((url) => new URL(url));
   const addresses = urls.map((url) => ({ host: url.hostname, port: Number(url.port) }));
   const [username, password] = [urls[0].username, urls[0].password].map(decodeURIComponent);
-  const tls = cluster.ca && { ca: [cluster.ca] };
+  const tls = cluster.ca ? { ca: [cluster.ca] } : urls[0].protocol === "rediss:" && {};
   // A producer may not use INFO, CLIENT SETINFO or SENTINEL SENTINELS.
   const options = { username, password, tls, enableReadyCheck: false, disableClientInfo: true, commandTimeout: 5_000 };
   options.db = Number(urls[0].pathname.slice(1));

@@ -107,6 +107,22 @@ def test_refuses_the_right_password_without_a_certificate_of_the_client_ca(broke
             connect(replace(file, client_certificate=certificate))
 
 
+def test_verifies_the_broker_with_the_systems_cas_without_a_ca_file(
+    broker: Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster, keys = broker
+    file = cluster_files.cluster_file(cluster, keys.secrets, "producer")
+    with pytest.raises(ClusterUnreachableError, match="certificate verify failed"):
+        connect(replace(file, ca_file="", broker_name=""))
+    monkeypatch.setenv("SSL_CERT_FILE", file.ca_file)
+    connect(replace(file, ca_file="", broker_name=""))
+
+
+def test_an_external_node_connects_to_the_clusters_virtual_host(broker: Broker) -> None:
+    cluster, keys = broker
+    connect(replace(cluster_files.cluster_file(cluster, keys.secrets, "producer"), node="box"))
+
+
 def test_accepts_stock_celery_with_the_exported_files(broker: Broker, tmp_path: Path) -> None:
     cluster, keys = broker
     assert keys.pki

@@ -64,6 +64,7 @@ class Store:
     port: int = field(default_factory=lambda: free_ports(1)[0])
     sentinel_port: int = field(default_factory=lambda: free_ports(1)[0])
     processes: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
+    database: int = 0
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -112,7 +113,10 @@ class Store:
         directory = self.home / name
         directory.mkdir(exist_ok=True)
         sentinel = name.startswith("sentinel")
-        rules = [(one.role, one.sentinel if sentinel else one.rules) for one in result_acl.matrix(CLUSTER)]
+        rules = [
+            (one.role, one.sentinel if sentinel else one.rules)
+            for one in result_acl.matrix(CLUSTER, self.database)
+        ]
         users = [f"user {role} on >{PASSWORD} resetchannels -@all {rule}" for role, rule in rules if rule]
         (directory / "users.acl").write_text("\n".join([DEFAULT_USER, *users, ""]))
         configuration = directory / "server.conf"
@@ -156,7 +160,9 @@ class Store:
         scheme, port = ("sentinel", self.sentinel_port) if self.replicated else ("redis", self.port)
         return cluster_file(
             role,
-            result_url=";".join(f"{scheme}://{role}:{password}@{a}:{port}/0" for a in self.addresses),
+            result_url=";".join(
+                f"{scheme}://{role}:{password}@{a}:{port}/{self.database}" for a in self.addresses
+            ),
             result_master="results" if self.replicated else "",
         )
 

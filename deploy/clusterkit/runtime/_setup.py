@@ -215,12 +215,13 @@ def _broker_url(cluster: ClusterFile) -> str:
 
 
 def _broker_tls(cluster: ClusterFile) -> dict[str, Any] | bool:
-    if not cluster.ca_file:
+    if not (cluster.ca_file or cluster.broker_url.startswith("amqps:")):
         return False
     pem = cluster.client_certificate
     return {
         **{name: MemoryFile(name, pem) for name in ("certfile", "keyfile") if pem},
-        "ca_certs": cluster.ca_file,
+        "ca_certs": cluster.ca_file or None,
         "cert_reqs": ssl.CERT_REQUIRED,
-        "server_hostname": cluster.broker_name,  # makes py-amqp verify the name in the certificate
+        # Makes py-amqp verify the name in the certificate. kombu replaces None with the URL's host.
+        "server_hostname": cluster.broker_name or None,
     }

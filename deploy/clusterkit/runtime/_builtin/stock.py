@@ -41,10 +41,10 @@ def undo(app: Celery, cluster: ClusterFile, changed: Iterable[str]) -> None:
 def _results(cluster: ClusterFile) -> dict[str, Any]:
     urls = cluster.result_url
     settings: dict[str, Any] = {"result_backend": urls}
-    if cluster.ca_file:
+    if cluster.store_tls:
         settings["redis_backend_use_ssl"] = {
             "ssl_cert_reqs": ssl.CERT_REQUIRED,
-            "ssl_ca_certs": cluster.ca_file,
+            "ssl_ca_certs": cluster.ca_file or None,
         }
     if cluster.result_master:
         login = store_addresses(cluster)[0]
@@ -54,8 +54,8 @@ def _results(cluster: ClusterFile) -> dict[str, Any]:
                 "username": login.username,
                 "password": login.password,
                 **(
-                    {"ssl": True, "ssl_cert_reqs": "required", "ssl_ca_certs": cluster.ca_file}
-                    if cluster.ca_file
+                    {"ssl": True, "ssl_cert_reqs": "required", "ssl_ca_certs": cluster.ca_file or None}
+                    if cluster.store_tls
                     else {}
                 ),
             },

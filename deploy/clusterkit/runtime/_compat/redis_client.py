@@ -144,7 +144,7 @@ class _ClusterCAOnly:
     """
 
     host: str
-    ca_certs: str
+    ca_certs: str | None  # None means the system's CAs
 
     def _connect(self) -> ssl.SSLSocket:
         context = ssl.create_default_context(cafile=self.ca_certs)  # not cached: a rotation rewrites the file

@@ -206,9 +206,13 @@ def store_client(
         "protocol": 2,
         **NO_CLIENT_INFO,
     }
-    if cluster.ca_file:
+    if cluster.store_tls:
         # Sentinel returns IP addresses; the servers' certificates include them.
-        options |= {"ssl_ca_certs": cluster.ca_file, "ssl_cert_reqs": "required", "ssl_check_hostname": True}
+        options |= {
+            "ssl_ca_certs": cluster.ca_file or None,
+            "ssl_cert_reqs": "required",
+            "ssl_check_hostname": True,
+        }
     pool_options: dict[str, Any] = {
         # Greenlets share a client, and each of them may be storing a result; redis-py's limit is 100.
         "max_connections": _MAX_CONNECTIONS,
@@ -220,7 +224,7 @@ def store_client(
         return Client(connection_pool=_master_pool(cluster, addresses, options, pool_options))
     return Client(
         connection_pool=ConnectionPool(
-            connection_class=TLSConnection if cluster.ca_file else PlainConnection,
+            connection_class=TLSConnection if cluster.store_tls else PlainConnection,
             host=addresses[0].host,
             port=addresses[0].port,
             **options,
@@ -236,18 +240,18 @@ def _master_pool(
         [(address.host, address.port) for address in addresses],
         sentinel_kwargs={
             **options,
-            "ssl": bool(cluster.ca_file),
+            "ssl": cluster.store_tls,
             "socket_connect_timeout": min(options["socket_connect_timeout"], _SENTINEL_TIMEOUT),
             "socket_timeout": min(options["socket_timeout"], _SENTINEL_TIMEOUT),
             "retry": RetryPolicy(0, cluster),
         },
     )
     for sentinel in sentinels.sentinels:
-        sentinel.connection_pool.connection_class = TLSConnection if cluster.ca_file else PlainConnection
+        sentinel.connection_pool.connection_class = TLSConnection if cluster.store_tls else PlainConnection
     return SentinelConnectionPool(  # type: ignore[no-untyped-call]
         cluster.result_master,
         sentinels,
-        connection_class=MasterSSLConnection if cluster.ca_file else MasterConnection,
+        connection_class=MasterSSLConnection if cluster.store_tls else MasterConnection,
         **options,
         **pool_options,
     )

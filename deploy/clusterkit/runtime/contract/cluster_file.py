@@ -45,7 +45,8 @@ class ClusterFile:
     Attributes:
         broker_url: The brokers' URLs, separated by ``;``.
         result_url: The result store's URLs, separated by ``;``. A replicated store uses ``sentinel://``.
-        ca_file: The path of the CA certificate, or "" if TLS is off.
+        ca_file: The path of the CA certificate, which turns TLS on. If it is "", an ``amqps://`` or
+            ``rediss://`` server is verified with the system's CAs.
         broker_name: The host name to expect in the brokers' TLS certificates.
         client_certificate: The certificate and private key for the brokers in PEM, or "" if there is none.
         result_master: The Sentinel master name of a replicated result store.
@@ -129,6 +130,11 @@ class ClusterFile:
     def vhost(self) -> str:
         """The virtual host in ``broker_url``."""
         return unquote(urlsplit(self.broker_url.partition(";")[0]).path[1:]) or "/"
+
+    @property
+    def store_tls(self) -> bool:
+        """Whether connections to the result store use TLS."""
+        return bool(self.ca_file) or urlsplit(self.result_url.partition(";")[0]).scheme == "rediss"
 
     @property
     def producer(self) -> str:

@@ -594,9 +594,14 @@ def test_a_certificate_from_one_of_the_systems_cas_is_refused(
     with subprocess.Popen(command, cwd=tmp_path) as server:
         try:
             wait_until("the server answers", trusting.ping)
+            public = cluster_file(result_url=url.replace("redis:", "rediss:"))
+            assert store_client(public, retry_for=0).ping(), "without a CA file, the system's CAs apply"
             with pytest.raises(redis.exceptions.ConnectionError):
                 store_client(file, retry_for=0).ping()
             wait_until("the client has refused the CA", lambda: "alert unknown ca" in log.read_text())
+            monkeypatch.setenv("SSL_CERT_FILE", str(own.ca_path))
+            with pytest.raises(redis.exceptions.ConnectionError, match="certificate verify failed"):
+                store_client(public, retry_for=0).ping()
         finally:
             server.kill()
 
@@ -732,3 +737,14 @@ def test_redelivered_header_task_sends_the_body_only_if_the_first_did_not(
     }
     monkeypatch.setattr(chords, "watchdog", SimpleNamespace(beat=meanwhile[first]))
     assert backend.count_chord_part(keys, [*arguments, "second"])[3] == calls_back
+
+
+def test_results_stay_in_the_clusters_database(tmp_path: Path) -> None:
+    store = Store(tmp_path, replicated=False, database=3)
+    try:
+        store.start()
+        store.app("worker").backend.store_result("a", 7, "SUCCESS")
+        assert store.app("producer").AsyncResult("a").result == 7
+        assert list(store.admin(store.addresses[0]).info("keyspace")) == ["db3"]
+    finally:
+        store.stop()
