@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from celery import Celery
@@ -18,6 +19,7 @@ from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime import DeadLetterError
 from clusterkit.runtime._queues.dead_message import DEAD, FAILURES, Selection, Source
 from clusterkit.runtime.contract import counters, pauses
+from clusterkit.runtime.contract.headers import REDELIVERED
 from clusterkit.runtime.contract.queues import DELAY_PREFIX
 from clusterkit.runtime.contract.replies import PAUSES_COMMAND
 
@@ -31,15 +33,19 @@ def workers(cluster: LocalCluster, queue_without_node: str, tmp_path: Path) -> I
     made.close(*(f"{DELAY_PREFIX}{level}" for level in reversed(range(6))))  # delays of up to 63 s
 
 
+def kept(cluster: LocalCluster, task_id: str, source: Source) -> Any:
+    """Wait for a dead letter or a failed task, and return it."""
+
+    def find() -> object:
+        found = dead_letters.read(cluster.model, Selection(source=source), print)
+        return {one.id: one for _, one in found}.get(task_id)
+
+    return eventually(find, what="the task is kept")
+
+
 def replay(cluster: LocalCluster, task_id: str, source: Source) -> object:
     """Replay a dead letter or a failed task, and return its result or exception."""
-    eventually(
-        lambda: (
-            task_id
-            in [one.id for _, one in dead_letters.read(cluster.model, Selection(source=source), print)]
-        ),
-        what="the task is kept",
-    )
+    kept(cluster, task_id, source)
     dead_letters.replay(cluster.model, Selection((task_id,), source=source), force=True, report=print)
     return cluster.producer().AsyncResult(task_id).get(timeout=WAIT_TIMEOUT, propagate=False)
 
@@ -115,6 +121,54 @@ def test_retries_resume_and_a_renamed_step_keeps_the_task(
 
     app.send_task("flaky", queue=QUEUE, task_id=sent.id)
     eventually(lambda: workers.items(sent.id) == list(range(10)) * 2, what="a reused id starts afresh")
+
+
+def test_keeps_a_task_whose_guard_or_cleanup_would_skip_work_and_retries_it_from_the_start(
+    cluster: LocalCluster, app: Celery, workers: CheckpointWorkers
+) -> None:
+    (workers.folder / "unclaimed").touch()
+    node = workers.start("prefork")
+    guarded, untidy = (app.send_task(name, queue=QUEUE, expires=3_600) for name in ("guarded", "untidy"))
+    for one in (guarded, untidy):
+        workers.wait_for_item(one.id)
+    workers.stop(node)
+    workers.join(node)
+    workers.start("threads")
+    assert "has returned where an earlier run" in str(guarded.get(timeout=WAIT_TIMEOUT, propagate=False))
+    assert isinstance(untidy.get(timeout=WAIT_TIMEOUT, propagate=False), ConnectionError)
+
+    (workers.folder / "unclaimed").touch()
+    for one, options, firsts in ((guarded, ["FROM_START=1"], 2), (untidy, [], 1)):
+        assert kept(cluster, one.id, FAILURES).expires is None
+        before = workers.items(one.id)
+        workers.release(one.id)
+        cluster.make("failed-retry", f"ID={one.id}", *options)
+        cluster.producer().AsyncResult(one.id).get(timeout=WAIT_TIMEOUT)
+        assert workers.items(one.id) == [*before, *range(ITEMS)]
+        assert workers.events(one.id).count("first") == firsts
+
+
+def test_a_crashed_task_with_progress_expires_neither_in_the_broker_nor_in_the_worker(
+    cluster: LocalCluster, app: Celery, workers: CheckpointWorkers
+) -> None:
+    node, sent = workers.start("threads"), [app.send_task("count", queue=QUEUE) for _ in range(2)]
+    for one in sent:
+        workers.wait_for_item(one.id)
+    workers.kill(node)
+    with transport.connected(cluster.model) as connection, connection.channel() as channel:
+        # Backdates the messages. With a short `expires`, a slow machine might never start the tasks.
+        requeued = [eventually(lambda: channel.basic_get(QUEUE, no_ack=True), what="a requeue") for _ in sent]
+        for message, expiration in zip(requeued, ("1", None), strict=True):
+            message.headers.update({"expires": "2001-01-01T00:00:00+00:00", REDELIVERED: True})
+            message.properties["expiration"] = expiration
+            channel.basic_publish_confirm(message, "", QUEUE)
+    expired = kept(cluster, requeued[0].headers["id"], DEAD)
+    workers.start("threads")
+    for one in sent:
+        workers.release(one.id)
+        assert one.get(timeout=WAIT_TIMEOUT) == "kept"
+        assert set(workers.items(one.id)) == set(range(ITEMS))
+    cluster.make("failed-drop", f"ID={expired.id}", "DEAD=1", "YES=1")
 
 
 @pytest.mark.long

@@ -110,6 +110,23 @@ def flaky(task: Any) -> None:
         record(number)
 
 
+@app.task(name="guarded")  # type: ignore[untyped-decorator]
+def guarded() -> None:
+    """Do nothing unless the file `unclaimed` exists."""
+    if Path("unclaimed").exists():
+        Path("unclaimed").unlink()
+        count()
+
+
+@app.task(name="untidy")  # type: ignore[untyped-decorator]
+def untidy() -> None:
+    try:
+        count()
+    finally:
+        if is_held():
+            raise ConnectionError
+
+
 @app.task(name="stuck", clusterkit_stalled_after=1)  # type: ignore[untyped-decorator]
 def stuck() -> None:
     for number in checkpoint.iterate("numbers", range(2)):

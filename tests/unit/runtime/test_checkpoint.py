@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
-import subprocess
-import sys
 import time
 import uuid
 from collections.abc import Callable, Iterator
@@ -57,7 +55,7 @@ def task_of(app: Celery, function: Callable[[], Any], **options: Any) -> Any:
 
 def test_steps_work_in_a_plain_call_and_in_eager_mode(app: Celery) -> None:
     def both() -> list[Any]:
-        return [*checkpoint.iterate("items", "ab"), checkpoint.once("pair", divmod, 7, 2)]
+        return [*iter(checkpoint.iterate("items", "ab")), checkpoint.once("pair", divmod, 7, 2)]
 
     task = app.task(both, shared=False)
     assert both() == both() == task() == task.apply().get() == ["a", "b", [3, 1]]
@@ -74,7 +72,14 @@ def test_refuses_items_in_which_it_cannot_resume(items: Any) -> None:
     [
         (lambda: [checkpoint.once("a", int) for _ in range(2)], "two steps have the name 'a'"),
         (lambda: [checkpoint.once(one, int) for one in checkpoint.iterate("a", "b")], "'b' began before 'a'"),
-        (lambda: checkpoint.once("a", object), "must be JSON values"),
+        (lambda: checkpoint.step("a", lambda step: step.save(object())), "must be JSON values"),
+        (lambda: checkpoint.once("a", asyncio.sleep, 0), "returned a coroutine, so its work is not done"),
+        (lambda: checkpoint.once("a", map, print, "b"), "returned a map, so its work is not done"),
+        (lambda: sorted(checkpoint.iterate("a", "b")), "are being copied into a list"),
+        (
+            lambda: all(checkpoint.iterate("a", [object()])),
+            "contains a value of the type object. Pass cursor=",
+        ),
         (lambda: checkpoint.step("a", lambda step: step.save("x" * 9_000)), "the limit is 8,192"),
         (
             lambda: [checkpoint.once(str(number), lambda: "x" * 999) for number in range(99)],
@@ -118,7 +123,7 @@ def test_the_plugin_interrupts_def_and_async_def_tasks_at_every_checkpoint(
         await checkpoint.aonce("nap", asyncio.sleep, 0)
         return await checkpoint.astep("add", add, start=0)
 
-    for task, resumed_runs in ((plain, 5), (awaiting, 8)):
+    for task, resumed_runs in ((plain, 4), (awaiting, 7)):
         done.clear()
         runs.clear()
         queue.assert_resumable(task.s(), state=lambda: done, reset=done.clear)
@@ -127,7 +132,7 @@ def test_the_plugin_interrupts_def_and_async_def_tasks_at_every_checkpoint(
 
 def test_the_plugin_finds_a_variable_that_an_interruption_resets(app: Celery, queue: TaskQueue) -> None:
     total = task_of(app, lambda: sum(checkpoint.iterate("numbers", range(4))))
-    with pytest.raises(AssertionError, match="is not resumable: 4 interruptions"):
+    with pytest.raises(AssertionError, match="is not resumable: 3 interruptions"):
         queue.assert_resumable(total.s(), state=list, reset=list)
     with pytest.raises(AssertionError, match="has no checkpoint"):
         queue.assert_resumable(task_of(app, int).s(), state=list, reset=list)
@@ -152,7 +157,7 @@ def test_a_retry_with_other_arguments_starts_afresh_in_the_plugin(app: Celery, q
 
     @app.task(bind=True, shared=False)
     def again(task: Any, names: list[str]) -> None:
-        done.extend(checkpoint.iterate("names", names))
+        done.extend(iter(checkpoint.iterate("names", names)))
         if not task.request.retries:
             raise task.retry(args=[["b"]])
 
@@ -170,7 +175,7 @@ class Runs:
     def run(self, function: Callable[[], Any], headers: Any = None, **options: Any) -> Any:
         """Return the function's result or exception."""
         task = task_of(self.app, function, **{"acks_late": True, **options})
-        task.run = Lifecycle._wrap_body(task.run)
+        task.run = Lifecycle._wrap_body(task, task.run)
         request = {"id": self.id, "delivery_info": {"routing_key": "default"}, SENT: 1.0, **(headers or {})}
         request = {name: value for name, value in request.items() if value is not None}
         outcome = unique.wrap_tracer(task, build_tracer(task.name, task, app=self.app))(
@@ -320,38 +325,27 @@ def test_refuses_to_resume_in_a_list_that_was_reordered_or_replaced(
     runs: Runs, items: Any, options: dict[str, Any]
 ) -> None:
     runs.run(lambda: [{"a": 1}[one] for one in checkpoint.iterate("names", ["a", "b", "c"])])  # fails at "b"
-    assert isinstance(runs.run(lambda: list(checkpoint.iterate("names", items, **options))), CheckpointError)
-    assert runs.run(lambda: list(checkpoint.iterate("names", ("a", "b", "c")))) == ["b", "c"]
+    assert isinstance(
+        runs.run(lambda: list(iter(checkpoint.iterate("names", items, **options)))), CheckpointError
+    )
+    assert runs.run(lambda: list(iter(checkpoint.iterate("names", ("a", "b", "c"))))) == ["b", "c"]
 
 
 @pytest.mark.parametrize("protocol", [1, 2])
-@pytest.mark.parametrize(("args", "expected"), [(None, []), (["other"], [0, 1])])
+@pytest.mark.parametrize(("args", "expected"), [(None, [1]), (["other"], [0, 1])])
 def test_a_retry_resumes_unless_it_has_other_arguments(
     runs: Runs, protocol: int, args: list[str] | None, expected: list[int]
 ) -> None:
     runs.app.conf.update(task_protocol=protocol, task_default_queue=runs.id)
     runs.app.amqp = producer.AMQP(runs.app)
     outcome = runs.run(
-        lambda: (numbers(count=2), runs.app.current_task.retry(args, countdown=0, queue=runs.id)),
+        lambda: numbers(1, lambda: runs.app.current_task.retry(args, countdown=0, queue=runs.id), count=2),
         typing=False,
     )
     assert isinstance(outcome, Retry)
     with runs.app.connection() as connection:
         headers = connection.default_channel.basic_get(runs.id, no_ack=True).headers
     assert runs.run(lambda: numbers(count=2), headers) == expected
-
-
-def test_logs_an_error_of_the_cleanup_after_an_interruption(
-    runs: Runs, caplog: pytest.LogCaptureFixture
-) -> None:
-    def untidy() -> None:
-        try:
-            numbers(1, stops.stop_all)
-        finally:
-            fail()
-
-    assert isinstance(runs.run(untidy), Handover)
-    assert "LookupError" in caplog.text
 
 
 @pytest.mark.parametrize("is_chained", [False, True])
@@ -392,22 +386,6 @@ def test_a_resumed_unique_task_does_not_share_its_result(runs: Runs, monkeypatch
     for sent in (1.0, 2.0):
         runs.run(numbers, {SENT: sent, task_keys.UNIQUE: ["name", "token"]}, clusterkit_unique_key="key")
     assert shared == [list(range(5))]
-
-
-def test_refuses_a_checkpoint_inside_a_django_transaction() -> None:
-    program = """
-from django.conf import settings
-from django.db import transaction
-from clusterkit.runtime._store.checkpoints import Run, StoredRun
-settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}})
-StoredRun.refuse_transaction(Run())
-print("outside")
-with transaction.atomic():
-    StoredRun.refuse_transaction(Run())
-"""
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
-    assert done.stdout == "outside\n"
-    assert "CheckpointError: a checkpoint is inside a database transaction" in done.stderr
 
 
 @pytest.mark.long

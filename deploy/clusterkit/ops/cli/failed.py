@@ -53,6 +53,7 @@ Kind = Annotated[str, typer.Option("--kind", help="Filter by the exact class nam
 Search = Annotated[str, typer.Option("--search", help="Filter by words in any field, as in Flower's search.")]
 To = Annotated[str, typer.Option("--to", help="Publish to this queue instead of the original one.")]
 Force = Annotated[bool, typer.Option("--force", help="Also retry expired and unregistered tasks.")]
+FromStart = Annotated[bool, typer.Option("--from-start", help="Forget checkpoints; run every step again.")]
 Redact = Annotated[bool, typer.Option("--redact", help="Hide arguments, results and other message content.")]
 
 
@@ -188,6 +189,7 @@ def retry(
     every: All = False,
     to: To = "",
     force: Force = False,
+    from_start: FromStart = False,
     as_json: Json = False,
 ) -> None:
     """Run failed tasks or dead letters again, with their IDs.
@@ -218,7 +220,9 @@ def retry(
         selections.append(replace(selection, source=DEAD, periods=_periods(loaded, release)))
     title = f"cluster {loaded.name}: retry {selection.source.noun}s"
     with audited(loaded), single_phase(title, "Retry") as doing:
-        done = dead_letters.replay_each(loaded, selections, to=to, force=force, report=doing)
+        done = dead_letters.replay_each(
+            loaded, selections, to=to, force=force, from_start=from_start, report=doing
+        )
     for pause in dead_letters.pauses_of(loaded, done.queues):
         _warn(f"the tasks will wait, because {pause}")
     if as_json:

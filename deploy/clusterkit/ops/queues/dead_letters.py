@@ -140,15 +140,21 @@ def survey(
     return found
 
 
-def replay(
-    cluster: Cluster, selection: Selection, *, to: str = "", force: bool = False, report: Report
+def replay(  # noqa: PLR0913
+    cluster: Cluster,
+    selection: Selection,
+    *,
+    to: str = "",
+    force: bool = False,
+    from_start: bool = False,
+    report: Report,
 ) -> Replayed:
     """Republish the matching dead letters to their original queues, or to ``to``.
 
     Each message is acknowledged after the broker confirms its copy, so killing the command can duplicate a
     message but not lose it. Unknown and expired tasks are skipped unless ``force`` is set. ``force`` also
     removes an ``expires`` header that is in the past. Messages from queues that are not in the inventory are
-    skipped unless ``to`` is set.
+    skipped unless ``to`` is set. With ``from_start``, the tasks forget their checkpoints.
 
     Raises:
         BadInputError: the target queue is internal or missing.
@@ -165,7 +171,7 @@ def replay(
     replayed = Replayed()
     with (
         _advising_until(selection, replayed),
-        Results(file, report) as results,
+        Results(file, report, from_start=from_start) as results,
         connected(cluster) as connection,
         connected(cluster) as publishing,
     ):
@@ -191,8 +197,14 @@ def replay(
     return replayed
 
 
-def replay_each(
-    cluster: Cluster, selections: Sequence[Selection], *, to: str, force: bool, report: Report
+def replay_each(  # noqa: PLR0913
+    cluster: Cluster,
+    selections: Sequence[Selection],
+    *,
+    to: str,
+    force: bool,
+    from_start: bool,
+    report: Report,
 ) -> Replayed:
     """`replay` each of the ``selections``, and return the sum of the results.
 
@@ -202,7 +214,7 @@ def replay_each(
     total, refusal = Replayed(), None
     for selection in selections:
         try:
-            done = replay(cluster, selection, to=to, force=force, report=report)
+            done = replay(cluster, selection, to=to, force=force, from_start=from_start, report=report)
         except _AllSkippedError as error:
             refusal, done = refusal or error, Replayed(left=error.reasons)
         total = Replayed(total.queues + done.queues, total.left + done.left, total.succeeded + done.succeeded)

@@ -25,9 +25,8 @@ from clusterkit.runtime._compat.publishing import BaseAMQP, BaseProducer
 from clusterkit.runtime._config import hidden_arguments
 from clusterkit.runtime._publish import argsrepr, connecting, priorities, refusals, tracing
 from clusterkit.runtime._publish.routes import Router
-from clusterkit.runtime._store import checkpoints
 from clusterkit.runtime.contract import publish_ids, size_limits
-from clusterkit.runtime.contract.headers import FIRST_SENT, ORIGIN, SENT
+from clusterkit.runtime.contract.headers import FIRST_SENT, SENT
 from clusterkit.runtime.errors import PublishTimeoutError
 
 if TYPE_CHECKING:
@@ -233,8 +232,6 @@ class AMQP(CapturableAMQP, BaseAMQP):
             headers = options["headers"] = {**carried, SENT: time.time()}
             if SENT in carried:
                 headers[FIRST_SENT] = publish_ids.called_at(carried)
-            if ORIGIN in carried and (run := checkpoints.latest()):
-                headers |= run.retry_headers(message.body)
             delays.round_up(self.app, message, options)
             try:
                 with tracing.sending(name, message.headers.get("id", ""), headers):

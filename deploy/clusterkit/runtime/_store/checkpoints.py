@@ -1,4 +1,4 @@
-"""Tracks the steps of a running task, and stores them in the result store (docs/decisions/0034).
+"""Carries the steps of a task from one run to the next (docs/decisions/0034).
 
 The position of a task is JSON text (`Run.dump`). The store has it under `key_of`, after the number of the
 latest run and a space. The message of an interrupted or retried task has it too. The later position counts.
@@ -6,32 +6,36 @@ latest run and a space. The message of an interrupted or retried task has it too
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import functools
 import json
 import sys
 import time
 from contextvars import ContextVar
-from dataclasses import astuple, dataclass
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
 
 from celery import current_task, states
-from celery.exceptions import SoftTimeLimitExceeded
+from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
 from celery.utils.log import get_logger
-from kombu.utils import json as typed_json
 from redis.exceptions import RedisError
 
+from clusterkit.runtime._compat import transactions
 from clusterkit.runtime._compat.internals import ignores_result, unwrap_proxy
 from clusterkit.runtime._compat.redis_client import CONNECTION_ERRORS
 from clusterkit.runtime._config import stops
 from clusterkit.runtime._store import backend, history
 from clusterkit.runtime._store.connection import RETRY_INTERVAL, store_client
+from clusterkit.runtime._store.steps import FROM_START, CheckpointError, Interrupted, Position, Run, Scope
+from clusterkit.runtime._util.digests import digest
 from clusterkit.runtime.contract import publish_ids
-from clusterkit.runtime.contract.headers import CHECKPOINT, COPY_RESULT, ORIGIN, SENT
+from clusterkit.runtime.contract.headers import CHECKPOINT, COPY_RESULT, DEATHS, ORIGIN, SENT
 from clusterkit.runtime.contract.queues import named
 from clusterkit.runtime.contract.store_keys import CHECKPOINTS
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
     from celery import Celery
 
@@ -45,8 +49,6 @@ INTERVAL: Final = 1.0
 STALLED_AFTER: Final = 600
 #: Seconds for which a position is kept: as long as a failed task, and after a success, for a redelivery.
 _KEPT, _KEPT_AFTER_SUCCESS = 14 * 86_400, 600
-#: Bytes of a cursor or result, and of all steps before a new one. A message's headers must fit in 128 KiB.
-_LARGEST_VALUE, _LARGEST_POSITION = 8_192, 16_384
 #: Seconds to wait for each server of the store. After a failure, the task works four times as long.
 _TIMEOUT, _PAUSE_FACTOR = 1.0, 4
 
@@ -64,217 +66,159 @@ redis.call('SET', KEYS[1], ARGV[1] .. ' ' .. ARGV[2], 'EX', ARGV[3])
 return 1
 """
 
-#: The worker sets this before each task's function: `[monotonic start time, Run or None]`. The time becomes
-#: None when the function has ended. A list, because every task pays for creating it.
-attempt: Final[ContextVar[list[Any]]] = ContextVar("clusterkit_attempt")
+_UNCOMMITTED: Final = (
+    "a checkpoint is inside a database transaction, whose rollback would lose work. Commit inside the loop,"
+    " and pass batch_size= to commit several items at once"
+)
 
 
-class Interrupted(BaseException):
-    """Raised at a checkpoint to stop a task, which then resumes in another run. Do not catch it."""
+@dataclass(slots=True)
+class Attempt:
+    """One call of a task's function. Every task pays for creating it."""
+
+    #: The monotonic time of the call; None when the function has ended.
+    started: float | None
+    #: `Run.outer_error`.
+    outer_error: BaseException | None = None
+    #: Created at the first step, or before the call if the task resumes.
+    run: TaskRun | None = None
 
 
-class CheckpointError(Exception):
-    """A task cannot store a checkpoint, or cannot resume from one. The task fails, and is kept."""
+attempt: Final[ContextVar[Attempt]] = ContextVar("clusterkit_attempt")
 
 
-def encode(value: Any) -> str:
-    """Return a cursor or a step's result as JSON. Raise `CheckpointError` if it is unsuitable."""
-    try:
-        text: str = str(value) if type(value) is int else typed_json.dumps(value)
-    except (TypeError, ValueError) as error:
-        raise CheckpointError(f"a step's cursor and result must be JSON values or None: {error}") from None
-    if len(text) > _LARGEST_VALUE:
-        raise CheckpointError(
-            f"a step's cursor or result has {len(text):,} bytes as JSON, but the limit is {_LARGEST_VALUE:,};"
-            " store the data elsewhere, and pass its id"
-        )
-    return text
+class TaskRun(Run):
+    """A run of ``task`` for the message with the request ``fields``, on a worker or in the pytest plugin."""
 
+    def __init__(self, task: Any, fields: Mapping[str, Any]) -> None:
+        super().__init__()
+        self.task, self.id, self.key = task, fields["id"], key_of(fields)
+        self.transactions = transactions.Watch()
+        self._fields, self._sent = fields, fields.get(SENT) or 0
+        self._arguments = _digest_of_call(fields.get("args"), fields.get("kwargs"))
+        if carried := _carried(fields):
+            self._adopt(carried)
+        if not hasattr(task, "clusterkit_retries_resume"):
+            task.clusterkit_retries_resume = True
+            task.signature_from_request = functools.partial(_retry_signature, task.signature_from_request)
 
-@dataclass
-class Position:
-    """How far one step has come. ``value`` is its encoded cursor or, once it has finished, its result."""
+    def _adopt(self, position: dict[str, Any]) -> None:
+        # A newer message follows a failure. Unless the store has recorded that, it may be outside any step.
+        own, earlier = self._fields.get(SENT) or 0, position.get("sent")
+        is_doubtful = earlier and own > earlier and not (position.get("failed") or DEATHS in self._fields)
+        self.resume(position, rewind=bool(is_doubtful))
+        self._sent = max(own, earlier or 0)
+        self.may_end_early = bool(position.get("succeeded")) and not is_doubtful
 
-    name: str
-    value: str = ""
-    done: int = 0
-    total: int = 0
-    finished: bool = False
+    def dump(self, steps: list[Position] | None = None, **more: Any) -> str:
+        """Return the position, with the task's key, the time, and whether this run has made progress."""
+        own = {"key": self.key, "sent": self._sent, "at": time.time(), "moved": self.has_moved}
+        return super().dump(steps, **own, **more)
 
-    def decoded(self, default: Any = None) -> Any:
-        """Return a copy of the cursor or result, or ``default`` if there is none yet."""
-        return typed_json.loads(self.value) if self.value else default
+    def prepare(self) -> BaseException | None:
+        """Like `Run.prepare`, but refuse a step inside Django's ``atomic()``."""
+        handling = super().prepare()
+        self.transactions.start()
+        if self.transactions.in_django():
+            self.refuse(_UNCOMMITTED)
+        if self._scopes and self.transactions.has_uncommitted():
+            self._scopes[-1].has_break = False  # the loop's last item is not complete
+        return handling
 
+    def advance(self, position: Position, value: str, done: int) -> bool:
+        """Like `Run.advance`, but refuse if a rollback could undo the work before this checkpoint."""
+        if not self.error and self.transactions.has_uncommitted():
+            self.refuse(_UNCOMMITTED)
+        return super().advance(position, value, done)
 
-class Run:
-    """The steps of one run of a task, which resumes from ``position``. This class stores nothing."""
+    def prepare_retry(self, retry: Any, *, has_arguments: bool) -> None:
+        """Add the position to the signature ``retry``, because it may start before this run has ended."""
+        headers = {**(retry.options.get("headers") or {}), ORIGIN: time.time()}
+        headers.pop(CHECKPOINT, None)
+        if not has_arguments and _digest_of_call(retry.args, retry.kwargs) == self._arguments:
+            self.count += 1
+            headers[CHECKPOINT] = self.dump(self.after(sys.exception()), failed=True)
+            headers[ORIGIN] = publish_ids.origin(self._fields)
+        retry.options["headers"] = headers
+        if self._inherited or self.has_moved:  # `expires` limits the wait for a start
+            retry.options["expires"] = None
 
-    def __init__(self, position: str | bytes = "") -> None:
-        #: Ends the run, even if the task catches it.
-        self.error: BaseException | None = None
-        self._begun: list[Position] = []
-        self._resume(json.loads(position or "{}"))
+    def conclude(self, error: BaseException | None) -> BaseException | None:
+        """End a run whose function has returned, or has raised ``error``. Return the error that counts.
 
-    def _resume(self, position: dict[str, Any]) -> None:
-        self.steps = [Position(*one) for one in position.get("steps", ())]
-        #: The number of checkpoints in all runs, and in the earlier ones.
-        self.count = self.inherited = position.get("count", 0)
-
-    def dump(self, **more: Any) -> str:
-        """Return the task's position as JSON text."""
-        return json.dumps({"count": self.count, "steps": [astuple(one) for one in self.steps], **more})
-
-    def begin(self, name: str, total: int | None = None) -> Position:
-        """Return the position of the next step. If that step has not finished, this is a checkpoint."""
-        if self.error:
-            raise self.error
-        self.refuse_transaction()
-        if any(one.name == name for one in self._begun):
-            self.refuse(f"two steps have the name {name!r}, or the step is inside a loop")
-        if len(self._begun) == len(self.steps):
-            if len(self.dump()) + len(name) > _LARGEST_POSITION:
-                self.refuse(f"the steps before {name!r} exceed {_LARGEST_POSITION:,} bytes; use fewer steps")
-            self.steps.append(Position(name))
-        position = self.steps[len(self._begun)]
-        if position.name != name:
-            self.refuse_changed(f"has the step {name!r}")
-        self._begun.append(position)
-        if not position.finished:
-            position.total = position.total if total is None else int(total)
-            self.sync()
-        return position
-
-    def advance(
-        self, position: Position, value: str, done: int | None = None, total: int | None = None
-    ) -> bool:
-        """Move the cursor of a step to ``value``. Return whether the caller must call `sync`."""
-        if self.error:
-            raise self.error
-        if position is not self._begun[-1]:
-            self.refuse(f"the step {self._begun[-1].name!r} began before {position.name!r} had finished")
-        position.value, position.done = value, position.done + 1 if done is None else int(done)
-        if total is not None:
-            position.total = int(total)
+        That is `Interrupted` if the task must resume, even if it has caught the interruption.
+        """
+        has_returned = error is None or isinstance(error, Ignore)
+        is_discarded = has_returned or isinstance(error, self.task.throws or ())  # the task is not kept
+        if is_discarded and not self.error:
+            with contextlib.suppress(CheckpointError):
+                self._refuse_early_end()
+        if isinstance(self.error, Interrupted):
+            error = self.error if has_returned or _is_only_stop(error) else error
+        elif self.error and is_discarded:
+            error = self.error
+        succeeded = has_returned and not self.error
+        if failed := not (succeeded or isinstance(error, Interrupted)):
+            self.steps = self.after(error)
         self.count += 1
-        return self.is_due()
+        self._end(succeeded=succeeded, failed=failed)
+        return error
 
-    def finish(self, position: Position, result: Any) -> None:
-        """Mark a step as finished. A stop takes effect in `begin`, so that a task that is done can return."""
-        self.advance(position, encode(result), position.done)
-        position.finished = True
-        self.write()
+    def _refuse_early_end(self) -> None:
+        missed = [f"the step {one.name!r}" for one in self.steps[len(self._scopes) :] if not one.is_cleanup]
+        if self.is_resumed and not self.may_end_early and (missed or not self._scopes):
+            self.refuse(
+                f"cannot resume: the task has returned where an earlier run had {[*missed, 'a step'][0]}."
+                " Code outside the steps runs again in every run, so put a guard such as a claim into"
+                " checkpoint.once(), or call checkpoint.abandon() before a return that is intended. Release"
+                f" the claim and retry the failed task; if its steps have changed, {FROM_START}"
+            )
 
-    def check_complete(self) -> None:
-        """Raise if the task has returned although it should not have."""
-        if self.error:
-            raise self.error
-        if len(self._begun) < len(self.steps):
-            self.refuse_changed("has returned")
-
-    def sync(self) -> None:
-        """Store the position, and raise `Interrupted` if the task must stop."""
-        self.write()
-        if reason := self.stop_reason():
-            self.interrupt(reason)
-
-    def interrupt(self, reason: str) -> NoReturn:
-        """End the run with `Interrupted`."""
-        self.error = Interrupted(reason)
-        raise self.error
-
-    def refuse(self, problem: str) -> NoReturn:
-        """End the run with `CheckpointError`."""
-        self.error = CheckpointError(f"{problem} (docs/howto/checkpoints.md)")
-        raise self.error
-
-    def refuse_changed(self, found: str) -> NoReturn:
-        """End the run, because its next step is not that of the earlier runs."""
-        self.refuse(
-            f"cannot resume: the task {found} where an earlier run had the step"
-            f" {self.steps[len(self._begun)].name!r}. If a release has renamed, moved or removed steps,"
-            " restore them and retry the failed task, or submit the task again to start from the beginning"
-        )
-
-    def retry_headers(self, _body: Any) -> dict[str, Any]:
-        """Return the headers for a retry's message."""
-        return {}
-
-    def refuse_transaction(self) -> None:
-        """Raise `CheckpointError` if a rollback could undo the work before this checkpoint."""
-
-    def is_due(self) -> bool:
-        """Return whether it is time to write or to stop."""
-        return bool(self.stop_reason())
-
-    def stop_reason(self) -> str:
-        """Return why the task must be interrupted, or ""."""
-        return ""
-
-    def write(self) -> None:
-        """Store the position and the progress."""
-
-    def end(self, *, succeeded: bool) -> None:
+    def _end(self, *, succeeded: bool, failed: bool) -> None:
         """Store the final position."""
 
 
-class StoredRun(Run):
-    """A run of ``task`` on a cluster's worker. Its function began at the monotonic time ``started``."""
+class StoredRun(TaskRun):
+    """The current run of ``task`` on a cluster's worker."""
 
-    def __init__(self, task: Any, started: float) -> None:
-        super().__init__()
-        self.task, self.request, self.store = task, task.request, client_of(task.app)
-        self._fields = {**(self.request.headers or {}), **vars(self.request)}
-        self._key, self._queue = key_of(self._fields), stops.slot_of(named(self.request.delivery_info or {}))
-        self._deadline = started + stops.time_allowed(task, self.request)
+    def __init__(self, task: Any, call: Attempt) -> None:
+        super().__init__(task, _fields_of(task.request))
+        self.request, self.store, self.outer_error = task.request, client_of(task.app), call.outer_error
+        self._queue = stops.slot_of(named(self.request.delivery_info or {}))
+        self._deadline = (call.started or 0) + stops.time_allowed(task, self.request)
         self._chords = history.chords_of(self._fields)
         self._number = 0
         self._is_superseded = self._is_over = False
         self._last, self._longest = time.monotonic(), 0.0
         self._write_at = self._warn_at = 0.0
-        carried = json.loads(self._fields.get(CHECKPOINT) or "{}")
-        if carried.get("key") == self._key:  # a task may pass its headers on to other tasks
-            self._resume(carried)
-        self.request.headers = {**(self.request.headers or {}), ORIGIN: publish_ids.origin(self._fields)}
+        # A call that the task sends with its own id and headers starts afresh. Only a retry may resume.
+        self.request.headers = {**(self.request.headers or {}), ORIGIN: time.time()}
 
-    def dump(self, **more: Any) -> str:
-        """Return the position, with the task's key, the time, and whether this run has made progress."""
-        return super().dump(key=self._key, at=time.time(), moved=self.count > self.inherited, **more)
+    def begin(self, step: Position, handling: BaseException | None) -> Scope:
+        """Like `Run.begin`, after `claim`."""
+        if not self._number:
+            self.claim()
+        return super().begin(step, handling)
 
-    def begin(self, name: str, total: int | None = None) -> Position:
-        """Like `Run.begin`. The first call loads the stored position, and waits if the store is down."""
-        if not (self._number or self.error):
-            self._claim()
-        return super().begin(name, total)
-
-    def _claim(self) -> None:
+    def claim(self) -> None:
+        """Load the stored position, and take over from earlier runs. Wait if the store is down."""
         while not self._number:
             try:
-                self._number, found = self.store.eval(_CLAIM, 1, self._key, _KEPT)
+                self._number, found = self.store.eval(_CLAIM, 1, self.key, _KEPT)
             except CONNECTION_ERRORS as error:
                 self._warn("waits for the result store, to load its checkpoint", error)
                 time.sleep(RETRY_INTERVAL)
                 if self._is_over or self.stop_reason():
-                    self.interrupt(self.stop_reason())
+                    self.stop(Interrupted(self.stop_reason()))
+            except RedisError as error:
+                self.stop(error)
         stored, redelivered = json.loads(found or "{}"), self.request.delivery_info.get("redelivered")
         # Without a publish time, a first delivery is the only sign that the task id has been reused.
         if (redelivered or self._fields.keys() & {SENT, ORIGIN}) and stored.get("count", 0) > self.count:
-            self._resume(stored)
-            if redelivered and stored["moved"] and self.task.acks_late:
-                self.interrupt("it had made progress before its redelivery")  # a copy has no deliveries
+            self._adopt(stored)
+            if redelivered and stored["moved"] and self.task.acks_late and not self.may_end_early:
+                self.stop(Interrupted("it had made progress before its redelivery"))  # resets the deliveries
         self._last = time.monotonic()
-
-    def retry_headers(self, body: Any) -> dict[str, Any]:
-        """Pass on the position, because the retry may start before this run has ended, or start afresh."""
-        call = (body["args"], body["kwargs"]) if isinstance(body, dict) else body[:2]  # protocol 1 or 2
-        resumes = is_same_call(vars(self.request), *call)
-        return {CHECKPOINT: self.dump()} if resumes else {ORIGIN: time.time()}
-
-    def refuse_transaction(self) -> None:
-        """Raise `CheckpointError` inside Django's ``atomic()``."""
-        if "django.db" not in sys.modules or not sys.modules["django.conf"].settings.configured:
-            return
-        if any(one.in_atomic_block for one in sys.modules["django.db"].connections.all()):
-            self.refuse("a checkpoint is inside a database transaction, whose rollback would lose work")
 
     def is_due(self) -> bool:
         """Return whether it is time to write or to stop. Also measure the time between checkpoints."""
@@ -288,13 +232,13 @@ class StoredRun(Run):
             return ""
         if self._is_superseded:
             return SUPERSEDED
-        if self._last + self._longest > self._deadline and self.count > self.inherited:
+        if self._last + self._longest > self._deadline and self.has_moved:
             return "its time limit is near"
         return stops.reason(self._queue)
 
     def write(self) -> None:
         """Store the position and the progress. If the store is down, the task continues."""
-        started, position = time.monotonic(), self._begun[-1]
+        started, position = time.monotonic(), self._scopes[-1].position
         is_saved = not self._is_over and self._save(_KEPT)
         if is_saved and not ignores_result(self.task, self.request):
             percent = round(100 * position.done / position.total, 2) if position.total else 0.0
@@ -308,17 +252,16 @@ class StoredRun(Run):
         now = time.monotonic()
         self._write_at = now + max(INTERVAL, 0 if is_saved else _PAUSE_FACTOR * (now - started))
 
-    def end(self, *, succeeded: bool) -> None:
-        """Store the final position. After a success, it expires soon."""
+    def _end(self, *, succeeded: bool, failed: bool) -> None:
         self._is_over = True
         if self._number:
-            self._save(
-                (_KEPT_AFTER_SUCCESS if publish_ids.origin(self._fields) else 1) if succeeded else _KEPT
-            )
+            soon = _KEPT_AFTER_SUCCESS if publish_ids.origin(self._fields) else 1
+            self._save(soon if succeeded else _KEPT, succeeded=succeeded, failed=failed)
 
-    def _save(self, seconds: int) -> bool:
+    def _save(self, seconds: int, **outcome: bool) -> bool:
         try:
-            self._is_superseded = not self.store.eval(_SAVE, 1, self._key, self._number, self.dump(), seconds)
+            position = self.dump(None, **outcome)
+            self._is_superseded = not self.store.eval(_SAVE, 1, self.key, self._number, position, seconds)
             if self._chords and (results := backend.store_of(self.task.app)):
                 results.renew_chords(self.store, self._chords)
         except (RedisError, OSError) as error:
@@ -340,12 +283,71 @@ class StoredRun(Run):
             logger.warning("Task %s[%s] %s: %r", self.task.name, self.request.id, what, error)
 
 
-def is_same_call(request: Mapping[str, Any], args: Any, kwargs: Any) -> bool:
-    """Return whether a retry has the arguments of ``request``. With others, its steps have other items."""
+def _is_only_stop(error: BaseException | None) -> bool:
+    if isinstance(error, BaseExceptionGroup):  # from a TaskGroup
+        return all(map(_is_only_stop, error.exceptions))
+    return isinstance(error, Interrupted | asyncio.CancelledError)
+
+
+def _digest_of_call(args: Any, kwargs: Any) -> str:
+    """Return a digest that shows whether a task has changed its arguments in place; "" if that is unknown."""
     try:
-        return (list(args), kwargs) == (list(request["args"]), request["kwargs"])
-    except (TypeError, ValueError):  # as from comparing NumPy arrays
-        return False
+        return digest([args or (), kwargs or {}])
+    except TypeError:
+        return ""
+
+
+def _retry_signature(
+    original: Callable[..., Any],
+    request: Any = None,
+    args: Any = None,
+    kwargs: Any = None,
+    *more: Any,
+    **options: Any,
+) -> Any:
+    """Wrap `Task.signature_from_request`: only there are a retry's explicit arguments told from its own."""
+    retry, run = original(request, args, kwargs, *more, **options), latest()
+    if run and (run.steps or run.is_resumed) and retry.id == run.id:
+        run.prepare_retry(retry, has_arguments=args is not None or kwargs is not None)
+    return retry
+
+
+def _fields_of(request: Any) -> dict[str, Any]:
+    return {**(request.headers or {}), **vars(request)}
+
+
+def _carried(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the position in a message, unless another task has passed on its headers."""
+    text = fields.get(CHECKPOINT)
+    return json.loads(text) if isinstance(text, str) and json.dumps(key_of(fields)) in text else {}
+
+
+def has_position(store: Any, fields: Mapping[str, Any]) -> bool:
+    """Return whether an earlier run of the task call with the request ``fields`` has reached a step.
+
+    Raises:
+        redis.exceptions.RedisError: ``store``, a client of the result store, has failed.
+    """
+    return bool(_carried(fields) or (store.get(key_of(fields)) or b"").partition(b" ")[2])
+
+
+def resume(task: Any, call: Attempt) -> None:
+    """Begin the run of ``call`` if ``task`` has a position, because the task may return before any step.
+
+    Raises:
+        Interrupted: The task must resume in another run.
+        Reject: The result store has failed, so the message must be requeued.
+    """
+    request = task.request
+    headers = request.headers or ()
+    if ORIGIN in headers or CHECKPOINT in headers or (request.delivery_info or {}).get("redelivered"):
+        try:
+            found = (store := backend.store_of(task.app)) and has_position(store.client, _fields_of(request))
+        except RedisError as error:
+            raise Reject(repr(error), requeue=True) from error
+        if found:
+            call.run = run = StoredRun(task, call)
+            run.claim()
 
 
 def key_of(fields: Mapping[str, Any]) -> str:
@@ -382,12 +384,15 @@ def current() -> Run:
     if task is None:
         return Run()
     request = task.request
-    if found and found[0] is not None and not (request.called_directly or request.is_eager):
-        found[1] = found[1] or (StoredRun(task, found[0]) if client_of(task.app) else Run())
-        return found[1]  # type: ignore[no-any-return]
+    if found and found.started is not None and not (request.called_directly or request.is_eager):
+        if not found.run and client_of(task.app):
+            found.run = StoredRun(task, found)
+        if found.run:
+            return found.run
     return vars(request).setdefault("clusterkit_run", Run())  # type: ignore[no-any-return]
 
 
-def latest() -> Run | None:
+def latest() -> TaskRun | None:
     """Return the run of the task that the worker last started in this context, if it has used a step."""
-    return attempt.get((None, None))[1]
+    found = attempt.get(None)
+    return found.run if found else None

@@ -12,7 +12,9 @@ This code runs for every message, so for speed it checks for rare cases before i
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import sys
 import time
 from datetime import datetime
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
@@ -31,13 +33,14 @@ from celery.worker import state
 from kombu.utils.encoding import safe_repr
 from redis.exceptions import RedisError
 
-from clusterkit.runtime._compat import apps, task_log, tracer, wire
+from clusterkit.runtime._compat import apps, task_log, tracer, transactions, wire
 from clusterkit.runtime._compat.consumer import BaseConsumer
 from clusterkit.runtime._compat.events import FLUSH_DELAY
 from clusterkit.runtime._compat.ignored_results import Handover
 from clusterkit.runtime._compat.internals import exception_of
-from clusterkit.runtime._compat.request import decoded_body, was_revoked
+from clusterkit.runtime._compat.request import clear_expiry, decoded_body, was_revoked
 from clusterkit.runtime._store import checkpoints, history, rejections
+from clusterkit.runtime._store.steps import Interrupted
 from clusterkit.runtime._worker.admit import unique
 from clusterkit.runtime._worker.execute import revokes
 from clusterkit.runtime._worker.receive import duplicates, redelivery, validation
@@ -193,13 +196,14 @@ class Lifecycle(BaseConsumer):
     @classmethod
     def wrap_tracers(cls, app: Celery, hostname: str, *, in_pool_process: bool) -> None:
         """Add error, revoke and duplicate handling to the function that executes each task of ``app``."""
+        transactions.track_sessions()
         for task in app.tasks.values():
             if task.__trace__ is not None:
                 tracer.replace(
                     task,
                     hostname,
                     whole=functools.partial(cls._wrap_tracer, task),
-                    body=unique.wrap_body(task, cls._wrap_body),
+                    body=unique.wrap_body(task, functools.partial(cls._wrap_body, task)),
                     handlers=failures.log_errors,
                     in_pool_process=in_pool_process,
                 )
@@ -245,16 +249,24 @@ class Lifecycle(BaseConsumer):
         return trace
 
     @staticmethod
-    def _wrap_body(body: Callable[..., Any]) -> Callable[..., Any]:
+    def _wrap_body(task: Any, body: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap ``body``, which is the function of ``task`` or its ``before_start`` handler."""
+        is_handler = body == task.before_start
 
         def call(*args: Any, **kwargs: Any) -> Any:
-            attempt: list[Any] = [time.monotonic(), None]
+            attempt = checkpoints.Attempt(time.monotonic(), sys.exception())
             checkpoints.attempt.set(attempt)
+            transactions.sessions.set(None)
             try:
+                if not is_handler:
+                    checkpoints.resume(task, attempt)
                 result = body(*args, **kwargs)
             except BaseException as error:
-                if attempt[1]:
-                    interruptions.conclude(attempt[1], error)
+                if is_handler and isinstance(error, Ignore):  # a guard, which may end a resumed task
+                    with contextlib.suppress(Interrupted):  # the run keeps it
+                        checkpoints.resume(task, attempt)
+                if attempt.run:
+                    interruptions.conclude(attempt.run, error)
                 if isinstance(error, Exception) or failures.is_termination(error):
                     raise
                 raise failures.TaskExitedError(
@@ -262,9 +274,9 @@ class Lifecycle(BaseConsumer):
                     " change the task to return, or to raise a subclass of Exception"
                 ) from error
             finally:
-                attempt[0] = None
-            if attempt[1]:
-                interruptions.conclude(attempt[1], None)
+                attempt.started = None
+            if attempt.run:
+                interruptions.conclude(attempt.run, None)
             if type(result) in _LAZY:  # with `ignore_result`, Celery would report a success
                 raise TypeError(
                     f"the task returned {result!r}, which Celery does not run. If it is a coroutine, make the"
@@ -404,6 +416,23 @@ class Request(KeptRequest):
             self._is_requeued = True
         super().reject(requeue)
 
+    def maybe_expire(self) -> bool:
+        """Return whether the message has expired. A task that has stored a checkpoint does not expire."""
+        if super().maybe_expire() and (self.delivery_info["redelivered"] or ORIGIN in self.request_dict):
+            self._keep_progress_from_expiring()
+        return super().maybe_expire()
+
+    def _keep_progress_from_expiring(self) -> None:
+        try:
+            store = checkpoints.client_of(self.app)
+            if not (store and checkpoints.has_position(store, self.request_dict)):
+                return
+        except (RedisError, OSError) as error:
+            logger.warning(
+                "Task %s[%s] may have a checkpoint, so it does not expire: %r", self.name, self.id, error
+            )
+        clear_expiry(self)
+
     def revoked(self) -> bool:
         """Discard the task and return True if it is revoked or has expired."""
         if self.is_revoked and not was_revoked(self):
@@ -420,6 +449,8 @@ class Request(KeptRequest):
             self._count_start()
         elif type == "task-failed":
             self.has_failed = True
+            if self.expires:  # `failed retry` would skip it
+                self._keep_progress_from_expiring()
             self._count("failed", fields.get("traceback") or fields.get("exception"))
         elif type == "task-retried":
             self._count("retried", fields.get("traceback"))

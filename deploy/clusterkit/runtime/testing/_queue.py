@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import copy
+import sys
 from pprint import pformat
 from typing import TYPE_CHECKING, Any, Final
 
@@ -11,10 +13,12 @@ from celery import Signature, states
 from celery.app import trace
 from celery.result import denied_join_result
 
-from clusterkit.runtime._compat import apps, event_loop, redirect
+from clusterkit.runtime._compat import apps, event_loop, redirect, transactions
 from clusterkit.runtime._store import checkpoints
+from clusterkit.runtime._store.steps import Interrupted
 from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime._worker.execute import coroutines
+from clusterkit.runtime.contract.headers import CHECKPOINT
 from clusterkit.runtime.testing import _memory
 
 if TYPE_CHECKING:
@@ -66,8 +70,6 @@ class TaskQueue:
         self.sent = sent
         """The tasks sent so far, in order, including those that have run."""
         self._waiting = waiting
-        #: Task ID -> the checkpoint from which its retry resumes.
-        self._positions: dict[str, str] = {}
 
     def clear(self) -> None:
         """Forget the tasks sent so far. Those that are waiting will not run."""
@@ -210,7 +212,7 @@ class TaskQueue:
         for _ in range(len(self._waiting) + limit):
             if not self._waiting:
                 break
-            _deliver(self._waiting.pop(next(iter(self._waiting))), self._positions, propagate=propagate)
+            _deliver(self._waiting.pop(next(iter(self._waiting))), propagate=propagate)
         if self._waiting:
             raise AssertionError(
                 f"drain() gave up: the tasks have sent more than {limit} further tasks;"
@@ -240,9 +242,7 @@ class TaskQueue:
     ) -> Any:
         sent = message.describe()
         for attempt in range(_ATTEMPTS):
-            result = _deliver(
-                message, self._positions, interruptions, redelivered=redelivered and not attempt
-            )
+            result = _deliver(message, interruptions, redelivered=redelivered and not attempt)
             retry = next((one for one in self._waiting if one.id == sent.id), None)
             if retry is None:
                 return result
@@ -250,56 +250,56 @@ class TaskQueue:
         raise AssertionError(f"{sent.name} still retries after {_ATTEMPTS} attempts: check its max_retries")
 
 
-class _InterruptedRun(checkpoints.Run):
+class _InterruptedRun(checkpoints.TaskRun):
     """A run that stops at its first checkpoint."""
 
     def stop_reason(self) -> str:
-        return "a test" if self.count > self.inherited else ""
+        return "a test" if self.has_moved else ""
 
 
 def _deliver(
     message: Message,
-    positions: dict[str, str],
     interruptions: list[str] | None = None,
     *,
     redelivered: bool = False,
     propagate: bool = True,
 ) -> Any:
     """Run a task. With ``interruptions``, stop and resume it at each checkpoint, and list the positions."""
-    task_id = message.describe().id
-    position = positions.pop(task_id, "")
+    carried: dict[str, str] = {}
     while True:
-        run = (checkpoints.Run if interruptions is None else _InterruptedRun)(position)
-        token = checkpoints.attempt.set([0.0, run])
+        request = {**message.request(), **carried, "hostname": _NODE, "is_eager": False}
+        request["delivery_info"]["redelivered"] = redelivered or bool(carried)
+        task = _find(request["task"], message.app)
+        run = (checkpoints.TaskRun if interruptions is None else _InterruptedRun)(task, request)
         try:
-            result = _trace(message, run, positions, redelivered=redelivered, propagate=propagate)
-        except BaseException:
-            if not isinstance(run.error, checkpoints.Interrupted):
+            return _trace(run, request, propagate=propagate)
+        except Interrupted:
+            if interruptions is None:
                 raise
-        finally:
-            checkpoints.attempt.reset(token)
-        if interruptions is None or not isinstance(run.error, checkpoints.Interrupted):
-            return result
-        interruptions.append(position := run.dump())
-        redelivered = True
+        carried[CHECKPOINT] = run.dump()
+        interruptions.append(run.dump())
 
 
-def _trace(
-    message: Message, run: checkpoints.Run, positions: dict[str, str], *, redelivered: bool, propagate: bool
-) -> Any:
-    request = {**message.request(), "hostname": _NODE, "is_eager": False}
-    request["delivery_info"]["redelivered"] = redelivered
-    task = _find(request["task"], message.app)
+def _trace(run: checkpoints.TaskRun, request: dict[str, Any], *, propagate: bool) -> Any:
+    task, run.outer_error = run.task, sys.exception()
     if coroutines.prepare(task.app):
         event_loop.get().call_soon(task.app.set_current)  # for `@shared_task`; it is set per thread
     tracer = trace.build_tracer(task.name, task, hostname=_NODE, app=task.app)
-    with denied_join_result():  # a prefork worker refuses get() inside a task
-        value, problem, *_ = tracer(request["id"], request["args"], request["kwargs"], request)
-    retry = problem and problem.state == states.RETRY and problem.retval.sig
-    if retry and checkpoints.is_same_call(request, retry.args, retry.kwargs):
-        positions[request["id"]] = run.dump()
+    run.transactions.ignore_open()
+    transactions.sessions.set(None)
+    transactions.track_sessions()
+    token = checkpoints.attempt.set(checkpoints.Attempt(0.0, run=run))
+    try:
+        with denied_join_result():  # a prefork worker refuses get() inside a task
+            value, problem, *_ = tracer(request["id"], request["args"], request["kwargs"], request)
+    except (Interrupted, BaseExceptionGroup, asyncio.CancelledError) as stop:
+        raise run.conclude(stop) or stop from None
+    finally:
+        checkpoints.attempt.reset(token)
+    error = problem.retval if problem else None
+    if (outcome := run.conclude(error)) is not None and outcome is not error:
+        raise outcome
     if problem is None:
-        run.check_complete()
         stored = task.backend.get_task_meta(request["id"], cache=False)
         return stored["result"] if stored["status"] == states.SUCCESS else value
     if propagate and problem.state in {states.FAILURE, states.REJECTED}:

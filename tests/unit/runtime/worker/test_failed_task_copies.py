@@ -12,7 +12,7 @@ from celery.exceptions import MaxRetriesExceededError
 
 from clusterkit.runtime._queues.dead_message import DeadLetter
 from clusterkit.runtime._queues.messages import Message
-from clusterkit.runtime._queues.replay import _for_replay
+from clusterkit.runtime._queues.replay import for_replay
 from clusterkit.runtime._store.rejections import Recorder
 from clusterkit.runtime._worker.settle.failed_tasks import KeptRequest, copy_of
 from clusterkit.runtime.contract.failure_record import Failure
@@ -58,5 +58,5 @@ def test_the_copy_has_no_priority_and_a_retry_restores_it(priority: int) -> None
     original.properties["priority"] = priority
     copy = copy_of(original, Failure("KeyError", "", "", "cpu@h1", "cpu", ""))
     assert "priority" not in copy.properties
-    retried = _for_replay(DeadLetter.of(Message(copy.body, {}, copy.headers)))
+    retried = for_replay(DeadLetter.of(Message(copy.body, {}, copy.headers)))
     assert (retried.properties, retried.headers) == ({"priority": priority}, original.headers | {ORIGIN: 0})

@@ -6,10 +6,8 @@ publishes a copy with that position, and acknowledges the original after the con
 
 from __future__ import annotations
 
-import contextlib
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from celery.exceptions import Retry
 from celery.utils.log import get_logger
 from celery.worker.state import task_ready
 from redis.exceptions import RedisError
@@ -18,13 +16,11 @@ from clusterkit.runtime._compat.delays import delayed_key
 from clusterkit.runtime._compat.ignored_results import Handover
 from clusterkit.runtime._config import task_keys
 from clusterkit.runtime._store import checkpoints, leases
+from clusterkit.runtime._store.steps import Interrupted
 from clusterkit.runtime._worker.settle import failed_tasks, failures
 from clusterkit.runtime.contract.counters import counters
 from clusterkit.runtime.contract.headers import CHECKPOINT, DELIVERIES, REDELIVERED, TURN
 from clusterkit.runtime.contract.queues import DELAY_EXCHANGE, EXCHANGE
-
-if TYPE_CHECKING:
-    from clusterkit.runtime._store.checkpoints import Run
 
 logger = get_logger(__name__)
 
@@ -34,7 +30,7 @@ _KEYS_KEPT: Final = 60
 _STAND_BACK: Final = 60
 
 
-def conclude(run: Run, error: BaseException | None) -> None:
+def conclude(run: checkpoints.TaskRun, error: BaseException | None) -> None:
     """Store the position of a task whose function has returned, or has raised ``error``.
 
     Raises:
@@ -43,21 +39,13 @@ def conclude(run: Run, error: BaseException | None) -> None:
     """
     if error and failures.is_termination(error):
         return
-    if error is None:
-        with contextlib.suppress(checkpoints.Interrupted, checkpoints.CheckpointError):
-            run.check_complete()
-    run.end(succeeded=not (error or run.error))
-    if isinstance(run, checkpoints.StoredRun) and isinstance(run.error, checkpoints.Interrupted):
-        if isinstance(error, Retry):  # the retry's message has the position
-            return
-        if isinstance(error, Exception):  # from a `finally` block, for example
-            task = f"{run.task.name}[{run.request.id}]"
-            logger.error("Task %s raised an error while it was interrupted; it resumes", task, exc_info=error)
-        if str(run.error) != checkpoints.SUPERSEDED:
+    outcome = run.conclude(error)
+    if isinstance(run, checkpoints.StoredRun) and isinstance(outcome, Interrupted):
+        if str(outcome) != checkpoints.SUPERSEDED:
             _keep_keys(run)
-        raise Handover(str(run.error), run.dump()) from None
-    if run.error and error is None:
-        raise run.error
+        raise Handover(str(outcome), run.dump()) from None
+    if outcome is not None and outcome is not error:
+        raise outcome
 
 
 def _keep_keys(run: checkpoints.StoredRun) -> None:
