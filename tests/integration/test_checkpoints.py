@@ -142,7 +142,7 @@ def test_keeps_a_task_whose_guard_or_cleanup_would_skip_work_and_retries_it_from
         assert kept(cluster, one.id, FAILURES).expires is None
         before = workers.items(one.id)
         workers.release(one.id)
-        cluster.make("failed-retry", f"ID={one.id}", *options)
+        cluster.make("failed-retry", f"ID={one.id}", "FORCE=1", *options)  # the release lacks these tasks
         cluster.producer().AsyncResult(one.id).get(timeout=WAIT_TIMEOUT)
         assert workers.items(one.id) == [*before, *range(ITEMS)]
         assert workers.events(one.id).count("first") == firsts

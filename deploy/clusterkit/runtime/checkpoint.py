@@ -9,8 +9,8 @@ def reindex():
 ```
 
 A task's steps have unique names, and run one after another, always in the same order. Code outside the steps
-runs again whenever the task resumes. Cursors and the results of steps are JSON values of up to 8 KiB. As in
-task arguments, `datetime`, `Decimal` and `UUID` values are allowed, and a tuple becomes a list.
+runs again whenever the task resumes. Cursors and the results of steps are JSON values of up to 8 KiB.
+Tuples, sets, enums, keys that are not strings, `datetime`, `Decimal` and `UUID` keep their types.
 
 Outside a cluster's worker, in eager mode and in a task that is called directly, nothing is stored.
 """
@@ -25,9 +25,7 @@ from collections.abc import AsyncIterable, Sequence
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, Self, TypeVar, overload
 
-from kombu.utils import json as typed_json
-
-from clusterkit.runtime._store import checkpoints, cursors
+from clusterkit.runtime._store import checkpoints, cursors, values
 from clusterkit.runtime._store.steps import FROM_START, CheckpointError, Interrupted, Position, Run, Scope
 
 if TYPE_CHECKING:
@@ -58,7 +56,7 @@ class Step:
 
     def __init__(self, run: Run, position: Position, start: Any) -> None:
         self._run, self._position = run, position
-        self.cursor: Any = typed_json.loads(position.value) if position.value else start
+        self.cursor: Any = values.decode(position.value, start)
 
     def save(self, cursor: Any, *, done: int | None = None, total: int | None = None) -> None:
         """Record that the work before ``cursor`` is complete. This is a checkpoint.
@@ -279,15 +277,19 @@ class _MissingResult:
     def _refuse(self, *_: Any, **__: Any) -> NoReturn:
         self._run.refuse(
             f"the step {self._name!r} ran in an earlier run, but its result was not stored, because it is not"
-            f" a JSON value of up to {cursors.LARGEST_VALUE:,} bytes. Return an id instead, then {FROM_START}"
+            f" a JSON value of up to {values.LARGEST:,} bytes. Return an id instead, then {FROM_START}"
         )
+
+    def __repr__(self) -> str:
+        return f"<the result of the step {self._name!r}, which was not stored>"
 
     __getattr__ = __getitem__ = __iter__ = __len__ = __bool__ = __call__ = __reduce_ex__ = _refuse
     __str__ = __format__ = __eq__ = __hash__ = _refuse
+    __class__ = property(_refuse)  # for `isinstance`
 
 
 def _finish(run: Run, scope: Scope, result: Any) -> Any:
-    """Record that a step's function has returned ``result``, and return it as a later run would get it."""
+    """Record that a step's function has returned ``result``, and return that."""
     is_lazy = inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result)
     if is_lazy or isinstance(result, map | Future):
         if inspect.iscoroutine(result):
@@ -297,14 +299,14 @@ def _finish(run: Run, scope: Scope, result: Any) -> Any:
             " Finish the work inside the step; for an `async def` function, await aonce() or astep()"
         )
     value = ""
-    with contextlib.suppress(TypeError, ValueError):
-        value = cursors.encode(result)
+    with contextlib.suppress(ValueError):
+        value = values.encode(result)
     run.finish(scope, value, scope.position.done)
-    return typed_json.loads(value) if value else result
+    return result
 
 
 def _stored_result(run: Run, position: Position) -> Any:
-    return typed_json.loads(position.value) if position.value else _MissingResult(run, position.name)
+    return values.decode(position.value, _MissingResult(run, position.name))
 
 
 def _call(step: Position, function: Callable[[Step], _T], start: Any = None) -> _T:

@@ -58,7 +58,7 @@ def test_steps_work_in_a_plain_call_and_in_eager_mode(app: Celery) -> None:
         return [*iter(checkpoint.iterate("items", "ab")), checkpoint.once("pair", divmod, 7, 2)]
 
     task = app.task(both, shared=False)
-    assert both() == both() == task() == task.apply().get() == ["a", "b", [3, 1]]
+    assert both() == both() == task() == task.apply().get() == ["a", "b", (3, 1)]
 
 
 @pytest.mark.parametrize("items", [{1}, iter([1]), lambda _: [1]])
@@ -136,6 +136,39 @@ def test_the_plugin_finds_a_variable_that_an_interruption_resets(app: Celery, qu
         queue.assert_resumable(total.s(), state=list, reset=list)
     with pytest.raises(AssertionError, match="has no checkpoint"):
         queue.assert_resumable(task_of(app, int).s(), state=list, reset=list)
+
+
+def test_the_plugin_finds_a_cursor_that_returns_to_its_start(app: Celery, queue: TaskQueue) -> None:
+    def pages(step: checkpoint.Step) -> None:
+        while True:
+            step.save({None: "last"}.get(step.cursor))
+            if step.cursor is None:
+                return
+
+    with pytest.raises(AssertionError, match="has returned to an earlier cursor"):
+        queue.assert_resumable(task_of(app, lambda: checkpoint.step("a", pages)).s(), state=list, reset=list)
+
+
+def test_the_plugin_refuses_a_guard_and_a_failed_flush_as_the_worker_does(
+    app: Celery, queue: TaskQueue
+) -> None:
+    done: list[int] = []
+
+    def guarded() -> None:
+        if not done:
+            done.extend(iter(checkpoint.iterate("a", range(2))))
+
+    def untidy() -> None:
+        try:
+            guarded()
+        finally:
+            if done == [0]:
+                fail()
+
+    for body, error in ((guarded, CheckpointError), (untidy, LookupError)):
+        done.clear()
+        with pytest.raises(error):
+            queue.assert_resumable(task_of(app, body).s(), state=list, reset=done.clear)
 
 
 def test_a_retry_in_the_plugin_resumes(app: Celery, queue: TaskQueue) -> None:

@@ -7,6 +7,7 @@ import json
 import subprocess
 import sys
 from collections.abc import Callable, Iterable, Iterator
+from http import HTTPStatus
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -228,7 +229,7 @@ def test_verifies_the_whole_list(job: Job, row: Any) -> None:
 
 def test_verifies_a_list_of_which_no_item_is_done(job: Job) -> None:
     claimed = [[], ALL]
-    job.run(lambda: (stop() if job.runs == 1 else None, Work().loop(claimed.pop())))
+    job.run(lambda: ((stop if job.runs == 1 else list)(), Work().loop(claimed.pop())))
     assert_refused(job, "but now has a list of 0 items")
 
 
@@ -371,6 +372,44 @@ def test_once_records_that_it_ran_even_if_its_result_cannot_be_stored(job: Job, 
     job.run(lambda: checkpoint.once("send", lambda: result) == result and work.loop())
     assert_refused(job, "its result was not stored")
     assert work == ALL[:4]
+
+
+@pytest.mark.parametrize(
+    "value", [{1: 2}, [(1, 2)], {3}, HTTPStatus.OK, {"__type__": "a", "__value__": b"b"}]
+)
+def test_results_and_cursors_keep_their_types(job: Job, value: Any) -> None:
+    seen = []
+
+    def save(step: checkpoint.Step) -> None:
+        seen.append(step.cursor)
+        stop() if job.runs == 1 else None
+        step.save(value)
+
+    def task() -> None:
+        seen.append(checkpoint.once("load", lambda: value))
+        checkpoint.step("save", save, start=value)
+
+    assert (job.run(task), repr(seen)) == (SUCCESS, repr([value] * 4))
+
+
+def test_the_type_of_a_result_that_was_not_stored_decides_nothing(job: Job) -> None:
+    job.run(lambda: (isinstance(checkpoint.once("load", Path), Path), Work(stop).loop()))
+    assert_refused(job, "its result was not stored")
+
+
+def test_does_not_repeat_a_failed_step_after_its_fallback(job: Job) -> None:
+    payments, work = Work(throw, at=0), Work(stop)
+
+    def task() -> None:
+        try:
+            checkpoint.once("card", payments.do, "card")
+        except LookupError:
+            checkpoint.once("invoice", payments.do, "invoice")
+        work.loop()
+
+    job.run(task)
+    assert_refused(job, "so both might take effect")
+    assert payments == ["invoice"]
 
 
 def test_saving_an_unchanged_cursor_does_not_escape_the_delivery_limit(job: Job) -> None:

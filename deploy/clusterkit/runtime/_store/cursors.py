@@ -7,16 +7,13 @@ from abc import ABC, abstractmethod
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
-from kombu.utils import json as typed_json
-
+from clusterkit.runtime._store import values
 from clusterkit.runtime._store.steps import Position, Run
 from clusterkit.runtime._util.digests import digest
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 
-#: Bytes of a cursor or a step's result, as JSON.
-LARGEST_VALUE: Final = 8_192
 #: Rows in each query of a QuerySet, as in Shopify's job-iteration.
 _PAGE: Final = 100
 #: Cursors that are remembered, to find a repeated one. Their hashes take about 7 MB.
@@ -25,19 +22,11 @@ _REMEMBERED: Final = 100_000
 _SORTED: Final = (int, float, Decimal, dt.date)
 
 
-def encode(value: Any) -> str:
-    """Return ``value`` as JSON. Raise TypeError or ValueError if that is impossible or too large."""
-    text: str = str(value) if type(value) is int else typed_json.dumps(value)
-    if len(text) > LARGEST_VALUE:
-        raise ValueError(f"this one has {len(text):,} bytes, but the limit is {LARGEST_VALUE:,}")
-    return text
-
-
 def encode_cursor(run: Run, cursor: Any) -> str:
     """Return ``cursor`` as JSON, or end ``run`` with `CheckpointError`."""
     try:
-        return encode(cursor)
-    except (TypeError, ValueError) as error:
+        return values.encode(cursor)
+    except ValueError as error:
         run.refuse(f"cursors must be JSON values, and small: {error}")
 
 
@@ -113,7 +102,7 @@ class FunctionSource(Source):
 
     def remaining(self, position: Position) -> Any:
         """Call the function with the stored cursor."""
-        self._last = typed_json.loads(position.value) if position.value else self._start
+        self._last = values.decode(position.value, self._start)
         self._seen: set[int] = set()
         self._directions: dict[int, bool] = {}
         return self._after(self._last)
@@ -167,14 +156,14 @@ class QuerySetSource(Source):
         ):
             self._run.refuse(
                 f"the step {name!r} reads its QuerySet in the order of the primary key, so it cannot use"
-                " order_by(), values(), union(), distinct(field) or a slice. Remove that, or pass a function"
-                " and cursor="
+                " order_by(), reverse(), values(), union(), distinct(field) or a slice. Remove that, or pass"
+                " a function and cursor="
             )
         return f"rows of {model.label}"
 
     def remaining(self, position: Position) -> QuerySetSource:
         """Return this object, which `for` and `async for` can read."""
-        self._last, self._highest = typed_json.loads(position.value or "[null, null]")
+        self._last, self._highest = values.decode(position.value, (None, None))
         return self
 
     def value_of(self, position: Position, item: Any) -> str:

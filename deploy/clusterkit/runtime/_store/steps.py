@@ -111,7 +111,7 @@ class Run:
         #: Whether an earlier run has reached a step, and whether this run may end before it.
         self.is_resumed = self.may_end_early = False
         self._scopes: list[Scope] = []
-        self._inherited = self._progress()
+        self._inherited = self.progress()
 
     def resume(self, position: dict[str, Any], *, rewind: bool = False) -> None:
         """Continue from the ``position`` of an earlier run. With ``rewind``, its loops run again."""
@@ -120,15 +120,16 @@ class Run:
             if (rewind and one.is_loop) or one.value.startswith("a list of"):  # 0.5.0 verified only a sample
                 one.rewind()
         self.count, self.is_resumed = position.get("count", 0), True
-        self._inherited = self._progress()
+        self._inherited = self.progress()
 
-    def _progress(self) -> list[tuple[str, str, bool]]:
+    def progress(self) -> list[tuple[str, str, bool]]:
+        """Return the name, cursor and completion of each step that has made progress."""
         return [(one.name, one.value, one.finished) for one in self.steps if one.value or one.finished]
 
     @property
     def has_moved(self) -> bool:
         """Whether a cursor differs from the start of this run, or a step has finished."""
-        return self._progress() != self._inherited
+        return self.progress() != self._inherited
 
     def dump(self, steps: list[Position] | None = None, **more: Any) -> str:
         """Return the task's position as JSON text."""
@@ -157,14 +158,21 @@ class Run:
         if position.name != name:
             self.refuse(
                 f"cannot resume: the task has the step {name!r} where an earlier run had the step"
-                f" {position.name!r}. If a release has renamed, moved or removed steps, restore them and"
-                f" retry the failed task, or {FROM_START}"
+                f" {position.name!r}. Steps must run one after another, in the same order. If a release has"
+                f" renamed, moved or removed steps, restore them and retry the failed task, or {FROM_START}"
             )
         if not position.finished and position.source not in {"", step.source}:
             self.refuse(
                 f"cannot resume: the step {name!r} had {position.source}, but now has"
                 f" {step.source or 'no items'}. A list must have the same items in the same order in every"
                 f" run; otherwise pass a QuerySet, or a function and a cursor. To start afresh, {FROM_START}"
+            )
+        later = [one.is_cleanup for one in self.steps[number + 1 :]]
+        if not (position.finished or step.is_loop) and later[:1] == [True] and not all(later):
+            self.refuse(
+                f"cannot resume: the step {name!r} failed in an earlier run, which went on with the step"
+                f" {self.steps[number + 1].name!r}, so both might take effect. Handle the error inside the"
+                f" step's function. To start afresh, {FROM_START}"
             )
         position.is_loop, position.is_cleanup = step.is_loop, bool(handling and self._is_from_step(handling))
         self._scopes.append(scope := Scope(position, handling))

@@ -266,6 +266,7 @@ def _deliver(
 ) -> Any:
     """Run a task. With ``interruptions``, stop and resume it at each checkpoint, and list the positions."""
     carried: dict[str, str] = {}
+    seen: set[str] = set()
     while True:
         request = {**message.request(), **carried, "hostname": _NODE, "is_eager": False}
         request["delivery_info"]["redelivered"] = redelivered or bool(carried)
@@ -277,7 +278,13 @@ def _deliver(
             if interruptions is None:
                 raise
         carried[CHECKPOINT] = run.dump()
-        interruptions.append(run.dump())
+        interruptions.append(progress := repr(run.progress()))
+        if progress in seen:
+            raise AssertionError(
+                f"{task.name} is not resumable: a step has returned to an earlier cursor, so it repeats its"
+                f" work. Do not save the cursor that it starts from\nsteps: {progress}"
+            )
+        seen.add(progress)
 
 
 def _trace(run: checkpoints.TaskRun, request: dict[str, Any], *, propagate: bool) -> Any:
