@@ -9,7 +9,6 @@ import signal
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any, Self
 from unittest.mock import Mock
 
@@ -42,8 +41,8 @@ def dead_letter(number: int, queue: str = "cpu", task: str = "shop.ping", **head
 
 
 #: The operator's cluster file, with the deployed tasks and an unreachable result store.
-FILE = SimpleNamespace(
-    tasks={"shop.ping": None}, result_url="redis://operator@127.0.0.1:1/0", result_master="", ca_file=""
+FILE = ClusterFile(
+    "test", "operator", "", "redis://operator@127.0.0.1:1/0", (), "", "", tasks={"shop.ping": None}
 )
 
 
