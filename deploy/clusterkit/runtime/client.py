@@ -38,7 +38,7 @@ from clusterkit.runtime.contract.cluster_file import (
     STATE_DIRECTORY,
     ClusterFile,
 )
-from clusterkit.runtime.contract.headers import COPY_RESULT
+from clusterkit.runtime.contract.headers import COPY_RESULT, extended
 from clusterkit.runtime.errors import (
     IN_CHECKOUT,
     BadInputError,
@@ -76,7 +76,7 @@ class ScriptApp(Celery):
         """Send a task by name. `ignore_result` defaults to False, so that the script can get the result."""
         cluster = self.conf.get("clusterkit_cluster_file")
         if cluster and cluster.app_backend:
-            options["headers"] = {**(options.get("headers") or {}), COPY_RESULT: True}
+            options["headers"] = extended(options.get("headers"), {COPY_RESULT: True})
         return super().send_task(name, *args, **{"ignore_result": False, **options})
 
 

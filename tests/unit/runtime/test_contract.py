@@ -73,7 +73,7 @@ def test_a_nodes_settings_are_keys_of_the_inventory() -> None:
 
 
 def test_every_header_has_a_type() -> None:
-    assert headers.Headers.__annotations__.keys() == constants(headers)
+    assert headers.Headers.__annotations__.keys() == {*constants(headers), "expires"}
 
 
 def test_commands_name_only_modules_that_older_releases_have() -> None:

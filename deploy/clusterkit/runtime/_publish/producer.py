@@ -26,7 +26,7 @@ from clusterkit.runtime._config import hidden_arguments
 from clusterkit.runtime._publish import argsrepr, connecting, priorities, refusals, tracing
 from clusterkit.runtime._publish.routes import Router
 from clusterkit.runtime.contract import publish_ids, size_limits
-from clusterkit.runtime.contract.headers import FIRST_SENT, SENT
+from clusterkit.runtime.contract.headers import FIRST_SENT, SENT, Headers, extended
 from clusterkit.runtime.errors import PublishTimeoutError
 
 if TYPE_CHECKING:
@@ -229,9 +229,10 @@ class AMQP(CapturableAMQP, BaseAMQP):
             options.setdefault("priority", priority)
             # A retry carries the headers of the previous message; replace its publish time.
             carried = options.get("headers") or {}
-            headers = options["headers"] = {**carried, SENT: time.time()}
+            own: Headers = {SENT: time.time()}
             if SENT in carried:
-                headers[FIRST_SENT] = publish_ids.called_at(carried)
+                own[FIRST_SENT] = publish_ids.called_at(carried)
+            headers = options["headers"] = extended(carried, own)
             delays.round_up(self.app, message, options)
             try:
                 with tracing.sending(name, message.headers.get("id", ""), headers):

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from clusterkit.runtime.contract import x_death
 from clusterkit.runtime.contract.failure_record import FAILED, Failure
-from clusterkit.runtime.contract.headers import SENT, UNREADABLE
+from clusterkit.runtime.contract.headers import SENT, UNREADABLE, extended
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
@@ -272,7 +272,7 @@ def _without_deep_headers(message: Message) -> Message:
     if not _is_too_deep(message.headers):
         return message
     kept = {name: value for name, value in message.headers.items() if not _is_too_deep([value])}
-    return replace(message, headers=kept | {UNREADABLE: f"a header has over {_MAX_DEPTH} levels"})
+    return replace(message, headers=extended(kept, {UNREADABLE: f"a header has over {_MAX_DEPTH} levels"}))
 
 
 def _payload(body: Any) -> Any:

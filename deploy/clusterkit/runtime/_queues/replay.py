@@ -27,6 +27,8 @@ from clusterkit.runtime.contract.headers import (
     SENT,
     SINCE,
     UNREADABLE,
+    Headers,
+    extended,
 )
 from clusterkit.runtime.contract.x_death import identity
 
@@ -216,7 +218,7 @@ def for_replay(dead: DeadLetter, *, from_start: bool = False) -> Message:
     """Return the message that runs ``dead`` again: from its checkpoint, or ``from_start``."""
     message = dead.message.without_deaths()
     kept = {name: value for name, value in message.headers.items() if name not in _NOT_REPLAYED}
-    headers: dict[str, Any] = {} if dead.failure else {DEATHS: dead.times}
+    headers: Headers = {} if dead.failure else {DEATHS: dead.times}
     with contextlib.suppress(TypeError, ValueError):  # the message may be malformed
         headers[ORIGIN] = time.time() if from_start else publish_ids.origin(kept)
     if dead.has_expired:
@@ -225,4 +227,4 @@ def for_replay(dead: DeadLetter, *, from_start: bool = False) -> Message:
         headers[SENT] = time.time()
     priority = kept.pop(PRIORITY, None)
     properties = {"priority": priority} if isinstance(priority, int) else {}
-    return replace(message, properties=message.properties | properties, headers=kept | headers)
+    return replace(message, properties=message.properties | properties, headers=extended(kept, headers))

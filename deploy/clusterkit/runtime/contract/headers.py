@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Final, TypedDict
+from typing import TYPE_CHECKING, Any, Final, TypedDict
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
 
 #: The publish time.
 SENT: Final = "clusterkit-sent"
@@ -49,6 +52,12 @@ Headers = TypedDict(
         "clusterkit-failure": dict[str, str],
         "clusterkit-failure-priority": int,
         "clusterkit-unreadable": str,
+        "expires": None,  # Celery's header, which clusterkit only clears
     },
     total=False,
 )
+
+
+def extended(headers: Mapping[str, Any] | None, own: Headers) -> dict[str, Any]:
+    """Return a copy of a message's ``headers`` with those in ``own``, whose types mypy can check."""
+    return {**(headers or {}), **own}

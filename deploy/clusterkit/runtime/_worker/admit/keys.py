@@ -30,7 +30,7 @@ from clusterkit.runtime._worker.admit.step import Answer, Policy
 from clusterkit.runtime._worker.receive import redelivery
 from clusterkit.runtime._worker.settle.republish import Delay
 from clusterkit.runtime.contract.counters import counters
-from clusterkit.runtime.contract.headers import DELIVERIES, SINCE
+from clusterkit.runtime.contract.headers import DELIVERIES, SINCE, Headers
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
@@ -97,7 +97,8 @@ class Keys(Policy):
     def ask(self, request: Any) -> Answer | Delay | None:
         """Take the leases of ``request``, or delay it. A duplicate runs at once, only to get its result."""
         self._start_checking()
-        rules, fields, headers = self.tasks[request.type], request.request_dict, request.message.headers
+        rules, fields = self.tasks[request.type], request.request_dict
+        headers: Headers = request.message.headers
         with self._lock:
             if run := self._runs.get(request):  # it has kept its leases while it was held
                 self._runs[request] = _Run(run.leases)

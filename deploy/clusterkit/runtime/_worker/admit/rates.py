@@ -31,7 +31,7 @@ from clusterkit.runtime._store import backend
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._worker.admit.step import Answer, Policy
 from clusterkit.runtime._worker.settle.republish import Delay
-from clusterkit.runtime.contract.headers import DELIVERIES, TURN
+from clusterkit.runtime.contract.headers import DELIVERIES, TURN, Headers
 from clusterkit.runtime.contract.store_keys import RATES
 
 if TYPE_CHECKING:
@@ -192,7 +192,8 @@ class Rates(Policy):
             request.request_dict.pop(header, None)
         if request in self._counted:
             return None
-        limit, turn = self.tasks[request.type], request.message.headers.get(TURN)
+        headers: Headers = request.message.headers
+        limit, turn = self.tasks[request.type], headers.get(TURN)
         now, may_start, at = limit.reserve(
             limit.name_of(request),
             turn=turn,
@@ -200,7 +201,7 @@ class Rates(Policy):
             until=request.expires.timestamp() if request.expires else math.inf,
         )
         if not may_start:
-            request.message.headers[TURN] = at
+            headers[TURN] = at
             seconds = min(at - now, max(_RECHECK, (at - now) * limit.per_second * _RECHECK_PER_TASK))
             return Delay(self._consumer.boundary, request, seconds, "is rate-limited")
         if at <= now:

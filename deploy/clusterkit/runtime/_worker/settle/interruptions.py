@@ -19,7 +19,7 @@ from clusterkit.runtime._store import checkpoints, leases
 from clusterkit.runtime._store.steps import Interrupted
 from clusterkit.runtime._worker.settle import failed_tasks, failures
 from clusterkit.runtime.contract.counters import counters
-from clusterkit.runtime.contract.headers import CHECKPOINT, DELIVERIES, REDELIVERED, TURN
+from clusterkit.runtime.contract.headers import CHECKPOINT, DELIVERIES, REDELIVERED, TURN, extended
 from clusterkit.runtime.contract.queues import DELAY_EXCHANGE, EXCHANGE
 
 logger = get_logger(__name__)
@@ -70,7 +70,7 @@ def hand_over(request: Any, handover: Handover, queue: str) -> None:
     dropped = (DELIVERIES, TURN)
     headers = {name: value for name, value in request.message.headers.items() if name not in dropped}
     # `expires` limits the wait for a first start. If the ack is lost, the flag lets one message be skipped.
-    headers |= {CHECKPOINT: position, REDELIVERED: True, "expires": None}
+    headers = extended(headers, {CHECKPOINT: position, REDELIVERED: True, "expires": None})
     stands_back = reason == checkpoints.SUPERSEDED
     route = (DELAY_EXCHANGE, delayed_key(_STAND_BACK, queue)) if stands_back else (EXCHANGE, queue)
     is_held, request.acknowledged = not request.acknowledged, True
