@@ -31,7 +31,7 @@ def run(playbook: Path, **variables: str) -> str:
         "ANSIBLE_CALLBACK_PLUGINS": str(ANSIBLE / "plugins" / "callback"),
         **variables,
     }
-    command = [Path(sys.executable).parent / "ansible-playbook", playbook]
+    command = [Path(sys.executable), ANSIBLE / "bin" / "ansible-playbook", playbook]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
     assert "failed=0" in done.stdout
     return done.stdout + done.stderr

@@ -71,7 +71,7 @@ def run(
     """Run the play and return the recorded steps and the output."""
     done = subprocess.run(
         [
-            str(Path(sys.executable).parent / "ansible-playbook"),
+            *(sys.executable, str(ANSIBLE / "bin" / "ansible-playbook")),
             *("--inventory", inventory, "--connection", "local", "--extra-vars", f"failing={failing}"),
             *("--extra-vars", json.dumps(VARIABLES | variables)),
             str(folder / "play.yml"),
