@@ -23,6 +23,7 @@ from kombu import pools
 import clusterkit.runtime._worker.consumer
 import clusterkit.runtime._worker.lifecycle  # noqa: F401
 from clusterkit.runtime._compat import registry
+from clusterkit.runtime._worker.execute import revokes
 
 Undo = Callable[[], object]
 
@@ -111,6 +112,7 @@ def _assigned() -> list[tuple[Any, str]]:
 
 
 def _runtime() -> Iterator[Undo]:
+    yield revokes.invalidate  # its shared memory is too large to copy
     for module, name in _variables(len(sys.modules)):
         value = getattr(module, name)
         yield _attribute(module, name)

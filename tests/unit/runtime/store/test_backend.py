@@ -330,6 +330,7 @@ def test_the_revoke_lookup_retries_an_unknown_error_reply(store: Store) -> None:
         finally:
             with contextlib.suppress(redis.exceptions.ResponseError):
                 admin.script_kill()
+    admin.config_set("lua-time-limit", 5_000)  # the default, for later tests
 
 
 def test_oversized_exception_arguments_are_stored_as_text(store: Store) -> None:

@@ -104,7 +104,8 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
 
 
 @pytest.fixture
-def worker(store: Store) -> Iterator[Worker]:
+def worker(store: Store, monkeypatch: pytest.MonkeyPatch) -> Iterator[Worker]:
+    monkeypatch.setattr("clusterkit.runtime._worker.receive.redelivery._TIMEOUT", 60.0)
     one = Worker(store)
     with one.node.activated():
         yield one
