@@ -70,7 +70,7 @@ lint: .venv/.ready-dev ## Run ruff, mypy --strict, import-linter and ansible-lin
 	@.venv/bin/ruff check .
 	@.venv/bin/lint-imports --no-cache --no-logo
 # In parallel: each takes one core for a minute.
-	@(cd ansible && ../.venv/bin/ansible-lint -q) & roles=$$!; \
+	@(cd ansible && ../.venv/bin/python ../tests/support/forked.py ../.venv/bin/ansible-lint -q) & roles=$$!; \
 	  .venv/bin/mypy deploy/clusterkit tasks clients ansible/library ansible/plugins tests; types=$$?; \
 	  .venv/bin/mypy --config-file deploy/mypy-celery.toml || types=1; \
 	  wait $$roles && exit $$types

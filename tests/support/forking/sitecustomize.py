@@ -26,5 +26,7 @@ match sys.orig_argv[1:]:
         _hand_over("command")
     case [script, *_] if script.endswith("/ansible/bin/ansible-playbook"):
         _hand_over("playbook")
+    case [script, "--syntax-check", *_] if script.endswith("/ansible-playbook"):  # from ansible-lint
+        _hand_over("playbook")
     case [] if "CLUSTERKIT_RUN" in os.environ:  # Ansible passes a module on standard input
         _hand_over("module")
