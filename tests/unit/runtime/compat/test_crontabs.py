@@ -34,7 +34,7 @@ ZONES = [
 ]
 
 
-@functools.cache
+@functools.lru_cache(maxsize=1)
 def clock(zone: str) -> list[tuple[datetime, datetime, str]]:
     """Return (UTC time, local time, "again" if the local time repeats) for each quarter hour of the year.
 

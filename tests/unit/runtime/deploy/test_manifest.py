@@ -28,6 +28,9 @@ from clusterkit.runtime._setup import protect
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.errors import BadInputError
 
+# Apps still set `queue` on their tasks, which Celery 5.7 deprecates, so the manifest must find it there.
+pytestmark = pytest.mark.filterwarnings(r"ignore:\s*The 'queue' task attribute is deprecated")
+
 
 def only_b(name: str, *_: Any, **__: Any) -> str | None:
     return "by-function" if name == "b" else None
