@@ -42,6 +42,11 @@ def as_text(node: ast.AST) -> str:
             return "".join(map(as_text, parts))
         case ast.Call(func=ast.Attribute(value=ast.Name(id="app" | "commands" | "cluster_commands"))):
             return ""  # Typer's decorator
+        case ast.Call(
+            func=ast.Attribute(value=ast.Name(id="DEAD") | ast.Attribute(attr="source"), attr="command"),
+            args=[verb],
+        ):
+            return f"failed {as_text(verb)} --dead"  # `Source.command` returns only a subcommand
         case ast.Call(func=ast.Attribute(attr="command"), args=[ast.Constant(value=str()), *_] as words):
             return f"`clusterkit {' '.join(map(as_text, words))} --cluster X`"
     return "X"
