@@ -7,6 +7,7 @@ Tests that share servers or ports form a group, which runs in one process, in or
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
 import random
 import signal
@@ -134,6 +135,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.path == RESIZES,
         )
     )
+
+
+def pytest_collection_finish() -> None:
+    """Exempt the imported modules from garbage collection: Celery runs a full one before each fork."""
+    gc.freeze()
 
 
 @pytest.hookimpl(wrapper=True)

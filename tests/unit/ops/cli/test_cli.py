@@ -5,17 +5,17 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from pathlib import Path
 
+import forkserver
 import pytest
-
-ROOT = Path(__file__).resolve().parents[4]
+from harness import BIN, ENVIRONMENT, ROOT
 
 
 def clusterkit(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, "-m", "clusterkit", *arguments],
+        [BIN / "clusterkit", *arguments],
         cwd=ROOT,
+        env=forkserver.environment(ENVIRONMENT),
         capture_output=True,
         text=True,
         check=False,

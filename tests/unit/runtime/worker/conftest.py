@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -25,8 +24,6 @@ def start_worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[St
     monkeypatch.setattr(memory.Transport, "global_state", virtual.BrokerState())
     with ExitStack() as stack:
         stack.callback(state.reset_state)
-        gc.freeze()  # Celery runs a full collection before each fork, which is slow with pytest's large heap
-        stack.callback(gc.unfreeze)
 
         def start(pool: str = "prefork", concurrency: int = 1) -> Worker:
             if pool == "unbatched":
