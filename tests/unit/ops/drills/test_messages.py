@@ -39,6 +39,7 @@ def test_validation_rejects_the_message(kind: str, stock: Node) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.filterwarnings("ignore:Exception raised outside body")  # how stock Celery reports some kinds
 def test_stock_worker_acknowledges_or_rejects_the_message_once(kind: str, stock: Node) -> None:
     stock.receive(Fuzzed(*content("drill", 1, "drill-1", kind)))
     assert stock.outcome(1) in {"ack", "dead"}

@@ -28,8 +28,8 @@ from clusterkit.runtime._setup import protect
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.errors import BadInputError
 
-# Apps still set `queue` on their tasks, which Celery 5.7 deprecates, so the manifest must find it there.
-pytestmark = pytest.mark.filterwarnings(r"ignore:\s*The 'queue' task attribute is deprecated")
+# Apps still set these attributes of tasks, which Celery 5.7 deprecates, so the manifest must read them.
+pytestmark = pytest.mark.filterwarnings(r"ignore:\s*The '(queue|priority)' task attribute is deprecated")
 
 
 def only_b(name: str, *_: Any, **__: Any) -> str | None:
@@ -49,6 +49,7 @@ def app(monkeypatch: pytest.MonkeyPatch) -> Celery:
     monkeypatch.setattr(_state, "_on_app_finalizers", builtins)
     app = Celery("unit", set_as_current=False, task_default_queue="overridden")
     app.conf.task_routes = [only_b, {"routed.*": {"queue": "by-route"}, "keyed": {"routing_key": "by-key"}}]
+    app.conf.update(redbeat_redis_url="redis://unused", redbeat_redis_options={})  # or RedBeat warns
     protect(configure(app))
     app.task(name="a")(work)
     app.task(name="b")(work)

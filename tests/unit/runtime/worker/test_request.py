@@ -55,6 +55,8 @@ def test_records_why_a_task_was_dead_lettered(base: type | None, monkeypatch: py
         rejections.Recorder, "write", lambda _, message, error, ran: recorded.append((type(error), ran))
     )
 
+    monkeypatch.setattr(OwnRequest, "failed", [])
+
     @app.task(name="unit.fail", base=base, acks_on_failure=False, shared=False)
     def fail() -> None:
         raise LookupError
