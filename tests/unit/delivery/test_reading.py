@@ -3,18 +3,26 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import amqp
 import oldbroker
 import pytest
+from celery import Celery
+from harness import WAIT_TIMEOUT, eventually
 from livecluster import LiveCluster
 from oldbroker import OldBroker
 
-from clusterkit.ops.queues import sources
+from clusterkit.ops.queues import dead_letters, sources
 from clusterkit.ops.queues.transport import connected
-from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime._queues.dead_message import DEAD, FAILURES, Selection, Source
+from clusterkit.runtime._setup import configure, join
+from clusterkit.runtime.errors import BadInputError, ClusterkitError
+from clusterkit.runtime.services.exporter import Broker
+from clusterkit.runtime.services.flower.failure_index import INDEXES, Index
+from clusterkit.runtime.services.flower.failures import FailuresPage
 
 LIMIT = 3
 QUORUM = {"x-queue-type": "quorum", "x-delivery-limit": LIMIT}
@@ -109,3 +117,47 @@ def test_an_import_that_keeps_failing_uses_up_no_delivery(live: LiveCluster, old
         assert old.run().waiting == {"cpu": 10}
         assert contents(connection.default_channel, "cpu") == UNTOUCHED
     assert not contents(old.channel, "cpu")
+
+
+def lister(live: LiveCluster, source: Source, where: str) -> Callable[[], list[str]]:
+    """Return a function that lists the ids in ``source``, as `failed list` or the Failures page does."""
+    model, file = live.model, live.file("retry")
+    if where == "command":
+        return lambda: [one.id for _, one in dead_letters.read(model, Selection(source=source), print)]
+    api = live.file("flower").broker_url.replace(f":{model.ports.amqp}/", f":{model.ports.management}/")
+    site = SimpleNamespace(
+        broker=Broker(api.replace("amqp:", "http:"), file.vhost, WAIT_TIMEOUT), admin_file=file
+    )
+    page: Any = SimpleNamespace(
+        site=site, source=source, capp=join(configure(Celery(set_as_current=False)), file)
+    )
+    return lambda: [one.id for one in FailuresPage._look(page, WAIT_TIMEOUT).messages or ()]
+
+
+@pytest.mark.parametrize(("source", "where"), [(FAILURES, "command"), (DEAD, "page")])
+def test_listing_failures_uses_none_up_and_is_refused_under_a_delivery_limit(
+    live: LiveCluster, source: Source, where: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(INDEXES, source, Index(source))
+    listed, api, queue = lister(live, source, where), live.shared.api, source.queue
+    with connected(live.model) as connection:
+        channel = connection.default_channel
+        for name in "abc":
+            channel.basic_publish_confirm(amqp.Message(name, application_headers={"id": name}), "", queue)
+        for _ in range(22):  # RabbitMQ's default limit is 20
+            assert listed() == ["a", "b", "c"]
+            eventually(
+                lambda: not channel.queue_declare(queue, passive=True).consumer_count,
+                what="the requeue",
+                every=0.01,
+            )
+        other = {"pattern": f"^{queue}$", "priority": 1, "definition": {"max-length": 1_000}}
+        api.request("PUT", f"policies/{live.name}/other", other)
+        eventually(
+            lambda: api.request("GET", f"queues/{live.name}/{queue}").get("policy") == "other",
+            what="the policy applies",
+            every=0.5,
+        )
+        with pytest.raises(ClusterkitError, match="would delete each message after 21 reads"):
+            listed()
+        assert [body for body, _ in contents(channel, queue)] == ["a", "b", "c"]

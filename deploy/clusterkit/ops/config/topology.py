@@ -20,7 +20,7 @@ from clusterkit.runtime.contract import inspection
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.node_name import SLOT_PATTERN
 from clusterkit.runtime.contract.queues import REVOKES
-from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
+from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS, UNLIMITED_DELIVERIES
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -32,9 +32,6 @@ if TYPE_CHECKING:
 EXCHANGE: Final = "celery"
 #: When the dead-letter queue is full, further messages stay in their source queue. None are dropped.
 DEAD_LETTERS_MAX_LENGTH: Final = 1_000_000
-#: RabbitMQ 4.0 drops a message after 20 deliveries by default, and listing a dead-lettered message counts
-#: as a delivery. 3.10 does not support 4.0's -1 (unlimited), so use a limit that is never reached.
-_UNLIMITED_DELIVERIES: Final = 2**31 - 1
 #: Delivery limit of a dead-letter notification. High enough for worker restarts, but finite in case the
 #: message crashes its consumer.
 _NOTIFICATION_DELIVERY_LIMIT: Final = 100
@@ -248,7 +245,7 @@ def declared(cluster: Cluster, vhost: str = "/") -> dict[str, list[dict[str, Any
             _policy(
                 DEAD_LETTERS,
                 {
-                    "delivery-limit": _UNLIMITED_DELIVERIES,
+                    "delivery-limit": UNLIMITED_DELIVERIES,
                     "max-length": DEAD_LETTERS_MAX_LENGTH,
                     "overflow": "reject-publish",
                 },
@@ -268,7 +265,7 @@ def declared(cluster: Cluster, vhost: str = "/") -> dict[str, list[dict[str, Any
             _policy(
                 FAILED,
                 {
-                    "delivery-limit": _UNLIMITED_DELIVERIES,
+                    "delivery-limit": UNLIMITED_DELIVERIES,
                     "message-ttl": cluster.failed_max_days * 86_400_000,
                     "max-length": cluster.failed_max_length,
                     "max-length-bytes": cluster.failed_max_mib * 2**20,

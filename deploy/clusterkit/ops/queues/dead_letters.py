@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from redis.exceptions import RedisError
 
+from clusterkit.ops.config import urls
 from clusterkit.ops.queues.files import Writer
 from clusterkit.ops.queues.transport import (
     Message,
@@ -25,8 +26,9 @@ from clusterkit.ops.queues.transport import (
     connected,
     interruptible,
 )
+from clusterkit.ops.remote.management import Broker
 from clusterkit.runtime._queues.dead_message import DEAD, FAILURES, DeadLetter, Selection, Source
-from clusterkit.runtime._queues.messages import MAX_PREFETCH
+from clusterkit.runtime._queues.messages import MAX_PREFETCH, check_delivery_limit
 from clusterkit.runtime._queues.replay import Destination, Replayed, Report, Results, announce, with_reasons
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.contract import pauses
@@ -96,8 +98,20 @@ def _file(cluster: Cluster) -> ClusterFile:
 
 
 def sole_reader(cluster: Cluster, connection: Connection, queue: str) -> SoleReader:
-    """Return a reader of ``queue`` to which Flower's background read gives way."""
+    """Return a reader of ``queue`` to which Flower's background read gives way.
+
+    Raises:
+        ClusterkitError: the queue has a delivery limit, so reading would use up its messages.
+    """
+    _check_delivery_limit(cluster, connection, queue)
     return SoleReader(connection, queue, partial(announce, _file(cluster), queue))
+
+
+def _check_delivery_limit(cluster: Cluster, connection: Connection, queue: str) -> None:
+    file = _file(cluster)  # unlike `session.monitor`, this needs no vault password
+    broker = Broker(urls.brokers(cluster), connection.userid, connection.password, file.ca_file, file.vhost)
+    with contextlib.suppress(ClusterUnreachableError):  # the reader reports a missing queue
+        check_delivery_limit(broker.get, file.vhost, queue)
 
 
 def _parsed(cluster: Cluster, reader: Reader, selection: Selection) -> Iterator[DeadLetter]:

@@ -12,6 +12,7 @@ import time
 from collections import deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self
+from urllib.parse import quote
 
 import amqp
 from amqp import serialization
@@ -21,7 +22,13 @@ from kombu.transport.native_delayed_delivery import calculate_routing_key
 from clusterkit.runtime._publish import priorities
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.queues import DELAY_EXCHANGE, EXCHANGE
-from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError, PublishTimeoutError
+from clusterkit.runtime.contract.x_death import UNLIMITED_DELIVERIES
+from clusterkit.runtime.errors import (
+    BadInputError,
+    ClusterkitError,
+    ClusterUnreachableError,
+    PublishTimeoutError,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
@@ -31,6 +38,8 @@ if TYPE_CHECKING:
 #: AMQP's maximum prefetch count. Reading a whole queue preserves its order on requeue; messages from a
 #: partial read would be requeued behind the rest (RabbitMQ 3.10, 4.0).
 MAX_PREFETCH: Final = 65_535
+#: The delivery limit of a quorum queue without a policy, from RabbitMQ 4.0.
+_DEFAULT_DELIVERY_LIMIT: Final = 20
 #: Seconds to wait for a publisher confirm.
 _CONFIRM_TIMEOUT: Final = 15.0
 #: Seconds to wait for the next delivery from a non-empty queue.
@@ -185,8 +194,8 @@ class Reader:
         self._held -= {tag for tag in self._held if tag <= message.tag} if all_before else {message.tag}
 
     def left(self) -> int:
-        """Return the number of ready (undelivered) messages in the queue."""
-        return int(self._channel.queue_declare(self._queue, passive=True).message_count)
+        """Return the number of messages that are ready in the queue, or delivered but not yet read."""
+        return int(self._channel.queue_declare(self._queue, passive=True).message_count) + len(self._received)
 
 
 class SoleReader(Reader):
@@ -230,6 +239,23 @@ class SoleReader(Reader):
         self._received.clear()
         self._open()
         return False
+
+
+def check_delivery_limit(get: Callable[[str], Any], vhost: str, queue: str) -> None:
+    """Raise `ClusterkitError` if reading ``queue`` would use up its messages: each read counts as a delivery.
+
+    ``get`` requests a path of RabbitMQ's HTTP API. Nothing is raised if it has no statistics of the queue.
+    """
+    found = get(f"queues/{quote(vhost, safe='')}/{queue}?columns=state,effective_policy_definition") or {}
+    if found.get("state") != "running" or "effective_policy_definition" not in found:
+        return
+    limit = dict(found["effective_policy_definition"]).get("delivery-limit", _DEFAULT_DELIVERY_LIMIT)
+    if 0 <= limit < UNLIMITED_DELIVERIES:
+        raise ClusterkitError(
+            f"cannot read queue {queue}: its policy is missing or overridden, so RabbitMQ would delete each"
+            f" message after {limit + 1} reads",
+            next_step="remove any other policy that matches the queue, then run clusterkit cluster up",
+        )
 
 
 def check_queue(connection: Connection, queue: str) -> int:

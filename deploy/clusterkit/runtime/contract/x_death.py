@@ -10,6 +10,9 @@ from clusterkit.runtime.contract.headers import DEATHS, SENT
 DEAD_LETTERS: Final = "celery.dead"
 #: Gets a copy of each dead-lettered message, for `services.deadletter_notifier`.
 NOTIFICATIONS: Final = "celery.dead.notices"
+#: RabbitMQ 4.0 drops a message after 20 deliveries by default, and listing a dead-lettered message counts
+#: as a delivery. 3.10 does not support 4.0's -1 (unlimited), so use a limit that is never reached.
+UNLIMITED_DELIVERIES: Final = 2**31 - 1
 #: RabbitMQ's dead-letter reasons.
 REASONS: Final = ("rejected", "delivery_limit", "expired", "maxlen")
 #: The headers that RabbitMQ adds when it dead-letters a message, which includes each step of a delay.

@@ -87,6 +87,7 @@ def dead(monkeypatch: pytest.MonkeyPatch) -> DeadLetters:
     found = DeadLetters()
     monkeypatch.setattr(dead_letters, "connected", lambda _: contextlib.nullcontext())
     monkeypatch.setattr(dead_letters, "check_queue", lambda *_: None)
+    monkeypatch.setattr(dead_letters, "_check_delivery_limit", lambda *_: None)
     monkeypatch.setattr(dead_letters, "SoleReader", lambda *_: found)
     monkeypatch.setattr(dead_letters, "Publisher", lambda *_: found)
     monkeypatch.setattr(ClusterFile, "load", lambda _: FILE)

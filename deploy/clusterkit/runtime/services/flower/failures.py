@@ -19,8 +19,9 @@ from clusterkit.runtime._queues.dead_message import (
     Source,
     readable,
 )
+from clusterkit.runtime._queues.messages import check_delivery_limit
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
-from clusterkit.runtime.services.flower.failure_index import INDEXES, KEEP, Job
+from clusterkit.runtime.services.flower.failure_index import INDEXES, KEEP, Job, Listing
 from clusterkit.runtime.services.flower.page import Action, Page, explained
 
 #: The number of messages on a page, and of groups on a page and in a confirmation.
@@ -66,13 +67,17 @@ class FailuresPage(Page):
         """Return one page of the matching messages, newest first, with counts and the progress of jobs."""
         return await asyncio.to_thread(self._contents)
 
+    def _look(self, wait: float = 0) -> Listing:
+        check_delivery_limit(self.site.broker.query, self.site.broker.vhost, self.source.queue)
+        return INDEXES[self.source].look(self.capp, self.site.admin_file, wait)
+
     def _contents(self) -> dict[str, Any]:
         index, file = INDEXES[self.source], self.site.admin_file
         jobs = [_progress(one) for one in index.jobs if not 0 < one.ended < time.time() - KEEP]
         messages, found, note, problem = None, [], "", ""
         try:
             INDEXES[DEAD if self.source == FAILURES else FAILURES].count(self.capp, file)
-            messages, note = index.look(self.capp, file)
+            messages, note = self._look()
             found = self._matching(messages)
         except ClusterkitError as error:  # still show the tabs, the filters and the jobs
             problem = explained(error)
@@ -133,7 +138,7 @@ class FailuresPage(Page):
         )
         is_all = bool(self.get_body_argument("all", ""))
         wait = _WAIT if is_all or index.messages is None else 0
-        messages, note = index.look(self.capp, self.site.admin_file, wait)
+        messages, note = self._look(wait)
         if messages is None:
             raise ClusterkitError(f"queue {self.source.queue} is in use", next_step="try again later")
         found = {one.key: one for one in (self._matching(messages) if is_all else messages)}
