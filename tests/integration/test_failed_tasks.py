@@ -22,6 +22,7 @@ from celery import Celery, chord
 from celery.result import AsyncResult
 from everypool import POOLS
 from harness import WAIT_TIMEOUT, LocalCluster, eventually
+from kombu import Message
 from labcluster import MEASUREMENTS
 from relay import Relay
 
@@ -258,10 +259,12 @@ def test_a_failure_is_copied_through_another_broker_if_one_is_frozen(
         keeper = failed_tasks.Keeper(worker, failure.node)
 
         def keep(name: str) -> None:
-            message = SimpleNamespace(body=b"[[], {}, {}]", headers={"id": f"{gate}-{name}"}, properties={})
+            message = Message(
+                b"[[], {}, {}]", content_type="application/json", headers={"id": f"{gate}-{name}"}
+            )
             request: Any = SimpleNamespace(name=TASK, id=name, message=message)
             copy = failed_tasks.copy_of(message, failure)
-            keeper.keep(failed_tasks._Entry(request, LookupError(), lambda: copy, is_held=False))
+            keeper.keep(failed_tasks._Entry(request, LookupError(), copy, is_held=False))
             keeper.finish()
 
         if phase == "connected":
@@ -420,7 +423,7 @@ def test_a_failure_during_an_alarm_is_dead_lettered_and_does_not_rerun(
 
 
 @pytest.mark.long
-def test_a_failure_is_acknowledged_and_logged_before_the_queue_is_declared(
+def test_a_failure_is_dead_lettered_and_logged_before_the_queue_is_declared(
     cluster: LocalCluster, app: Celery, store: Any, gate: str
 ) -> None:
     with transport.connected(cluster.model) as connection, connection.channel() as channel:
@@ -428,9 +431,12 @@ def test_a_failure_is_acknowledged_and_logged_before_the_queue_is_declared(
         channel.queue_delete(FAILED)
     try:
         result = app.send_task(TASK, [gate, []], queue="solo")
-        eventually(lambda: f"[{result.id}] is not kept" in cluster.logs(200), what="the log", cluster=cluster)
+        eventually(
+            lambda: f"[{result.id}] is dead-lettered" in cluster.logs(200), what="the log", cluster=cluster
+        )
         app.send_task("promises.app.echo", queue="solo").get(timeout=WAIT_TIMEOUT)
-        assert (runs(store, result), kept(cluster, gate, DEAD)) == (1, [])
+        assert (runs(store, result), len(wait_for(cluster, gate, 1, DEAD))) == (1, 1)
+        cluster.make("failed-drop", "DEAD=1", f"TASK={TASK}", "YES=1")
         assert "clusterkit cluster up" in cluster.make("failed-list", code=2).stderr
     finally:
         broker = session.administrator(cluster.model)

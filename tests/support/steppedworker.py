@@ -82,7 +82,7 @@ class Worker(Node):
         apply = self.consumer.boundary.apply_unguarded
 
         def record(target: Any, args: Any, *more: Any, **options: Any) -> Any:
-            self.jobs.append([job[1] for job in args[1]] if target is batches.run else [args[1]])
+            self.jobs.append([job[1] for job in args[1]] if target is batches.run else [*args[1:2]])
             return apply(target, args, *more, **options)
 
         self.consumer.boundary.apply_unguarded = record

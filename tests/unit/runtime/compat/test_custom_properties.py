@@ -21,7 +21,6 @@ from clusterkit.runtime._compat import internals
 from clusterkit.runtime._publish.frames import captured
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime._worker.lifecycle import Request
-from clusterkit.runtime._worker.settle import republish
 from clusterkit.runtime.contract.custom_properties import HEADER, MAX_SIZE
 from clusterkit.runtime.errors import DeadLetterError
 
@@ -103,7 +102,7 @@ def test_options_that_are_too_large_for_a_header_are_refused(app: Celery) -> Non
 def test_the_header_changes_neither_real_properties_nor_the_message(app: Celery) -> None:
     request = received(app, task_id="real", headers={HEADER: '{"correlation_id": "x", "exchange": "x"}'})
     assert request.request_dict["properties"]["correlation_id"] == "real"
-    assert "exchange" not in republish.properties_of(request.message)
+    assert "exchange" not in request.message.properties
     assert HEADER in request.message.headers
 
 

@@ -86,6 +86,12 @@ def test_a_multiple_ack_never_covers_an_unfinished_message(loop: Loop) -> None:
     assert loop.run_once() == [[(2, True)]]
 
 
+def test_a_multiple_ack_does_not_cover_a_delivery_that_has_since_been_parsed(loop: Loop) -> None:
+    _, second, _parsed = loop.deliver(1, 2, 1)
+    loop.done(second)
+    assert loop.run_once() == [[(2, False)]]
+
+
 def test_frees_acknowledged_messages_while_an_earlier_task_still_runs(loop: Loop) -> None:
     _, *others = loop.deliver(*range(1, 100))
     loop.done(*others)
@@ -112,6 +118,20 @@ def test_a_message_of_a_lost_connection_is_not_acknowledged_on_the_new_one(loop:
     assert not loop.acks.add(old)
     loop.done(*new)
     assert loop.run_once() == [[(2, True)]]
+
+
+def test_an_ack_that_races_with_a_reconnect_is_not_sent_on_the_new_channel(loop: Loop) -> None:
+    class Overtaken(SimpleNamespace):
+        @property
+        def acknowledged(self) -> bool:  # a pool thread reads this after it has checked the channel
+            loop.channel = loop.new_channel()
+            loop.deliver(1)
+            return False
+
+    old: Any = Overtaken(channel=loop.channel, delivery_tag=1)
+    loop.acks.track(old)
+    assert loop.acks.add(old)
+    assert loop.run_once() == []
 
 
 def test_sends_no_acks_on_a_closed_connection(loop: Loop) -> None:

@@ -57,6 +57,6 @@ def test_the_copy_has_no_priority_and_a_retry_restores_it(priority: int) -> None
     original = message(b"[[], {}, {}]")
     original.properties["priority"] = priority
     copy = copy_of(original, Failure("KeyError", "", "", "cpu@h1", "cpu", ""))
-    assert "priority" not in copy.properties
-    retried = for_replay(DeadLetter.of(Message(copy.body, {}, copy.headers)))
+    assert copy.options["priority"] is None
+    retried = for_replay(DeadLetter.of(Message(original.body, {}, copy.headers)))
     assert (retried.properties, retried.headers) == ({"priority": priority}, original.headers | {ORIGIN: 0})

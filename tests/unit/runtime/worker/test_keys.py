@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import signal
 import socket
 import time
 from collections.abc import Iterator
@@ -69,7 +70,12 @@ def admin(store: Store, monkeypatch: pytest.MonkeyPatch) -> Any:
 def copies(monkeypatch: pytest.MonkeyPatch) -> list[dict[str, Any]]:
     """The headers of the messages that a pool of threads has republished."""
     found: list[dict[str, Any]] = []
-    monkeypatch.setattr(republish, "publish", lambda _body, headers, _properties: found.append(headers))
+
+    def publish(copy: republish.Copy) -> str:
+        found.append(copy.headers)
+        return republish.CONFIRMED
+
+    monkeypatch.setattr(republish, "publish", publish)
     return found
 
 
@@ -266,3 +272,15 @@ def test_held_tasks_pass_their_slot_on_before_the_loop_sleeps(start_worker: Star
         call()
     assert worker.jobs == [["gate"], ["starts"], ["other"]]
     worker.settled("other")
+
+
+def test_a_task_is_requeued_if_its_delayed_copy_outlasts_the_time_limit(
+    start_worker: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As during an alarm, the pool process that publishes the copy gets no confirm."""
+    monkeypatch.setattr(Celery, "producer_or_acquire", lambda _: signal.pause())
+    worker = start_worker()
+    worker.pool._pool.soft_timeout = 0.2
+    worker.consumer.rates.tasks["rare"].schedule("rare").starts = [time.time()]
+    worker.send("waits", "rare")
+    assert (worker.settled("waits"), worker.runs) == (["requeue"], [])

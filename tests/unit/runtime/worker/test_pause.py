@@ -37,9 +37,9 @@ class Node:
         monkeypatch.setattr(pause, "_STEP", 0.01)
         monkeypatch.setattr(republish, "publish", self._publish)
 
-    def _publish(self, _body: Any, headers: dict[str, Any], _properties: Any) -> str:
-        self.copies.append(headers)
-        return self.problem
+    def _publish(self, copy: republish.Copy) -> str:
+        self.copies.append(copy.headers)
+        return self.problem or republish.CONFIRMED
 
     def set(self, *, paused: bool) -> dict[str, Any]:
         """Change the record, and return the node's state once it has settled."""

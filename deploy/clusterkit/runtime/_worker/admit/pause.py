@@ -12,6 +12,7 @@ counts towards RabbitMQ's delivery limit. So it pauses in three steps, 0.5 s apa
 
 from __future__ import annotations
 
+import functools
 import math
 import time
 from collections import deque
@@ -199,7 +200,8 @@ class Pauses(Policy):
         self._release_resumed()
         until = time.monotonic() + _SLICE
         while self._has_due() and time.monotonic() < until:
-            self._republish(*self._held.popleft())
+            queue, request = self._held.popleft()
+            republish.to_queue(request, queue, functools.partial(self._keep, queue, request))
         if self._timer:
             self._timer.cancel()
         self._timer = self._consumer.timer.call_after(0 if self._has_due() else _STEP, self._schedule)
@@ -228,10 +230,7 @@ class Pauses(Policy):
         queue = self._held[0][0] if self._held else ""
         return queue in self.queues and time.monotonic() - self._stopped.get(queue, math.inf) >= _STEP
 
-    def _republish(self, queue: str, request: Any) -> None:
-        if not (problem := republish.to_queue(request, queue)):
-            request.message.ack_log_error(logger, self._consumer.connection_errors)
-            return
+    def _keep(self, queue: str, request: Any, problem: str) -> None:
         # Not tried again: each attempt that times out may add a copy.
         self._kept += [(queue, request), *(each for each in self._held if each[0] == queue)]
         self._held = deque(each for each in self._held if each[0] != queue)

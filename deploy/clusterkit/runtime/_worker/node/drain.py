@@ -8,6 +8,7 @@ With the ``threads`` pool, the worker also stops its heartbeats and is disconnec
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import signal
 import threading
@@ -99,11 +100,10 @@ class Drain:
             for request in running:
                 request.acknowledged = True
             for request in running:
-                problem = republish.to_queue(request, consumer.pauses.queue_of(request), started=True)
-                logger.warning("stop timeout: task %s[%s] is requeued %s", request.name, request.id, problem)
+                logger.warning("stop timeout: task %s[%s] is requeued", request.name, request.id)
                 request.record_history("REQUEUED", "the node's stop timeout expired")
-                if not problem:  # otherwise the broker requeues it
-                    request.message.ack_log_error(logger, consumer.connection_errors)
+                warn = functools.partial(logger.warning, "requeueing %s counts a delivery: %s", request.id)
+                republish.to_queue(request, consumer.pauses.queue_of(request), warn, started=True)
             consumer.keys.close()
             consumer.reporter.report(final=True)
             self._connection.close()  # waits until the broker has the acknowledgements

@@ -6,7 +6,8 @@ background thread or greenlet waits until the broker confirms the copy, then ack
 If the broker does not accept the copy, the original is dead-lettered, which works even during a memory or
 disk alarm. The original is never requeued, so the task does not run again by itself (docs/decisions/0028).
 
-The same thread publishes the copies of interrupted tasks (`interruptions`).
+The same thread publishes the copies of interrupted tasks (`interruptions`). It does not wait for room in a
+full task queue, which would delay the failures behind that copy: the original is requeued instead.
 """
 
 from __future__ import annotations
@@ -22,12 +23,12 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
 import amqp
-from amqp.exceptions import AccessRefused, MessageNacked, NotFound
+from amqp.exceptions import MessageNacked
 from celery.concurrency import solo
 from celery.exceptions import Ignore, Retry, TimeLimitExceeded
 from celery.utils.log import get_logger
 from celery.worker import state
-from kombu.compression import compress
+from kombu import Producer
 from kombu.utils.encoding import safe_repr
 
 from clusterkit.runtime._builtin.calls import CALL
@@ -37,7 +38,8 @@ from clusterkit.runtime._compat.request import BaseRequest, send_ack, send_rejec
 from clusterkit.runtime._publish import connecting, priorities
 from clusterkit.runtime._store import rejections
 from clusterkit.runtime._util.backoff import Backoff
-from clusterkit.runtime.contract import size_limits, x_death
+from clusterkit.runtime._worker.settle import republish
+from clusterkit.runtime.contract import size_limits
 from clusterkit.runtime.contract.failure_record import FAILED, Failure, without_arguments
 from clusterkit.runtime.contract.headers import FAILURE, PRIORITY
 from clusterkit.runtime.contract.queues import named
@@ -68,8 +70,6 @@ _FORK_WAIT: Final = 0.1
 _LONGEST_ERROR: Final = 1_000
 #: Nobody would receive the result of a second run of these tasks.
 _NOT_KEPT: Final = frozenset({CALL, PROBE})
-#: `expiration` would remove the copy early, and the broker checks `user_id` against the publishing user.
-_NOT_COPIED: Final = frozenset({"application_headers", "expiration", "user_id", "priority"})
 
 
 class BlockedError(Exception):
@@ -122,8 +122,7 @@ class KeptRequest(BaseRequest):
             self.defer_ack = defer_ack
             if self.has_failed and not self._is_kept and (held or self.is_orphan or not self.task.acks_late):
                 self._is_kept = True
-                failure = self._describe(error, traceback)
-                copy = functools.partial(copy_of, self.message, failure)
+                copy = copy_of(self.message, self._describe(error, traceback))
                 keeper(self.app, self.hostname).keep(_Entry(self, error, copy, is_held=bool(held)))
             elif held:
                 self.release()
@@ -157,11 +156,9 @@ class _Entry:
     request: KeptRequest
     error: BaseException | None
     """The task's exception; None if it was interrupted."""
-    copy: Callable[[], amqp.Message]
+    copy: republish.Copy
     is_held: bool
     """Whether the message is still unacknowledged. False for a task with ``acks_late=False``."""
-    route: tuple[str, str] = (FAILED, FAILED)
-    """The copy's exchange and routing key."""
 
     @property
     def is_requeued(self) -> bool:
@@ -169,23 +166,12 @@ class _Entry:
         return self.is_held and not self.request.message.channel.is_open
 
 
-def copy_of(message: Message, failure: Failure) -> amqp.Message:
+def copy_of(message: Message, failure: Failure) -> republish.Copy:
     """Return ``message`` as it was published, with ``failure`` in a header and the body unchanged."""
     headers = {**message.headers, FAILURE: failure.to_header()}
     if (priority := message.properties.get("priority")) is not None:
         headers[PRIORITY] = priority
-    return _copy(message, headers, None)
-
-
-def _copy(message: Message, headers: dict[str, Any], priority: int | None) -> amqp.Message:
-    headers = {name: value for name, value in headers.items() if name not in x_death.BROKER_HEADERS}
-    properties = {name: value for name, value in message.properties.items() if name not in _NOT_COPIED}
-    if priority is not None:
-        properties["priority"] = priority
-    body = message.body
-    if headers.get("compression"):  # kombu has decompressed it
-        body, _ = compress(body, headers["compression"])
-    return amqp.Message(body, application_headers=headers, **properties | {"delivery_mode": 2})
+    return republish.copy_of(message, headers, (FAILED, FAILED), priority=None)
 
 
 class Keeper:
@@ -229,7 +215,8 @@ class Keeper:
         """Publish an interrupted task with ``headers``, then acknowledge or else requeue the original."""
         message = request.message
         priority = priorities.fitted(message.properties.get("priority"), message.channel.connection, route[1])
-        self.keep(_Entry(request, None, functools.partial(_copy, message, headers, priority), is_held, route))
+        copy = republish.copy_of(message, headers, route, priority=priority)
+        self.keep(_Entry(request, None, copy, is_held))
 
     def finish(self) -> None:
         """Prepare for shutdown: wait until the messages of failed tasks are copied to `celery.failed`.
@@ -269,48 +256,54 @@ class Keeper:
                 self._changed.notify_all()
 
     def _settle(self, entry: _Entry) -> None:
+        republish.move(
+            entry.copy,
+            functools.partial(self._acknowledge, entry),
+            functools.partial(self._give_up, entry),
+            lambda copy, report: report(republish.publish(copy, functools.partial(self._store, entry))),
+        )
+
+    def _acknowledge(self, entry: _Entry) -> None:
+        if entry.is_held and not entry.is_requeued:
+            entry.request.release()
+
+    def _give_up(self, entry: _Entry, problem: str) -> None:
+        """Requeue an interrupted task, or dead-letter a failed one, because its copy was not confirmed."""
         request = entry.request
         if entry.is_requeued:
-            return  # the next failure is kept
+            return  # the task runs again
         task = f"{request.name}[{request.id}]"
-        try:
-            self._store(entry)
-        except Exception as error:  # noqa: BLE001 - must affect only this message
-            if entry.error is None:
-                fate = "requeued, and resumes from its last stored checkpoint" if entry.is_held else "lost"
-                logger.error("Interrupted task %s is %s: cannot publish it: %r", task, fate, error)  # noqa: TRY400
-                if entry.is_held:
-                    send_reject(request, requeue=True)
-                return
-            if isinstance(error, AccessRefused | NotFound):  # the definitions were changed by hand
-                logger.error("Failed task %s is not kept: %s; run clusterkit cluster up", task, error)  # noqa: TRY400
-            else:
-                fate = "dead-lettered" if entry.is_held else "not kept"
-                logger.warning("Failed task %s is %s: cannot copy it to %s: %r", task, fate, FAILED, error)
-                if entry.is_held:
-                    self._dead_letter(request, entry.error)
-                    return
-        if entry.is_held and not entry.is_requeued:
-            request.release()
+        if entry.error is None:
+            fate = "requeued, and resumes from its last stored checkpoint" if entry.is_held else "lost"
+            logger.error("Interrupted task %s is %s: cannot publish it: %s", task, fate, problem)
+            if entry.is_held:
+                send_reject(request, requeue=True)
+            return
+        fate = "dead-lettered" if entry.is_held else "not kept"
+        advice = "check clusterkit cluster status"
+        logger.error(
+            "Failed task %s is %s: cannot copy it to %s: %s; %s", task, fate, FAILED, problem, advice
+        )
+        if entry.is_held:
+            try:
+                rejections.recorder(self._app, self._node).write(request.message, entry.error, ran=True)
+            finally:
+                send_reject(request)
 
-    def _dead_letter(self, request: KeptRequest, error: BaseException) -> None:
-        try:
-            rejections.recorder(self._app, self._node).write(request.message, error, ran=True)
-        finally:
-            send_reject(request)
-
-    def _store(self, entry: _Entry) -> None:
+    def _store(self, entry: _Entry, copy: republish.Copy) -> None:
         if self._is_still_blocked():
             raise BlockedError("the broker has a memory or disk alarm")
         if not self._backoff.is_over():
             raise BlockedError("the broker timed out, so saving failed tasks is paused; check the broker")
-        copy, give_up_at = entry.copy(), time.monotonic() + TIMEOUT
+        give_up_at = time.monotonic() + TIMEOUT
         while not entry.is_requeued:
             try:
-                self._publish(copy, entry.route, give_up_at)
+                self._publish(copy, give_up_at)
             except BlockedError:
                 raise  # the connection stays open to learn when the alarm clears
             except Exception as error:
+                if isinstance(error, MessageNacked) and entry.error is None and entry.is_held:
+                    raise
                 self._leave_broker()
                 if not isinstance(error, _TEMPORARY):
                     raise
@@ -321,9 +314,12 @@ class Keeper:
             else:
                 self._backoff.reset()
                 return
+        raise ConnectionError("the channel of the original message is closed")
 
-    def _publish(self, copy: amqp.Message, route: tuple[str, str], give_up_at: float) -> None:
-        connection = self._connection = self._connection or self._app.connection_for_write(heartbeat=0)
+    def _publish(self, copy: republish.Copy, give_up_at: float) -> None:
+        connection = self._connection = self._connection or self._app.connection_for_write(
+            heartbeat=0, transport_options={"confirm_publish": True}
+        )
         if not connection.connected:
             connecting.connect(connection, give_up_at - time.monotonic())
             connection.connection.on_blocked = self._on_blocked
@@ -332,8 +328,8 @@ class Keeper:
         if len(connection.alt) > 1 or self._app.conf.clusterkit_cluster_file.broker_name:
             give_up_at = min(give_up_at, time.monotonic() + _BROKER_TIMEOUT)
         with connecting.until(connection, give_up_at):
-            connection.default_channel.basic_publish_confirm(
-                copy, *route, mandatory=True, timeout=TIMEOUT, confirm_timeout=TIMEOUT
+            Producer(connection.default_channel).publish(
+                copy.body, headers=copy.headers, timeout=TIMEOUT, confirm_timeout=TIMEOUT, **copy.options
             )
 
     def _leave_broker(self) -> None:

@@ -1,13 +1,16 @@
-"""Postpones a task that has to wait, e.g. for a rate limit, by sending it back to the broker with a delay.
+"""Replaces a task's message with a copy: to delay the task, to return it to its queue, or to keep a failure.
 
-The worker's pool publishes a copy of the message to the broker's delay queues. The original is acknowledged
-once the broker has confirmed the copy, so a crash in between can duplicate the task, but not lose it.
+`move` acknowledges the original once the broker has confirmed the copy, so a crash in between can duplicate
+the task, but not lose it. The counterpart for commands and pages is `_queues.messages.Publisher.move`.
 """
 
 from __future__ import annotations
 
+import functools
 import math
 import time
+from collections.abc import Callable
+from dataclasses import dataclass
 from types import MethodType
 from typing import TYPE_CHECKING, Any, Final
 
@@ -31,10 +34,73 @@ logger = get_logger(__name__)
 _MAX_DELIVERIES: Final = 20
 #: Seconds to wait for the broker's confirmation in `to_queue`.
 _TIMEOUT: Final = 10.0
-#: Message properties that are dropped, or passed separately, when republishing.
-_NOT_COPIED: Final = frozenset(
-    {"application_headers", "content_type", "content_encoding", "delivery_mode", "expiration", "user_id"}
-)
+#: `expiration` would restart, and the broker checks `user_id` against the publishing user.
+_NOT_COPIED: Final = frozenset({"application_headers", "expiration", "user_id"})
+#: The outcome of a publish that the broker has confirmed. Any other outcome describes an error.
+CONFIRMED: Final = "confirmed"
+
+Report = Callable[[str], object]
+
+
+@dataclass(frozen=True)
+class Copy:
+    """A message to publish. ``options`` has its route and properties, as arguments of kombu's ``publish``."""
+
+    body: bytes | str
+    headers: dict[str, Any]
+    options: dict[str, Any]
+
+
+def copy_of(message: Any, headers: dict[str, Any], route: tuple[str, str], **options: Any) -> Copy:
+    """Return the received ``message`` with ``headers``, for the exchange and routing key in ``route``."""
+    properties = {name: value for name, value in message.properties.items() if name not in _NOT_COPIED}
+    properties |= {
+        "exchange": route[0],
+        "routing_key": route[1],
+        "mandatory": True,  # or the broker would confirm a copy that reaches no queue
+        "delivery_mode": 2,
+        "content_type": message.content_type,
+        "content_encoding": message.content_encoding,
+        "compression": headers.get("compression"),  # kombu has decompressed the body
+        "priority": message.properties.get("priority"),
+    }
+    # RabbitMQ could mistake the x-death headers of earlier delays for a dead-letter cycle.
+    kept = {name: value for name, value in headers.items() if name not in x_death.BROKER_HEADERS}
+    return Copy(message.body, kept, properties | options)
+
+
+def _through_app(copy: Copy) -> None:
+    with current_app.producer_or_acquire() as producer:
+        producer.publish(copy.body, headers=copy.headers, retry=True, **copy.options)
+
+
+def publish(copy: Copy, send: Callable[[Copy], None] = _through_app) -> str:
+    """Call ``send``, which waits for the broker's confirm. Return `CONFIRMED`, or the error as text."""
+    try:
+        send(copy)
+    except Exception as error:  # noqa: BLE001 - must affect only this message
+        return f"{type(error).__name__}: {error}"
+    return CONFIRMED
+
+
+def move(
+    copy: Copy,
+    acknowledge: Callable[[], object],
+    otherwise: Report,
+    start: Callable[[Copy, Report], object] = lambda copy, report: report(publish(copy)),
+) -> None:
+    """Publish ``copy``. After the confirm, ``acknowledge`` the original; else call ``otherwise(problem)``.
+
+    ``start`` runs `publish` and reports its outcome: by default in this thread, with the app's producer.
+    """
+
+    def settle(outcome: str) -> None:
+        if outcome == CONFIRMED:
+            acknowledge()
+        else:
+            otherwise(outcome)
+
+    start(copy, settle)
 
 
 class DeliveredTooOftenError(RuntimeError):
@@ -69,36 +135,37 @@ class Delay:
         """Republish the task's message with a delay, as a job in ``pool``. The task itself does not run."""
         request, message, seconds = self._request, self._request.message, self.seconds
         logger.info("Task %s[%s] %s; delayed by %d s", request.name, request.id, self._reason, seconds)
-        properties = properties_of(message)
-        properties["routing_key"] = delayed_key(seconds, message.delivery_info["routing_key"])
+        route = DELAY_EXCHANGE, delayed_key(seconds, message.delivery_info["routing_key"])
+        copy = copy_of(message, self._headers, route)
+        move(copy, self._acknowledge, self._requeue, functools.partial(self._start, pool))
+
+    def _start(self, pool: Any, copy: Copy, report: Report) -> None:
+        # The error boundary finds the request of a job through its callback.
+        callback = MethodType(lambda _, outcome: report(outcome), self._request)
         pool.apply_async(
             publish,
-            args=(message.body, self._headers, properties),
+            args=(copy,),
             accept_callback=lambda *_: None,
-            callback=MethodType(self._published, request),
-            error_callback=MethodType(self._failed, request),
-            timeout_callback=MethodType(self._failed, request),
+            callback=callback,
+            error_callback=callback,
+            timeout_callback=lambda *_, **__: report("the broker did not confirm it within the time limit"),
             soft_timeout=None,
             timeout=None,
-            correlation_id=request.id,
+            correlation_id=self._request.id,
         )
 
-    def _published(self, request: Any, problem: str) -> None:
-        if problem:
-            self._failed(request, problem)
-        else:
-            counters.returns(named(request.message.delivery_info) or "", self.seconds)
-            request.acknowledge()
-            task_ready(request)
+    def _acknowledge(self) -> None:
+        counters.returns(named(self._request.message.delivery_info) or "", self.seconds)
+        self._request.acknowledge()
+        task_ready(self._request)
 
-    def _failed(self, request: Any, problem: Any, *_: Any) -> None:
-        """Requeue the original message of ``request``, because republishing it with a delay has failed."""
-        if not request.acknowledged:
-            self._boundary.abandon(request, OperationalError(f"cannot republish the task: {problem}"))
+    def _requeue(self, problem: str) -> None:
+        if not self._request.acknowledged:
+            self._boundary.abandon(self._request, OperationalError(f"cannot republish the task: {problem}"))
 
 
-def to_queue(request: Any, queue: str, *, started: bool = False) -> str:
-    """Publish a copy of the message of ``request`` to ``queue``. Return "" on success, or the error as text.
+def to_queue(request: Any, queue: str, otherwise: Report, *, started: bool = False) -> None:
+    """`move` the message of ``request`` to the end of ``queue``, in this thread.
 
     Unlike a requeue, this does not count towards the delivery limit. ``started`` says that the task has run.
     """
@@ -106,40 +173,6 @@ def to_queue(request: Any, queue: str, *, started: bool = False) -> str:
     headers = dict(message.headers)
     if started or message.delivery_info.get("redelivered"):
         headers[REDELIVERED] = True
-    options = {"exchange": EXCHANGE, "routing_key": queue, "timeout": _TIMEOUT}
-    if request.expires:
-        options["expiration"] = max(request.expires.timestamp() - time.time(), 0)
-    return publish(message.body, headers, properties_of(message) | options)
-
-
-def properties_of(message: Any) -> dict[str, Any]:
-    """Return the AMQP properties for republishing ``message``. The caller must add a ``routing_key``."""
-    properties = {name: value for name, value in message.properties.items() if name not in _NOT_COPIED}
-    return properties | {
-        "content_type": message.content_type,
-        "content_encoding": message.content_encoding,
-        "priority": message.properties.get("priority"),
-    }
-
-
-def publish(body: bytes | str, headers: dict[str, Any], properties: dict[str, Any]) -> str:
-    """Publish a message. Return "" on success, or the error as text.
-
-    Unless ``properties`` names an ``exchange``, the message goes to the broker's delayed delivery queues.
-    """
-    # RabbitMQ could mistake the x-death headers of earlier delays for a dead-letter cycle.
-    kept = {name: headers[name] for name in headers.keys() - x_death.BROKER_HEADERS}
-    try:
-        with current_app.producer_or_acquire() as producer:
-            producer.publish(
-                body,
-                headers=kept,
-                compression=kept.get("compression"),
-                delivery_mode="persistent",
-                mandatory=True,
-                retry=True,
-                **{"exchange": DELAY_EXCHANGE} | properties,
-            )
-    except Exception as error:  # noqa: BLE001 - the caller requeues the message
-        return f"{type(error).__name__}: {error}"
-    return ""
+    expiration = max(request.expires.timestamp() - time.time(), 0) if request.expires else None
+    copy = copy_of(message, headers, (EXCHANGE, queue), timeout=_TIMEOUT, expiration=expiration)
+    move(copy, functools.partial(message.ack_log_error, logger, request.connection_errors), otherwise)

@@ -1,0 +1,388 @@
+"""The worker and the commands remove a message only after the broker has confirmed its copy.
+
+The code runs in this process, against a real RabbitMQ and Valkey. `make mutants` mutates it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import json
+import math
+import time
+import zlib
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+from amqp import ChannelError
+from celery.worker import state
+from faults import OF_A_PUBLISH, Faults, of
+from harness import WAIT_TIMEOUT
+from livecluster import LiveCluster
+from movers import BODY, DEATH, DELAY, DELAYED, OLD, OTHER, QUEUE, WAYS, Commands, Worker
+
+from clusterkit.ops.operations import importing
+from clusterkit.ops.queues import dead_letters, dump, files, shovel
+from clusterkit.runtime._publish import producer
+from clusterkit.runtime._queues import messages
+from clusterkit.runtime._queues.dead_message import FAILURES, Selection
+from clusterkit.runtime._util import backoff
+from clusterkit.runtime._worker.settle import failed_tasks, republish
+from clusterkit.runtime.contract.failure_record import FAILED, Failure
+from clusterkit.runtime.contract.headers import CHECKPOINT, FAILURE, REDELIVERED, SENT
+from clusterkit.runtime.contract.queues import EXCHANGE
+from clusterkit.runtime.contract.x_death import BROKER_HEADERS, DEAD_LETTERS
+from clusterkit.runtime.errors import ClusterkitError, PublishTimeoutError
+
+MOVED = ["confirm", "ack"]
+TIMEOUTS = (
+    (failed_tasks, "TIMEOUT"),
+    (republish, "_TIMEOUT"),
+    (producer, "_LONGEST_WAIT"),
+    (messages, "_CONFIRM_TIMEOUT"),
+)
+
+
+@pytest.fixture(scope="module")
+def servers(live: LiveCluster) -> Iterator[Faults]:
+    with of(live) as found:
+        for queue in (QUEUE, DELAYED, FAILED, DEAD_LETTERS):  # `make mutants` reuses its clusters
+            found.channel.queue_purge(queue)
+        yield found
+
+
+@pytest.fixture
+def faults(servers: Faults, monkeypatch: pytest.MonkeyPatch) -> Faults:
+    """The faults. A publisher makes one attempt, which does not time out on a busy machine."""
+    for module, name in TIMEOUTS:
+        monkeypatch.setattr(module, name, WAIT_TIMEOUT)
+    monkeypatch.setattr(producer, "RETRY_INTERVAL", math.inf)
+    monkeypatch.setattr(failed_tasks, "_RETRY_INTERVAL", math.inf)
+    monkeypatch.setattr(backoff, "_FIRST", 0)
+    # A reader waits for its first message, but not for a second of silence after its last.
+    read, started = messages.Reader.next, set[object]()
+
+    def next_message(reader: messages.Reader, seconds: float | None) -> messages.Message | None:
+        seconds = 0.01 if seconds is None and reader in started else WAIT_TIMEOUT
+        started.add(reader)
+        return read(reader, seconds)
+
+    monkeypatch.setattr(messages.Reader, "next", next_message)
+    monkeypatch.setattr(shovel, "_IDLE_TIMEOUT", None)
+    monkeypatch.setattr(dump, "_IDLE_TIMEOUT", None)
+    monkeypatch.setattr(importing, "_POLL_INTERVAL", 0)
+    servers.tap.events.clear()
+    state.reset_state()
+    return servers
+
+
+@pytest.fixture
+def worker(faults: Faults) -> Iterator[Worker]:
+    with Worker(faults).running() as one:
+        yield one
+
+
+@pytest.fixture
+def commands(faults: Faults) -> Commands:
+    return Commands(faults)
+
+
+@pytest.fixture
+def mover(request: pytest.FixtureRequest, way: str) -> Any:
+    return request.getfixturevalue(WAYS[way].mover)
+
+
+def in_an_hour() -> str:
+    return (datetime.now(UTC) + timedelta(hours=1)).isoformat()
+
+
+def move_despite(fault: str, way: str, mover: Any) -> list[str]:
+    """Try to move a task during ``fault``, which a command must report. Return how it was settled."""
+    faults = mover.faults
+    is_worker = isinstance(mover, Worker)
+    with pytest.MonkeyPatch.context() as patch:
+        if fault == "withheld_confirm":
+            if is_worker:  # connect first, so that only the confirm can time out
+                getattr(mover, way)()
+            for module, name in TIMEOUTS:
+                patch.setattr(module, name, 0.2)
+        faults.tap.events.clear()
+        with getattr(faults, fault)(WAYS[way].exchange):
+            with contextlib.nullcontext() if is_worker else pytest.raises(ClusterkitError):
+                getattr(mover, way)()
+            assert "ack" not in faults.tap.events
+            faults.wait_for(OF_A_PUBLISH[fault])
+    return [event for event in faults.tap.settled if event != "confirm"]  # a return has a confirm too
+
+
+# One suite for both functions.
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_acknowledges_the_original_after_the_confirm_of_a_faithful_copy(way: str, mover: Any) -> None:
+    mover.body, mover.headers = zlib.compress(BODY), {"compression": "application/x-gzip", "own": 1, **DEATH}
+    mover.properties = {"reply_to": "caller", "delivery_mode": 2}
+    getattr(mover, way)()
+    assert mover.faults.tap.settled == MOVED
+    copy = mover.take(WAYS[way].target)
+    assert (zlib.decompress(copy.body), copy.headers["own"], copy.reply_to) == (BODY, 1, "caller")
+    assert (copy.content_type, copy.content_encoding, copy.delivery_mode) == ("application/json", "utf-8", 2)
+    assert not copy.headers.keys() & BROKER_HEADERS
+    assert "expiration" not in copy.properties
+    assert not state.active_requests | state.reserved_requests
+
+
+@pytest.mark.parametrize("fault", OF_A_PUBLISH)
+@pytest.mark.parametrize("way", WAYS)
+def test_keeps_the_original_if_the_copy_is_not_confirmed(way: str, fault: str, mover: Any) -> None:
+    assert move_despite(fault, way, mover) == WAYS[way].fallback
+    assert way != "pause" or mover.problems
+    mover.disconnect()
+    assert mover.take(WAYS[way].stays_in).body == BODY
+
+
+@pytest.mark.parametrize("way", ["fail", "pause"])
+def test_a_late_confirm_does_not_count_for_the_next_copy(way: str, mover: Any) -> None:
+    """These two ways stand for the worker's two kinds of connection. A command stops at its first error."""
+    move_despite("withheld_confirm", way, mover)
+    assert move_despite("missing_route", way, mover) == WAYS[way].fallback
+
+
+def test_a_producer_does_not_take_a_late_confirm_for_that_of_its_next_message(
+    worker: Worker, faults: Faults
+) -> None:
+    """Kombu's pool replaces a connection after an error, but a retry or a group goes on with its producer."""
+    with worker.app.producer_or_acquire() as one:
+        publish = functools.partial(one.publish, "", exchange=EXCHANGE, routing_key="nowhere")
+        publish()
+        with faults.withheld_confirm():
+            with pytest.raises(PublishTimeoutError):
+                publish(timeout=0.2)
+            faults.wait_for("withheld")
+        with pytest.raises(ChannelError, match="NO_ROUTE"):
+            publish(mandatory=True)
+
+
+@pytest.mark.parametrize(
+    ("way", "role", "settled", "queue"),
+    [
+        ("fail", "worker", ["requeue"], QUEUE),
+        ("interrupt", "worker", ["requeue"], QUEUE),
+        ("retry_on_the_page", "retry", MOVED, QUEUE),
+    ],
+)
+def test_a_refusing_store_loses_no_task(
+    way: str, mover: Any, role: str, settled: list[str], queue: str
+) -> None:
+    with mover.faults.refusing_store(role):
+        getattr(mover, way)()
+    assert mover.faults.tap.settled == settled
+    mover.take(queue)
+
+
+@pytest.mark.parametrize("way", ["fail", "interrupt", "defer", "forward"])
+def test_a_copy_is_persistent_and_has_no_time_to_live(way: str, mover: Any) -> None:
+    mover.headers, mover.properties = {"expires": in_an_hour()}, {"expiration": "3600000", "delivery_mode": 1}
+    getattr(mover, way)()
+    copy = mover.take(WAYS[way].target)
+    assert (copy.delivery_mode, copy.properties.get("expiration")) == (2, None)
+    assert copy.headers["expires"] == (None if way == "interrupt" else mover.headers["expires"])
+
+
+# The worker.
+
+
+def test_an_interruption_into_a_full_queue_does_not_delay_a_failure(
+    worker: Worker, faults: Faults, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Another attempt, or a backoff, would outlast the test."""
+    monkeypatch.setattr(failed_tasks, "TIMEOUT", 10 * WAIT_TIMEOUT)
+    monkeypatch.setattr(failed_tasks, "_RETRY_INTERVAL", 0.5)
+    worker.keeper._backoff._seconds = WAIT_TIMEOUT
+    received: list[Any] = [worker.put(QUEUE, task) and worker.fetch() for task in ("interrupt", "fail")]
+    with faults.full_queue(EXCHANGE):
+        for message in received:
+            worker.start(message)
+        assert "no row" in str(worker.take(FAILED).headers[FAILURE])
+        worker.settle()
+    assert all(message.acknowledged for message in received)
+    assert faults.tap.events[:4] == ["publish", "nack", "publish", "confirm"]
+    worker.take(QUEUE, received[0].headers["id"])
+
+
+@pytest.mark.parametrize(("task", "fault"), [("fail", "full_queue"), ("interrupt", "lost_connection")])
+def test_a_copy_is_published_again_after_a_passing_fault(
+    worker: Worker, faults: Faults, monkeypatch: pytest.MonkeyPatch, task: str, fault: str
+) -> None:
+    with contextlib.ExitStack() as passing:
+        passing.callback(worker.keeper._leave_broker)
+        monkeypatch.setattr(worker.keeper, "_leave_broker", passing.close)
+        monkeypatch.setattr(failed_tasks, "_RETRY_INTERVAL", 0)
+        passing.enter_context(getattr(faults, fault)(WAYS[task].exchange))
+        worker.run(task)
+    assert (OF_A_PUBLISH[fault] in faults.tap.events, faults.tap.settled) == (True, MOVED)
+
+
+def test_a_failure_is_dead_lettered_at_once_after_a_timeout(worker: Worker, faults: Faults) -> None:
+    worker.keeper._backoff._seconds = WAIT_TIMEOUT
+    move_despite("lost_connection", "fail", worker)
+    worker.fail()
+    assert faults.tap.events == ["cut", "reject", "reject"]
+
+
+def test_a_failure_that_was_acknowledged_early_is_kept_and_settled_once(
+    worker: Worker, faults: Faults
+) -> None:
+    worker.run("fail, acked early")
+    assert faults.tap.settled == MOVED
+    with faults.lost_connection():
+        worker.run("fail, acked early")
+    assert faults.tap.settled == [*MOVED, "ack"]
+
+
+@pytest.mark.parametrize("task", ["fail", "interrupt", "succeed"])
+def test_a_message_of_a_closed_channel_is_left_to_the_broker(
+    worker: Worker, faults: Faults, task: str
+) -> None:
+    """The new channel has the same number, and soon the same delivery tags."""
+    worker.put(QUEUE, task)
+    with worker.keeper._working:
+        worker.start(worker.fetch())
+        worker.disconnect()
+        worker.consumer.acks.track(worker.fetch())
+    worker.settle()
+    assert faults.tap.events == []
+    worker.disconnect()
+    worker.take(QUEUE)
+
+
+@pytest.mark.parametrize("is_orphan", [True, False], ids=["queue deleted", "requeued"])
+@pytest.mark.parametrize("task", ["fail", "interrupt"])
+def test_a_task_without_a_message_is_copied_unless_it_was_requeued(
+    worker: Worker, task: str, is_orphan: bool
+) -> None:
+    worker.run(task, meanwhile={"acknowledged": True, "is_orphan": is_orphan})
+    assert worker.faults.tap.settled == ["confirm"] * is_orphan
+
+
+def test_an_interrupted_task_resumes_from_its_copy(worker: Worker) -> None:
+    worker.properties = {"priority": 7}
+    worker.interrupt()
+    copy = worker.take(QUEUE)
+    assert (copy.priority, copy.headers[REDELIVERED], "items" in copy.headers[CHECKPOINT]) == (7, True, True)
+
+
+@pytest.mark.parametrize("started", [False, True])
+def test_a_returned_task_keeps_its_priority_and_expiry(worker: Worker, started: bool) -> None:
+    worker.properties, before = {"priority": 7}, time.time()
+    worker.run("hold", expires=in_an_hour())
+    republish.to_queue(worker.held, QUEUE, pytest.fail, started=started)
+    copy = worker.take(QUEUE)
+    assert (copy.priority, copy.headers.get(REDELIVERED, False)) == (7, started)
+    assert 3_599 - (time.time() - before) < int(copy.expiration) / 1_000 <= 3_600
+
+
+def test_a_deferred_task_is_routed_back_to_its_queue(worker: Worker) -> None:
+    worker.defer()
+    assert worker.take(DELAYED).delivery_info["routing_key"] == ".".join([*f"{DELAY:028b}", QUEUE])
+
+
+@pytest.mark.parametrize(("task", "headers"), [("unknown", {}), ("succeed", {"eta": "x"}), ("reject", {})])
+def test_a_message_that_cannot_run_is_dead_lettered(worker: Worker, task: str, headers: Any) -> None:
+    worker.run(task, **headers)
+    assert worker.faults.tap.settled == ["reject"]
+    worker.take(DEAD_LETTERS)
+
+
+def test_a_message_that_arrives_during_a_shutdown_is_requeued(worker: Worker, faults: Faults) -> None:
+    worker.consumer.blueprint.state = None
+    worker.run("succeed")
+    assert (faults.tap.settled, worker.app.runs) == (["requeue"], [])
+
+
+def test_a_skipped_duplicate_counts_in_its_chord(worker: Worker) -> None:
+    """The first run stores its result, but is not counted, as if its process had died in between."""
+    worker.run("succeed", **(call := {SENT: time.time()}))
+    part, body = worker.id, f"{worker.id}-body"
+    worker.app.backend.set_chord_size(part, 1)
+    callback = worker.app.signature("succeed", queue=OTHER, task_id=body)
+    worker.body = json.dumps([["é"], {}, {"chord": callback}]).encode()
+    worker.run("succeed", id=part, group=part, group_index=0, **call, **{REDELIVERED: True})
+    assert (worker.app.runs, worker.faults.tap.settled) == ([part], ["ack", *MOVED])
+    worker.take(OTHER, body)
+
+
+# The commands.
+
+
+@pytest.mark.parametrize("action", ["retry", "delete", "drop", "drop by task"])
+def test_only_the_selected_dead_letters_are_removed(commands: Commands, action: str, tmp_path: Path) -> None:
+    ids = [commands.put(DEAD_LETTERS, task, **DEATH) for task in ("before", "selected", "after")]
+    if action.startswith("drop"):
+        selection = Selection((ids[1],)) if action == "drop" else Selection(task="selected")
+        found = dead_letters.survey(commands.model, selection, print)
+        assert dead_letters.drop(commands.model, selection, found, tmp_path / "saved", print) == 1
+        assert [one.headers["id"] for one in files.messages(tmp_path / "saved")] == [ids[1]]
+    else:
+        commands.job(ids[1], is_retry=action == "retry")
+    assert commands.faults.tap.settled == (MOVED if action == "retry" else ["ack"])
+    assert [one.id for _, one in dead_letters.read(commands.model, Selection(tuple(ids)), print)] == ids[::2]
+    commands.faults.channel.queue_purge(DEAD_LETTERS)
+
+
+def test_a_retry_drops_only_a_duplicate_or_a_call_that_has_succeeded(
+    worker: Worker, commands: Commands
+) -> None:
+    worker.run("succeed", **{SENT: 1.0})
+    commands.faults.channel.queue_purge(FAILED)
+    commands.headers = {FAILURE: Failure("KeyError", "", "", "node", QUEUE, "").to_header()}
+    for task_id, sent in [(worker.id, 1.0), (worker.id, 2.0), ("a", 1.0), ("a", 1.0), ("a", 2.0), ("b", 2.0)]:
+        commands.put(FAILED, id=task_id, **{SENT: sent})
+    for _ in range(2):  # a stock producer sends no publish time, so these may be different calls
+        commands.put(FAILED, id="c", **{SENT: None})
+    commands.faults.tap.events.clear()
+    done = dead_letters.replay(commands.model, Selection(source=FAILURES), report=print)
+    assert (done.number, done.succeeded, commands.faults.tap.settled.count("ack")) == (7, 1, 8)
+    assert commands.faults.tap.settled.count("confirm") == 6
+
+
+def test_a_dead_letter_that_cannot_be_retried_stays(commands: Commands) -> None:
+    job = commands.job(commands.put(DEAD_LETTERS), is_retry=True)
+    assert (job.done.left.total(), commands.faults.tap.events) == (1, [])
+    commands.take(DEAD_LETTERS)
+
+
+def test_a_moved_dead_letter_keeps_its_origin(commands: Commands) -> None:
+    commands.headers = DEATH
+    commands.shovel(DEAD_LETTERS)
+    assert commands.take(DEAD_LETTERS).headers["x-death"] == DEATH["x-death"]
+
+
+def test_a_message_that_cannot_be_imported_stays(commands: Commands, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(importing, "LARGEST_MESSAGE", 1)
+    assert (commands.forward(2).kept, commands.faults.tap.events) == ({OLD: 2}, [])
+    commands.take(OLD)
+
+
+def test_a_moved_task_keeps_its_delay(commands: Commands) -> None:
+    commands.shovel(delay=DELAY)
+    assert commands.take(DELAYED).delivery_info["routing_key"] == ".".join([*f"{DELAY:028b}", QUEUE])
+    commands.headers = {"eta": in_an_hour()}
+    assert commands.forward(2).delayed == {OLD: 2}
+    assert commands.take("celery_delayed_11").delivery_info["routing_key"].endswith(f".{QUEUE}")
+
+
+def test_a_dump_and_a_load_that_resumes_move_every_message(
+    commands: Commands, faults: Faults, tmp_path: Path
+) -> None:
+    faults.channel.queue_purge(OTHER)
+    ids, path = [commands.put(OTHER) for _ in range(3)], tmp_path / "dump"
+    assert dump.dump(commands.model, OTHER, path, print) == 3
+    with faults.lost_connection(), pytest.raises(ClusterkitError):
+        dump.load(commands.model, path, "", print)
+    assert dump.load(commands.model, path, "", print).now == 3
+    assert faults.channel.queue_declare(OTHER, passive=True).message_count == 3
+    assert [commands.take(OTHER, one).body for one in ids] == [BODY] * 3
