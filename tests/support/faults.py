@@ -64,6 +64,7 @@ class _Handler(socketserver.BaseRequestHandler):
 
     def handle(self) -> None:
         self.withheld: list[bytes] = []
+        self.is_owed = False
         with socket.create_connection(("127.0.0.1", self.server.port)) as broker:
             broker.sendall(self.request.recv(8, socket.MSG_WAITALL))  # the protocol header
             replies = threading.Thread(target=self._copy, args=(broker, self.request, _FROM_BROKER))
@@ -82,11 +83,14 @@ class _Handler(socketserver.BaseRequestHandler):
                 )
                 if event:
                     self.server.events.append(event)
+                    self.is_owed = event == "publish" and "confirm" in self.server.instead
                 if event == "cut":
                     break
                 while event == "publish" and self.withheld:
                     source.sendall(self.withheld.pop(0))
                 (self.withheld.append if event == "withheld" else target.sendall)(frame)
+        if names is _FROM_CLIENT:  # a slow broker would never confirm to a client that has given up
+            eventually(lambda: not self.is_owed, what="the confirm to withhold", every=0.01)
         with contextlib.suppress(OSError):
             target.shutdown(socket.SHUT_RDWR)
 

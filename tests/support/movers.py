@@ -89,10 +89,10 @@ class Mover:
 
     def get(self, queue: str, channel: Any, task_id: str = "") -> Any:
         """Wait for the task's message. Those before it are left over from earlier tests, and are removed."""
-        channel.auto_decode = False
+        channel.auto_decode, wanted = False, task_id or self.id
 
         def find() -> Any:
-            while (found := channel.basic_get(queue)) and (found.headers or {}).get("id") != (task_id or self.id):
+            while (found := channel.basic_get(queue)) and (found.headers or {}).get("id") != wanted:
                 channel.basic_ack(found.delivery_tag)
             return found
 
