@@ -109,7 +109,8 @@ def sole_reader(cluster: Cluster, connection: Connection, queue: str) -> SoleRea
 
 def _check_delivery_limit(cluster: Cluster, connection: Connection, queue: str) -> None:
     file = _file(cluster)  # unlike `session.monitor`, this needs no vault password
-    broker = Broker(urls.brokers(cluster), connection.userid, connection.password, file.ca_file, file.vhost)
+    login = str(connection.userid), str(connection.password)
+    broker = Broker(urls.brokers(cluster), *login, file.ca_file, file.vhost)
     with contextlib.suppress(ClusterUnreachableError):  # the reader reports a missing queue
         check_delivery_limit(broker.get, file.vhost, queue)
 
