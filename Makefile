@@ -24,7 +24,7 @@ COMMANDS := \
   producer-list producer-export producer-rotate worker-export worker-rotate \
   lab-up lab-status lab-ssh lab-down compose-up compose-status compose-down \
   init schema drill dev submit flower compare bundle
-.PHONY: targets help $(COMMANDS) test test-integration test-hosts test-long newest bench bench-deploy lint format docs reference requirements
+.PHONY: targets help $(COMMANDS) test test-integration test-hosts test-long mutants newest bench bench-deploy lint format docs reference requirements
 
 targets:
 	@sed '/make help/q' docs/reference/targets.txt
@@ -52,6 +52,9 @@ test-hosts: .venv/.ready-dev ## Run the tests on labs, Compose and pytest-celery
 
 test-long: .venv/.ready-dev ## Run the long tests, or the least recently run for OLDEST minutes; update tests/long-runs.md [TESTS= OLDEST=].
 	$(call only,TESTS OLDEST)@.venv/bin/python tests/run.py $@
+
+mutants: .venv/.ready-dev ## Mutate the code that settles messages, and list what the tests miss [MUTANTS=].
+	$(call only,MUTANTS)@PYTHONPATH=tests/support .venv/bin/python tests/mutants.py $(call quoted,MUTANTS)
 
 newest: .venv/.ready-dev ## Run tests with the newest release of each dependency; report updates and failures [TESTS=].
 	$(call only,TESTS)@PYTHON='$(subst ','\'',$(value PYTHON))' .venv/bin/python tests/newest.py

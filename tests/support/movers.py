@@ -118,6 +118,7 @@ def _task(task: Any, _: str) -> None:
     """Do what the task's name says. The header `meanwhile` has attributes to set on the worker's request."""
     task.app.runs.append(task.request.id)
     for request in state.active_requests:
+        task.app.last_request = request
         vars(request).update(task.request.get("meanwhile", {}))
     if task.name.startswith("fail"):
         raise LookupError("no row")

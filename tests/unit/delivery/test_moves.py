@@ -268,6 +268,15 @@ def test_a_task_without_a_message_is_copied_unless_it_was_requeued(
     assert worker.faults.tap.settled == ["confirm"] * is_orphan
 
 
+@pytest.mark.parametrize("task", ["succeed", "fail", "interrupt"])
+def test_nothing_else_settles_a_message_that_waits_for_its_acknowledgement(worker: Worker, task: str) -> None:
+    worker.put(QUEUE, task)
+    with worker.keeper._working:
+        worker.start(worker.fetch())
+        assert worker.app.last_request.acknowledged
+    worker.settle()
+
+
 def test_an_interrupted_task_resumes_from_its_copy(worker: Worker) -> None:
     worker.properties = {"priority": 7}
     worker.interrupt()
@@ -337,7 +346,8 @@ def test_a_retry_drops_only_a_duplicate_or_a_call_that_has_succeeded(
     worker: Worker, commands: Commands
 ) -> None:
     worker.run("succeed", **{SENT: 1.0})
-    commands.faults.channel.queue_purge(FAILED)
+    for queue in (FAILED, QUEUE):
+        commands.faults.channel.queue_purge(queue)
     commands.headers = {FAILURE: Failure("KeyError", "", "", "node", QUEUE, "").to_header()}
     for task_id, sent in [(worker.id, 1.0), (worker.id, 2.0), ("a", 1.0), ("a", 1.0), ("a", 2.0), ("b", 2.0)]:
         commands.put(FAILED, id=task_id, **{SENT: sent})
@@ -346,7 +356,8 @@ def test_a_retry_drops_only_a_duplicate_or_a_call_that_has_succeeded(
     commands.faults.tap.events.clear()
     done = dead_letters.replay(commands.model, Selection(source=FAILURES), report=print)
     assert (done.number, done.succeeded, commands.faults.tap.settled.count("ack")) == (7, 1, 8)
-    assert commands.faults.tap.settled.count("confirm") == 6
+    copies = iter(lambda: commands.faults.channel.basic_get(QUEUE, no_ack=True), None)
+    assert [one.headers["id"] for one in copies] == [worker.id, *"aabcc"]
 
 
 def test_a_dead_letter_that_cannot_be_retried_stays(commands: Commands) -> None:

@@ -1,0 +1,192 @@
+"""`make mutants`: run mutmut on the functions that acknowledge, requeue, republish or remove a message.
+
+The arguments are patterns of mutants' names, such as `*Keeper*`. tests/README.md explains the survivors.
+mutmut works on a copy of the code, in which comments exclude everything else.
+"""
+
+# ruff: noqa: T201
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import difflib
+import fcntl
+import functools
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+
+import livecluster
+import pytest
+import sharedbroker
+from harness import BIN, ROOT
+
+MUTMUT = "mutmut==3.10.0"
+#: Module -> the names of its functions and methods to mutate.
+TARGETS = {
+    "runtime/_worker/settle/republish": "copy_of _through_app publish move _acknowledge _requeue to_queue",
+    "runtime/_worker/settle/failed_tasks": "_keeping release is_requeued resend _acknowledge _give_up _store",
+    "runtime/_worker/settle/interruptions": "hand_over",
+    "runtime/_worker/settle/requeue": "requeue",
+    "runtime/_worker/lifecycle": "defer_ack _abandon _requeue _dead_letter acknowledge",
+    "runtime/_worker/execute/error_boundary": "should_requeue abandon",
+    "runtime/_compat/request": "send_ack send_reject",
+    "runtime/_compat/wire": "track add flush _frames _settled_up_to _pop_done",
+    "runtime/_queues/messages": "move publish remove",
+    "runtime/_queues/replay": "replay resend",
+    "runtime/services/flower/failure_index": "run",
+    "ops/queues/dead_letters": "_is_selected _remove",
+    "ops/queues/dump": "_settle",
+    "ops/queues/shovel": "empty",
+    "ops/operations/importing": "_send",
+}
+TESTS = [
+    "tests/unit/delivery/test_moves.py",
+    "tests/unit/runtime/worker/test_acks.py",
+    "tests/unit/runtime/worker/test_requeue.py",
+    "tests/unit/runtime/worker/test_error_boundary.py::test_an_error_in_the_main_process_rejects_only_its_own_message",
+]
+SETTINGS = {
+    "source_paths": ["src"],
+    "only_mutate": [f"src/clusterkit/{module}.py" for module in TARGETS],
+    "do_not_mutate_patterns": ["# excluded$"],
+    # Nearly all of these mutants change a text, or raise a TypeError at once.
+    "disable_mutation_types": ["string", "argument.removal"],
+    "pytest_add_cli_args_test_selection": TESTS,
+    "pytest_add_cli_args": ["--tb=line"],
+    "timeout_constant": 60.0,
+    "use_git_change_detection": False,
+}
+PROCESSES = 4
+KILLS = ROOT / ".cluster/mutants.log"
+_CLUSTERS = "TEST_MUTANT_CLUSTERS"
+
+
+@functools.cache
+def _clusters() -> list[livecluster.LiveCluster]:
+    return [livecluster.LiveCluster(one.name, one) for one in Path(os.environ[_CLUSTERS]).glob("live*")]
+
+
+@pytest.fixture(scope="module")
+def live() -> Iterator[livecluster.LiveCluster]:
+    """One of the run's clusters. A new one for each mutant would cost more than its tests."""
+    for cluster in _clusters():
+        with (cluster.home / "mutant.lock").open("w") as lock:
+            try:
+                fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                continue
+            yield cluster
+            return
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Limit a mutant's test. Unlike mutmut's timeout, pytest's lets the test undo its fault."""
+    if "__mutmut_" in os.environ["MUTANT_UNDER_TEST"]:
+        item.add_marker(pytest.mark.timeout(20))
+
+
+def pytest_runtest_logreport(report: pytest.TestReport) -> None:
+    """Record which test killed the mutant, and how. An unrelated failure would pass for a kill too."""
+    if report.failed:
+        reason = report.longreprtext.partition("\n")[0]
+        with KILLS.open("a") as log:
+            print(os.environ["MUTANT_UNDER_TEST"], report.head_line, reason, sep="\t", file=log)
+
+
+def _prepared(source: str, names: set[str]) -> str:
+    """Exclude all functions but ``names``, and their logging. mutmut would skip a decorated function."""
+    lines, tree = source.splitlines(), ast.parse(source)
+    members = [one for top in tree.body for one in (top.body if isinstance(top, ast.ClassDef) else [top])]
+    functions = [one for one in members if isinstance(one, ast.FunctionDef)]
+    if missing := names - {one.name for one in functions}:
+        sys.exit(f"no functions named {missing}: update TARGETS in tests/mutants.py")
+    for function in functions:
+        skipped: list[ast.stmt] = [function]
+        if function.name in names:
+            statements = (one for one in ast.walk(function) if isinstance(one, ast.stmt))
+            skipped = [
+                one for one in statements if ast.unparse(one).startswith(("logger.", "fate =", "raise "))
+            ]
+            for decorator in function.decorator_list:
+                lines[decorator.lineno - 1] = ""
+                applied = f"{function.name} = {ast.unparse(decorator)}({function.name})"
+                lines[function.end_lineno or 0] = " " * function.col_offset + applied
+        for node in skipped:
+            for number in range(node.lineno - 1, node.end_lineno or 0):
+                lines[number] += "  # excluded"
+    return "\n".join(lines) + "\n"
+
+
+def _copy(work: Path) -> None:
+    ignore = shutil.ignore_patterns("__pycache__", ".*")
+    shutil.copytree(ROOT / "deploy/clusterkit", work / "src/clusterkit", ignore=ignore)
+    shutil.copytree(ROOT / "tests", work / "tests", ignore=ignore)
+    (work / "tests/unit/conftest.py").write_text(
+        (ROOT / "tests/unit/conftest.py").read_text()
+        + "from tests.mutants import live, pytest_itemcollected, pytest_runtest_logreport\n"
+    )
+    for module, names in TARGETS.items():
+        file = work / f"src/clusterkit/{module}.py"
+        file.write_text(_prepared(file.read_text(), set(names.split())))
+    settings = "".join(f"{name} = {json.dumps(value)}\n" for name, value in SETTINGS.items())
+    (work / "pyproject.toml").write_text(
+        f"{(ROOT / 'pyproject.toml').read_text()}\n[tool.mutmut]\n{settings}"
+    )
+    (work / "mutants").mkdir()
+    for name in (".cluster", ".venv", "ansible", "deploy", "requirements", "tasks"):
+        (work / "mutants" / name).symlink_to(ROOT / name)
+
+
+def _report(work: Path) -> None:
+    """Print the change of each mutant that no test has failed for, and the totals."""
+    totals = Counter[str]()
+    for module in TARGETS:
+        file = work / f"mutants/src/clusterkit/{module}.py"
+        found = {
+            one.name: one for one in ast.walk(ast.parse(file.read_text())) if isinstance(one, ast.FunctionDef)
+        }
+        for key, code in json.loads(file.with_suffix(".py.meta").read_text())["exit_code_by_key"].items():
+            outcome = {0: "survived", 1: "killed", 33: "not covered", None: "not run"}.get(
+                code, f"exit {code}"
+            )
+            totals[outcome] += 1
+            if code not in {1, None}:
+                name = key.rpartition(".")[2]
+                old, new = (
+                    ast.unparse(found[one]).replace(one, "").splitlines()
+                    for one in (f"{name.rpartition('_')[0]}_orig", name)
+                )
+                changes = (f"{one[0]} {one[1:].strip()}" for one in difflib.ndiff(old, new) if one[0] in "+-")
+                print(f"{outcome}: {file.stem}.{name}", *changes, sep="\n    ")
+    print(", ".join(f"{number} {outcome}" for outcome, number in totals.most_common()))
+
+
+def main(patterns: list[str]) -> None:
+    with tempfile.TemporaryDirectory(prefix="clusterkit-mutants-") as folder, contextlib.ExitStack() as stack:
+        work, tools = Path(folder), ROOT / ".cluster" / f".{MUTMUT}"
+        if not tools.exists():
+            pins = f"pytest=={pytest.__version__}", MUTMUT
+            subprocess.run(
+                [BIN / "pip", "install", "--quiet", "--no-compile", "--target", tools, *pins], check=True
+            )
+        _copy(work)
+        KILLS.unlink(missing_ok=True)
+        stack.enter_context(sharedbroker.for_this_run())
+        for _ in range(PROCESSES):
+            stack.enter_context(livecluster.running(work))
+        environment = os.environ | {"PYTHONPATH": str(tools), _CLUSTERS: folder}
+        command = [sys.executable, str(tools / "bin/mutmut"), "run", f"--max-children={PROCESSES}", *patterns]
+        subprocess.run(command, cwd=work, env=environment, check=True)
+        _report(work)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])
