@@ -64,7 +64,15 @@ def _start() -> str:
     return folder
 
 
+def _reopen_streams() -> None:
+    """Replace the stream objects, which remember whether their former files could seek."""
+    sys.stdin = os.fdopen(0, closefd=False)
+    sys.stdout = os.fdopen(1, "w", buffering=1, closefd=False)
+    sys.stderr = os.fdopen(2, "w", buffering=1, errors="backslashreplace", closefd=False)
+
+
 def _preload(program: str) -> None:
+    _reopen_streams()
     gc.disable()
     prepare_for_ansible()
     for name in _PRELOADED[program].split():
@@ -137,9 +145,7 @@ def _fork_for(client: socket.socket) -> None:
 
 def _main(program: str, listener: str) -> None:
     arguments = _serve(program, socket.socket(fileno=int(listener)))
-    sys.stdin = os.fdopen(0, closefd=False)
-    sys.stdout = os.fdopen(1, "w", buffering=1, closefd=False)
-    sys.stderr = os.fdopen(2, "w", buffering=1, errors="backslashreplace", closefd=False)
+    _reopen_streams()
     if program == "playbook":
         # Ansible creates a run's temporary directory whenever it reads this setting, normally at import.
         constants = vars(sys.modules["ansible.constants"])
