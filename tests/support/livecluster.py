@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import os
 import runpy
 import shutil
+import socket
 import tarfile
 import uuid
 from collections.abc import Iterator
@@ -21,9 +23,11 @@ from ports import free_ports
 
 from clusterkit.ops.build import helpers, release
 from clusterkit.ops.config import cluster_files, topology
+from clusterkit.ops.config.roles import flower, scheduler, valkey, worker
 from clusterkit.ops.config.roles import release as release_role
-from clusterkit.ops.config.roles import valkey
 from clusterkit.ops.config.roles.app import App
+from clusterkit.ops.health import metrics
+from clusterkit.ops.remote import session
 from clusterkit.ops.state import app_environment, secrets
 from clusterkit.runtime._config.capabilities import fitted
 from clusterkit.runtime.contract.cluster_file import ClusterFile
@@ -67,13 +71,14 @@ class LiveCluster(LocalCluster):
 
     @property
     def release_bin(self) -> Path:
-        return Path(self.app.programs)
+        return Path(self._release[0].programs)
 
     @functools.cached_property
-    def app(self) -> App:
-        """The inventory's app, as a release. Clusters with the same app share its build and installation."""
+    def _release(self) -> tuple[App, str]:
+        """The inventory's app as an installed release, and Flower's environment. Clusters share both."""
         model = self.model
         common = model.model_copy(update={"name": _RELEASES})
+        releases = common.state_dir / "releases"
         with roles.locked(common.state_dir):
             built = release.build(common, [release.own_target()])
             (archive,) = built.archives.values()
@@ -81,10 +86,43 @@ class LiveCluster(LocalCluster):
             entry = release_role.entries(app, {"": archive}, {"": helpers.environment(archive)})[""]
             with tarfile.open(archive) as tar:
                 entry |= runpy.run_path(f"{roles.ANSIBLE}/plugins/action/release_install.py")["describe"](tar)
-            entry |= {"directory": str(common.state_dir / "releases"), "upload": str(archive)}
-            roles.apply("release_install", **entry)
-        (self.home / "releases").symlink_to(entry["directory"])
-        return app
+            entry |= {"directory": str(releases), "upload": str(archive)}
+            self.write_files(roles.apply("release_install", **entry)["manifest"]["tasks"])
+            # The next installation links the packages that it has in common with this one.
+            (releases / "current").unlink(missing_ok=True)
+            (releases / "current").symlink_to(built.id)
+        (self.home / "releases").symlink_to(releases)
+        return app, entry["helpers"]
+
+    def start(self, *names: str) -> None:
+        """Start these services, such as `worker-io`, `scheduler` or `flower`, as their roles define them.
+
+        Waits until the worker nodes consume and Flower answers. Producers then know the app's tasks.
+        """
+        app, environment = self._release
+        model, (host,) = app.cluster, app.cluster.hosts
+        with session.store(model) as store:
+            metrics.expect(model, store)
+        for entries in (
+            worker.entries(app, {host: os.cpu_count() or 1}),
+            scheduler.entries(app),
+            flower.entries(model, app.secrets, {host: environment}),
+        ):
+            roles.write_files(services := entries[host]["service_set"])
+            if wanted := [one for one in services["services"] if one["name"] in names]:
+                roles.apply("services", **services | {"services": wanted, "wait": False})
+        for name in names:
+            eventually(
+                functools.partial(self._is_ready, name), what=f"{name} is ready", cluster=self, every=0.5
+            )
+
+    def _is_ready(self, service: str) -> bool:
+        if service not in self.running("RUNNING"):
+            return False
+        if service in _OWN_PORTS:
+            with socket.socket() as probe:
+                return not probe.connect_ex(("127.0.0.1", self._ports[service]))
+        return service == "scheduler" or " ready." in (self.home / "log" / f"{service}.log").read_text()
 
     def remove(self) -> None:
         """Kill the cluster's processes, and delete its virtual host, users and files."""
