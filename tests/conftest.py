@@ -1,7 +1,8 @@
 """Shared pytest hooks: selection by tier, distribution over processes, and the report of measurements.
 
 Tests that share servers or ports form a group, which runs in one process, in order. Each folder is a group;
-`integration/` has one more for `everypool` and one for other settings. Each file of unit tests is a group.
+`integration/` has one more for `everypool` and one for other settings. Each file that needs no deployment
+is a group.
 """
 
 from __future__ import annotations
@@ -184,6 +185,8 @@ def group_of(nodeid: str) -> str:
 @cache
 def _group_by_settings(file: str) -> str:
     text = (Path(__file__).parent / file).read_text(encoding="utf-8")
+    if "\nLIVE_SERVICES" in text:
+        return file
     if "\nSETTINGS = everypool.SETTINGS" in text:
         return EVERY_POOL
     return OTHER_SETTINGS if "\nSETTINGS" in text or "\ndef cluster(" in text else "integration"

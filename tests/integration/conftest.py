@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 from celery import Celery
 from harness import PORT_BASE, LocalCluster, new_cluster
+from livecluster import LiveCluster
 from postgres import Postgres, postgres
 from workers import vacated
 
@@ -27,8 +28,16 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 
 @pytest.fixture(scope="module")
-def cluster(shared: LocalCluster, request: pytest.FixtureRequest) -> LocalCluster:
-    """The healthy cluster with the test file's settings. Tests must leave it in that state."""
+def cluster(request: pytest.FixtureRequest) -> LocalCluster:
+    """The healthy cluster with the test file's settings. Tests must leave it in that state.
+
+    A file that lists `LIVE_SERVICES` gets its `live` cluster instead, on which only those services run.
+    """
+    if hasattr(request.module, "LIVE_SERVICES"):
+        live: LiveCluster = request.getfixturevalue("live")
+        live.start(*request.module.LIVE_SERVICES)
+        return live
+    shared: LocalCluster = request.getfixturevalue("shared")
     shared.ensure_deployed(**getattr(request.module, "SETTINGS", {}))
     return shared
 

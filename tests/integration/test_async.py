@@ -1,4 +1,4 @@
-"""`async def` tasks on real workers. The tests replace the node for the queue `cpu` with their own."""
+"""`async def` tasks on real workers."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from workers import ENTRY, Workers
 
 from clusterkit.ops.remote.session import operator_app
 
+LIVE_SERVICES = ()
 QUEUE = "cpu"
 
 
@@ -32,12 +33,11 @@ def start(workers: Workers, pool: str) -> str:
 def workers(
     request: pytest.FixtureRequest,
     cluster: LocalCluster,
-    queue_without_node: str,
     tmp_path_factory: pytest.TempPathFactory,
 ) -> Iterator[Workers]:
     """One running worker."""
     folder = tmp_path_factory.mktemp("async")
-    with contextlib.closing(Workers(cluster, queue_without_node, folder, "asyncapp")) as made:
+    with contextlib.closing(Workers(cluster, QUEUE, folder, "asyncapp")) as made:
         start(made, request.param)
         yield made
 
@@ -99,7 +99,14 @@ def test_an_interrupted_task_is_redelivered(
     sent = app.send_task("hang", queue=QUEUE, time_limit=2 if cause == "hard limit" else None)
     eventually((workers.folder / f"started-{sent.id}").exists, what="the task runs")
     if cause == "lost connection":
-        command = [str(cluster.home / "bin" / "rabbitmqctl"), "-q", "close_all_connections", "--global", "x"]
+        command = [
+            str(cluster.home / "bin" / "rabbitmqctl"),
+            "-q",
+            "close_all_connections",
+            "-p",
+            cluster.name,
+            "x",
+        ]
         subprocess.run(command, check=True, capture_output=True)
         eventually((workers.folder / f"cancelled-{sent.id}").exists, what="the coroutine is cancelled")
     eventually(lambda: app.backend.get_result(sent.id) == "delivered again", what="the task ran again")

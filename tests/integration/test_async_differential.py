@@ -20,6 +20,7 @@ from celery.signals import before_task_publish
 from harness import LocalCluster, eventually
 from workers import ENTRY, Workers
 
+LIVE_SERVICES = ()
 QUEUE = "cpu"
 #: The actions of `twinapp`. With `gather` and `group`, several children of an async task take the action.
 QUICK = [
@@ -135,13 +136,13 @@ def observe(workers: Workers, workload: Workload, canvases: list[Signature]) -> 
 
 @pytest.mark.parametrize("seed", [SHORT, *(pytest.param(seed, marks=pytest.mark.long) for seed in (2, 3))])
 def test_def_and_async_def_give_the_same_runs_states_and_callbacks(
-    cluster: LocalCluster, app: Celery, queue_without_node: str, tmp_path: Path, seed: int
+    cluster: LocalCluster, app: Celery, tmp_path: Path, seed: int
 ) -> None:
     count, hard_limits, pools = (25, 0, ["prefork", "asyncio"]) if seed == SHORT else (150, 3, [*POOLS])
     observed = {}
     for pool in pools:
         (tmp_path / pool).mkdir()
-        with contextlib.closing(Workers(cluster, queue_without_node, tmp_path / pool, "twinapp")) as workers:
+        with contextlib.closing(Workers(cluster, QUEUE, tmp_path / pool, "twinapp")) as workers:
             name = workers.launch(
                 ENTRY,
                 *POOLS[pool],

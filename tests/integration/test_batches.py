@@ -1,6 +1,6 @@
 """Batching and adaptive prefetch are invisible: a task behaves as on stock Celery with late acknowledgement.
 
-Each test runs its own workers, with one slot each, from the `everypool` release, which has gevent.
+Each test runs its own workers, with one slot each.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ from workers import Workers
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime._config.profiles import PROFILE_VARIABLE, WAIT_VARIABLE
 
-SETTINGS = everypool.SETTINGS
+LIVE = everypool.LIVE
+LIVE_SERVICES = ()
 QUEUE = "default"
 #: Enough short tasks for a node to raise its prefetch and to fill its batches.
 WARM = 150
@@ -78,10 +79,8 @@ class BatchWorkers(Workers):
 
 
 @pytest.fixture
-def workers(
-    cluster: LocalCluster, app: Celery, queue_without_node: str, tmp_path: Path
-) -> Iterator[BatchWorkers]:
-    with contextlib.closing(BatchWorkers(cluster, app, queue_without_node, tmp_path)) as made:
+def workers(cluster: LocalCluster, app: Celery, tmp_path: Path) -> Iterator[BatchWorkers]:
+    with contextlib.closing(BatchWorkers(cluster, app, QUEUE, tmp_path)) as made:
         yield made
 
 

@@ -1,8 +1,9 @@
-"""`submit_many` against a real broker, including restarts, full queues and memory alarms."""
+"""`submit_many` against a real broker. `test_faults.py` has its tests of a killed broker and of an alarm."""
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import socket
 import socketserver
@@ -26,7 +27,6 @@ from clusterkit.runtime._publish import priorities
 from clusterkit.runtime.bulk import (
     Refused,
     SubmissionRefusedError,
-    SubmissionTimeoutError,
     arguments,
     submit_many,
 )
@@ -34,18 +34,11 @@ from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.contract.size_limits import LARGEST_MESSAGE
 from clusterkit.runtime.errors import MessageTooLargeError, PublishTimeoutError
 
+LIVE_SERVICES = ("worker-default",)
 QUEUE = "io"
 ECHO = "tasks.probes.echo"
 #: The class and method ids at the start of an AMQP basic.publish frame.
 PUBLISH = struct.pack(">HH", 60, 40)
-
-
-@pytest.fixture(scope="module")
-def _no_consumer(cluster: LocalCluster) -> Iterator[None]:
-    """Stop the queue's worker node, so that messages stay in the queue."""
-    with cluster.without(cluster.running_slot("worker-io")):
-        yield
-    cluster.healthy()
 
 
 @pytest.fixture
@@ -55,29 +48,11 @@ def operator(cluster: LocalCluster) -> Celery:
 
 
 @pytest.fixture
-def parked(_no_consumer: None, operator: Celery) -> Iterator[Callable[[int], list[Any]]]:
-    """A function that takes messages from the queue. The queue is purged before and after the test."""
-
-    def empty() -> None:
-        with operator.connection_for_write() as connection:
-            connection.default_channel.queue_purge(QUEUE)
-
-    def take(count: int) -> list[Any]:
-        found: list[Any] = []
-        with operator.connection_for_write() as connection:
-            channel = connection.channel()
-
-            def one() -> Any:
-                return channel.basic_get(QUEUE, no_ack=True)
-
-            while len(found) < count:
-                found.append(eventually(one, what=f"{count} messages, {len(found)} so far"))
-            found += iter(one, None)
-        return found
-
-    empty()
-    yield take
-    empty()
+def parked(cluster: LocalCluster, operator: Celery) -> Callable[[int], list[Any]]:
+    """A function that takes messages from the queue, which has no consumer and starts empty."""
+    with operator.connection_for_write() as connection:
+        connection.default_channel.queue_purge(QUEUE)
+    return functools.partial(cluster.take, QUEUE)
 
 
 OPTIONS: dict[str, dict[str, Any]] = {
@@ -207,26 +182,6 @@ def test_reports_progress_and_returns_results_in_order(app: Celery) -> None:
     assert (len(submission), submission.confirmed, submission.refused) == (500, 500, 0)
     assert progress[-1] == (500, 500)
     assert [result.get(timeout=WAIT_TIMEOUT) for result in submission] == list(range(500))
-
-
-def test_killed_broker_loses_no_submitted_task(
-    cluster: LocalCluster, app: Celery, parked: Callable[[int], list[Any]]
-) -> None:
-    killed: list[int] = []
-
-    def kill_once(confirmed: int, _sent: int) -> None:
-        if confirmed > 2_000 and not killed:
-            cluster.kill_broker()
-            killed.append(confirmed)
-
-    submission = submit_many(
-        ECHO, range(5_000), app=app, queue=QUEUE, timeout=WAIT_TIMEOUT, window=500, on_progress=kill_once
-    )
-    assert killed
-    assert submission.confirmed == 5_000
-    found = [message.headers["id"] for message in parked(5_000)]
-    assert set(found) == {submission.id(number) for number in range(5_000)}
-    assert len(found) - 5_000 <= 500, "at most a window was sent twice"
 
 
 #: Publishes from eight threads, forks, and publishes again from both processes.
@@ -367,12 +322,10 @@ def test_reports_each_unroutable_task(operator: Celery, parked: Callable[[int], 
 def test_retries_and_then_reports_messages_rejected_by_a_full_queue(
     cluster: LocalCluster, app: Celery, parked: Callable[[int], list[Any]]
 ) -> None:
-    control = cluster.home / "bin" / "rabbitmqctl"
-    definition = '{"max-length": 40, "overflow": "reject-publish"}'
-    vhost = app.connection_for_write().virtual_host or "/"
-    subprocess.run(
-        [control, "-q", "set_policy", "-p", vhost, "--priority", "99", "full", "^io$", definition], check=True
-    )
+    broker, definition = cluster.administrator(), {"max-length": 40, "overflow": "reject-publish"}
+    policy = {"vhost": broker.vhost, "name": "full", "pattern": "^io$", "priority": 99}
+    broker.add_definitions({"policies": [policy | {"definition": definition}]})
+    eventually(lambda: broker.queues()[QUEUE].policy == "full", what="the queue has the limit", every=1)
     try:
         refused: list[Refused] = []
         started = time.monotonic()
@@ -388,32 +341,7 @@ def test_retries_and_then_reports_messages_rejected_by_a_full_queue(
             app.send_task(ECHO, [100], queue=QUEUE, timeout=3)
         assert len(parked(submission.confirmed)) == submission.confirmed
     finally:
-        subprocess.run([control, "-q", "clear_policy", "-p", vhost, "full"], check=True)
-
-
-def test_times_out_while_the_broker_blocks_publishers(
-    cluster: LocalCluster, app: Celery, parked: Callable[[int], list[Any]]
-) -> None:
-    control = cluster.home / "bin" / "rabbitmqctl"
-    normal = subprocess.run(
-        [control, "-q", "environment", "--formatter", "json"], capture_output=True, text=True, check=True
-    )
-    watermark = json.loads(normal.stdout)["rabbit"]["vm_memory_high_watermark"]
-    subprocess.run([control, "-q", "set_vm_memory_high_watermark", "absolute", "1MB"], check=True)
-    try:
-        eventually(cluster.has_memory_alarm, what="there is an alarm")
-        started = time.monotonic()
-        with pytest.raises(SubmissionTimeoutError, match="alarm") as late:
-            submit_many(ECHO, iter(range(1_000_000)), app=app, queue=QUEUE, window=50, timeout=3)
-        assert time.monotonic() - started < 60, "it does not wait as its app would"
-        submission = late.value.submission
-        assert submission.confirmed == 0
-        assert submission.unknown == tuple(range(50)), "it took no more than a window from the iterable"
-    finally:
-        value = watermark if isinstance(watermark, (int, float)) else watermark.get("absolute", watermark)
-        arguments_ = [str(value)] if isinstance(watermark, float) else ["absolute", str(value)]
-        subprocess.run([control, "-q", "set_vm_memory_high_watermark", *arguments_], check=True)
-    assert submit_many(ECHO, [1], app=app, queue=QUEUE).confirmed, "it goes on"
+        broker.remove_policy("full")
 
 
 MEMORY = """

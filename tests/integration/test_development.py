@@ -10,6 +10,7 @@ from harness import LocalCluster
 
 from clusterkit.ops.remote import session
 
+LIVE_SERVICES = ()
 VHOST = "development"
 
 

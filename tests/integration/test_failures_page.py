@@ -21,6 +21,7 @@ import pytest
 from celery import Celery
 from harness import WAIT_TIMEOUT, LocalCluster, eventually
 from labcluster import MEASUREMENTS
+from livecluster import LiveCluster
 from load import busy
 from playwright.sync_api import Page
 
@@ -41,6 +42,8 @@ from clusterkit.runtime.contract.store_keys import READERS
 from clusterkit.runtime.errors import ClusterkitError
 from clusterkit.runtime.services.flower import failure_index
 from clusterkit.runtime.services.flower.failure_index import Index, Job
+
+LIVE_SERVICES = ("worker-default", "worker-io", "flower")
 
 
 @dataclass
@@ -277,8 +280,10 @@ def test_a_slow_reader_reads_ahead_so_that_the_broker_keeps_the_connection(
 
 @pytest.mark.long
 @pytest.mark.parametrize("stop", [signal.SIGKILL, signal.SIGTERM], ids=["killed", "stopped"])
-def test_loses_no_failure_if_flower_exits_during_a_retry(page: Page, failing: Failing, stop: int) -> None:
-    number, cluster = 1_000, failing.cluster
+def test_loses_no_failure_if_flower_exits_during_a_retry(
+    page: Page, cluster: LiveCluster, failing: Failing, stop: int
+) -> None:
+    number = 1_000
     failing.send(range(number))
     show(page, "", number)
     page.get_by_role("button", name="Retry all").click()
@@ -293,4 +298,4 @@ def test_loses_no_failure_if_flower_exits_during_a_retry(page: Page, failing: Fa
     twice = len(failing.kept()) - number
     assert stop == signal.SIGKILL or not twice
     MEASUREMENTS.append(f"Flower got signal {stop} after {retried} of {number} retries; {twice} listed twice")
-    cluster.healthy()
+    eventually(lambda: cluster.is_ready("flower"), what="Flower is back", cluster=cluster)

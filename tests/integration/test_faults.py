@@ -10,15 +10,16 @@ import time
 import uuid
 from collections.abc import Iterator
 
-import httpx
 import psutil
 import pytest
 from celery import Celery, group
 from celery.result import AsyncResult
-from harness import ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually, kill
+from harness import ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually, http_get, kill
+from workers import vacated
 
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime._builtin.drill import DRILL, key
+from clusterkit.runtime.bulk import SubmissionTimeoutError, submit_many
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.errors import DeadLetterError, NotAllowedError, PublishTimeoutError
 
@@ -95,6 +96,31 @@ def test_a_killed_broker_loses_no_confirmed_task(cluster: LocalCluster, app: Cel
     assert "SchedulingError" not in cluster.log_of_schedule()
 
 
+def test_killed_broker_loses_no_submitted_task(cluster: LocalCluster, app: Celery) -> None:
+    killed: list[int] = []
+
+    def kill_once(confirmed: int, _sent: int) -> None:
+        if confirmed > 2_000 and not killed:
+            cluster.kill_broker()
+            killed.append(confirmed)
+
+    with vacated(cluster, "io"):
+        submission = submit_many(
+            "tasks.probes.echo",
+            range(5_000),
+            app=app,
+            queue="io",
+            timeout=WAIT_TIMEOUT,
+            window=500,
+            on_progress=kill_once,
+        )
+        found = [message.headers["id"] for message in cluster.take("io", 5_000)]
+    assert killed
+    assert submission.confirmed == 5_000
+    assert set(found) == {submission.id(number) for number in range(5_000)}
+    assert len(found) - 5_000 <= 500, "at most a window was sent twice"
+
+
 @pytest.mark.core
 def test_retries_and_delays_work_on_quorum_queues(cluster: LocalCluster, app: Celery) -> None:
     started = time.monotonic()
@@ -136,25 +162,25 @@ def test_refuses_an_undeclared_queue(app: Celery) -> None:
 
 
 def test_publish_times_out_during_a_memory_alarm(cluster: LocalCluster, app: Celery) -> None:
-    control = cluster.home / "bin" / "rabbitmqctl"
-    normal = subprocess.run(
-        [control, "-q", "environment", "--formatter", "json"], capture_output=True, text=True, check=True
-    )
-    watermark = json.loads(normal.stdout)["rabbit"]["vm_memory_high_watermark"]
     running = app.send_task("tasks.probes.sleep", [8], queue="default")
-    subprocess.run([control, "-q", "set_vm_memory_high_watermark", "absolute", "1MB"], check=True)
-    try:
-        eventually(cluster.has_memory_alarm, what="there is an alarm")
+    with cluster.memory_alarm():
         assert "alarm" in str(cluster.status()["problems"])
         started = time.monotonic()
         with pytest.raises(PublishTimeoutError, match="alarm"):
             app.send_task("tasks.probes.echo", [1], timeout=3)
         assert time.monotonic() - started < WAIT_TIMEOUT, "it does not wait as its app would"
         assert running.get(timeout=WAIT_TIMEOUT), "a worker goes on and its result arrives"
-    finally:
-        value = watermark if isinstance(watermark, (int, float)) else watermark.get("absolute", watermark)
-        arguments = [str(value)] if isinstance(watermark, float) else ["absolute", str(value)]
-        subprocess.run([control, "-q", "set_vm_memory_high_watermark", *arguments], check=True)
+
+        started = time.monotonic()
+        with pytest.raises(SubmissionTimeoutError, match="alarm") as late:
+            submit_many(
+                "tasks.probes.echo", iter(range(1_000_000)), app=app, queue="io", window=50, timeout=3
+            )
+        assert time.monotonic() - started < 60, "it does not wait as its app would"
+        submission = late.value.submission
+        assert submission.confirmed == 0
+        assert submission.unknown == tuple(range(50)), "it took no more than a window from the iterable"
+    assert submit_many("tasks.probes.echo", [1], app=app, queue="io").confirmed, "it goes on"
     assert app.send_task("tasks.probes.echo", [2]).get(timeout=WAIT_TIMEOUT) == 2, "tasks run again"
 
 
@@ -195,4 +221,4 @@ def test_scheduler_logs_no_error_during_the_preceding_faults(cluster: LocalClust
 
 def test_management_api_rejects_the_guest_user(cluster: LocalCluster) -> None:
     url = f"http://127.0.0.1:{cluster.model.ports.management}/api/overview"
-    assert httpx.get(url, auth=("guest", "guest"), timeout=WAIT_TIMEOUT, trust_env=False).status_code == 401
+    assert http_get(url, ("guest", "guest")).status_code == 401

@@ -19,7 +19,7 @@ import httpx
 import psutil
 import pytest
 from celery import Celery, chord
-from harness import WAIT_TIMEOUT, LocalCluster, eventually
+from harness import WAIT_TIMEOUT, LocalCluster, eventually, http_get
 from labcluster import MEASUREMENTS
 from load import busy
 from playwright.sync_api import Error as PlaywrightError
@@ -78,7 +78,7 @@ def test_requires_the_password(login: tuple[str, str, str]) -> None:
         "/api/tasks",
     ):
         for auth in (None, (user, "wrong")):
-            assert httpx.get(url + path, auth=auth, timeout=WAIT_TIMEOUT, trust_env=False).status_code == 401
+            assert http_get(url + path, auth).status_code == 401
 
 
 @pytest.mark.core
@@ -121,7 +121,7 @@ def test_probes_are_not_in_the_task_list(
 
     def is_listed(task_id: str) -> bool:
         path = f"{url}/api/task/info/{task_id}"
-        return httpx.get(path, auth=(user, password), timeout=WAIT_TIMEOUT, trust_env=False).is_success
+        return http_get(path, (user, password)).is_success
 
     sent: list[str] = []
 
@@ -151,7 +151,7 @@ def _inspected(login: tuple[str, str, str], cluster: LocalCluster) -> None:
 
     def knows_all() -> bool:
         path = f"{url}/api/workers?refresh=1"
-        reply = httpx.get(path, auth=(user, password), timeout=WAIT_TIMEOUT, trust_env=False)
+        reply = http_get(path, (user, password))
         nodes = reply.raise_for_status().json()
         known = {logical(name) for name, one in nodes.items() if {"stats", "active_queues"} <= one.keys()}
         return known >= expected

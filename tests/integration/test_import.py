@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import forkserver
 import pytest
 import resultstore
 import vaults
@@ -39,6 +40,7 @@ from clusterkit.runtime.contract.size_limits import LARGEST_MESSAGE
 from tests.integration.test_client_certificates import Broker, broker  # noqa: F401 - a fixture
 from tests.unit.ops.config.test_plain_celery import TlsStore
 
+LIVE_SERVICES = ("worker-cpu",)
 QUEUE = "default"
 FIBONACCI = "tasks.compute.fibonacci"
 #: Holds `importapp.far`.
@@ -54,7 +56,7 @@ def run(cluster: LocalCluster, *options: str, code: int = 0, **variables: str) -
     done = subprocess.run(
         command(cluster, "--idle", "1", "--json", *options),
         cwd=ROOT,
-        env=ENVIRONMENT | variables,
+        env=forkserver.environment(ENVIRONMENT | variables),
         capture_output=True,
         text=True,
         timeout=2 * WAIT_TIMEOUT,
@@ -264,7 +266,6 @@ class Installation:
 def test_stock_app_under_load_loses_no_task_although_the_import_is_killed_twice(  # noqa: PLR0913, PLR0915, PLR0917
     cluster: LocalCluster,
     app: Celery,
-    queue_without_node: str,
     store: Store,
     tmp_path: Path,
     kind: str,
@@ -314,8 +315,10 @@ def test_stock_app_under_load_loses_no_task_although_the_import_is_killed_twice(
         workers.launch(ENTRY, "--concurrency", "2", CLUSTERKIT_APP="importapp:app", **own)
         report, log = run(cluster, "--dry-run", code=4, **secret)
         assert (report["missing_queues"], report["waiting"]["slow"]) == (["slow"], rounds)
-        # The deployed release is not the test's app.
-        assert "note" in report["missing_tasks"] if kind == "Redis" else "were only counted" in log
+        if kind == "Redis":
+            assert "note" in report["missing_tasks"], "the deployed release is not the test's app"
+        else:  # the old worker may have emptied the other queue
+            assert "were only counted" in run(cluster, "--dry-run", "--queue", f"slow={QUEUE}", **secret)[1]
         assert report["chords"] == rounds
         assert "an old worker" in log
 

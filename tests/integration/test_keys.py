@@ -1,4 +1,4 @@
-"""Tasks with keys on a real cluster. Most tests run their own workers."""
+"""Tasks with keys on a real cluster. Most tests run their own workers, on the `live` cluster."""
 
 from __future__ import annotations
 
@@ -41,6 +41,7 @@ from clusterkit.runtime.contract.store_keys import LEASES
 from clusterkit.runtime.errors import ClusterkitError
 
 SETTINGS = everypool.SETTINGS
+LIVE = everypool.LIVE
 QUEUE = "default"
 
 
@@ -109,9 +110,9 @@ class KeyWorkers(Workers):
 
 
 @pytest.fixture
-def workers(cluster: LocalCluster, queue_without_node: str, tmp_path: Path) -> Iterator[KeyWorkers]:
+def workers(live: LocalCluster, tmp_path: Path) -> Iterator[KeyWorkers]:
     with resultstore.running(tmp_path, replicated=True) as store:
-        made = KeyWorkers(cluster, queue_without_node, store, tmp_path)
+        made = KeyWorkers(live, QUEUE, store, tmp_path)
         yield made
         made.close(*(f"{DELAY_PREFIX}{level}" for level in reversed(range(DELAY_LEVELS))))
 
@@ -299,15 +300,15 @@ def test_only_starts_count_towards_a_rate_limit_which_a_key_divides_or_shares(wo
 
 
 def test_a_worker_that_reconnects_while_the_store_is_down_still_consumes(
-    cluster: LocalCluster, workers: KeyWorkers, app: Celery
+    live: LocalCluster, workers: KeyWorkers
 ) -> None:
     workers.start()
     (name,) = workers.nodes
     workers.store.stop()
-    broker = cluster.administrator()
+    app, broker = live.producer(), live.administrator()
 
     def connections() -> set[str]:
-        found = broker.items("consumers", "queue", "channel_details")
+        found = broker.items(broker.scoped("consumers"), "queue", "channel_details")
         details = [one["channel_details"] for one in found if one["queue"]["name"] == name + PIDBOX]
         return {one["connection_name"] for one in details if one}
 

@@ -28,7 +28,8 @@ from clusterkit.runtime.contract import node_file, store_keys
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.headers import DELIVERIES
 
-SETTINGS = everypool.SETTINGS
+LIVE = everypool.LIVE
+LIVE_SERVICES = ("scheduler",)
 QUEUE = "default"
 #: Runs its arguments as PID 1, as a user without a passwd entry, who can write only to $0 and /dev/shm.
 CONTAINER = """
@@ -94,8 +95,8 @@ def is_running(process: psutil.Process) -> bool:
 
 
 @pytest.fixture
-def replicas(cluster: LocalCluster, queue_without_node: str, tmp_path: Path) -> Iterator[Replicas]:
-    with contextlib.closing(Replicas(cluster, queue_without_node, tmp_path, "batchapp")) as made:
+def replicas(cluster: LocalCluster, tmp_path: Path) -> Iterator[Replicas]:
+    with contextlib.closing(Replicas(cluster, QUEUE, tmp_path, "batchapp")) as made:
         yield made
 
 
@@ -197,7 +198,7 @@ def test_a_broker_outage_does_not_fail_liveness_but_a_hang_does(
         replicas.file = replace(replicas.file, broker_url=url)
         name = replicas.start_from_folder(replicas.export(concurrency=1), CLUSTERKIT_WATCHDOG="15")
         eventually(lambda: not replicas.probe("ready"), what="the node is ready")
-    cluster.evaluate('rabbit_networking:close_all_connections("test").')
+    cluster.administrator()._request("DELETE", f"connections/username/{cluster.name}.worker")
     eventually(lambda: "again in 10.00 seconds" in replicas.log(name), what="the outage has lasted 20 s")
     assert (replicas.probe("alive"), replicas.probe("ready")) == ("", "the node is disconnected")
     main = psutil.Process(replicas.nodes[name].pid)

@@ -47,3 +47,9 @@ SETTINGS: Final[dict[str, Any]] = {
         for name, pool in POOLS.items()
     ],
 }
+#: Settings for a `live` cluster of the example app whose release has gevent and eventlet.
+LIVE: Final[dict[str, Any]] = {
+    "worker_nodes": [
+        {"name": pool, "queues": ["default", "cpu", "io"], "pool": pool} for pool in ("gevent", "eventlet")
+    ]
+}

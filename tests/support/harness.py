@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import forkserver
+import httpx
 import psutil
 import pytest
 import yaml
@@ -288,6 +289,35 @@ class LocalCluster:
         with transport.connected(self.model) as connection, connection.channel() as channel:
             return int(channel.queue_declare(queue, passive=True).message_count)
 
+    def take(self, queue: str, at_least: int) -> list[Any]:
+        """Remove all messages from a queue that has no consumer, and return them. Wait for ``at_least``."""
+        found: list[Any] = []
+        with transport.connected(self.model) as connection, connection.channel() as channel:
+
+            def ready() -> int:
+                return int(channel.queue_declare(queue, passive=True).message_count)
+
+            eventually(lambda: ready() >= at_least, what=f"{at_least} messages are in {queue}")
+            count = ready()
+            channel.basic_consume(queue, no_ack=True, callback=found.append)
+            while len(found) < count:
+                connection.drain_events(timeout=WAIT_TIMEOUT)
+        return found
+
+    @contextlib.contextmanager
+    def memory_alarm(self) -> Iterator[None]:
+        """Make the broker block publishers for the duration of the block."""
+        change = "vm_memory_monitor:set_vm_memory_high_watermark"
+        normal = self.evaluate(
+            f"Old = vm_memory_monitor:get_vm_memory_high_watermark(), {change}({{absolute, 1000000}}), Old."
+        )
+        try:
+            eventually(self.has_memory_alarm, what="there is an alarm", every=1)
+            yield
+        finally:
+            self.evaluate(f"{change}({normal}).")
+            eventually(lambda: not self.has_memory_alarm(), what="the alarm is over", every=1)
+
     def evaluate(self, code: str) -> str:
         """Run Erlang code in the broker, and return its result."""
         command = [str(self.home / "bin" / "rabbitmqctl"), "--quiet", "eval", code]
@@ -419,6 +449,11 @@ def kill_all(home: Path) -> None:
         return not found
 
     eventually(none_left, what=f"the processes of {home} have exited")
+
+
+def http_get(url: str, auth: tuple[str, str] | None) -> httpx.Response:
+    """GET an `http://` URL. With `verify`, httpx would spend 0.1 s of CPU time on loading the CAs."""
+    return httpx.get(url, auth=auth, timeout=WAIT_TIMEOUT, trust_env=False, verify=False)  # noqa: S501
 
 
 def printed_lines(command: list[str], variables: dict[str, str], folder: Path | None = None) -> list[str]:

@@ -28,7 +28,7 @@ from clusterkit.ops.config.roles import release as release_role
 from clusterkit.ops.config.roles.app import App
 from clusterkit.ops.health import metrics
 from clusterkit.ops.remote import session
-from clusterkit.ops.state import app_environment, secrets
+from clusterkit.ops.state import app_environment, audit, secrets
 from clusterkit.runtime._config.capabilities import fitted
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 
@@ -113,10 +113,11 @@ class LiveCluster(LocalCluster):
                 roles.apply("services", **services | {"services": wanted, "wait": False})
         for name in names:
             eventually(
-                functools.partial(self._is_ready, name), what=f"{name} is ready", cluster=self, every=0.5
+                functools.partial(self.is_ready, name), what=f"{name} is ready", cluster=self, every=0.5
             )
 
-    def _is_ready(self, service: str) -> bool:
+    def is_ready(self, service: str) -> bool:
+        """Return whether a service that `start` has started runs and serves."""
         if service not in self.running("RUNNING"):
             return False
         if service in _OWN_PORTS:
@@ -132,6 +133,7 @@ class LiveCluster(LocalCluster):
         if own := [user for user in users if self.name in user]:
             api.request("DELETE", f"vhosts/{self.name}")
             api.request("POST", "users/bulk-delete", {"users": own})
+        audit.path(self.model).unlink()  # it is outside the home
         shutil.rmtree(self.home)
 
 
@@ -145,6 +147,7 @@ def running(folder: Path, **settings: Any) -> Iterator[LiveCluster]:
     model = cluster.model
     (entry,) = valkey.entries(model, secrets.of(model), None).values()
     roles.write_files(store := entry["service_set"])
+    audit.path(model).touch(0o600)
     (server,) = store["services"]
     (cluster.home / "bin" / "rabbitmqctl").symlink_to(cluster.shared.model.home / "bin" / "rabbitmqctl")
     with roles.spawn(store, server | {"command": f"{testservers.programs().valkey} settings.conf"}):
