@@ -338,6 +338,8 @@ def test_retries_and_then_reports_messages_rejected_by_a_full_queue(
         assert {one.reason for one in refused} == {"the broker refused it (queue full, or not available)"}
         assert submission.confirmed + submission.refused == 100
         with pytest.raises(PublishTimeoutError, match=r"^the broker refused the message: the queue is full"):
+            app.send_task(ECHO, [100], queue=QUEUE, retry=False)
+        with pytest.raises(PublishTimeoutError):  # the time may end before the last attempt is refused
             app.send_task(ECHO, [100], queue=QUEUE, timeout=3)
         assert len(parked(submission.confirmed)) == submission.confirmed
     finally:

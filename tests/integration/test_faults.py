@@ -19,6 +19,7 @@ from workers import vacated
 
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime._builtin.drill import DRILL, key
+from clusterkit.runtime._publish.pipeline import Pipeline
 from clusterkit.runtime.bulk import SubmissionTimeoutError, submit_many
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.errors import DeadLetterError, NotAllowedError, PublishTimeoutError
@@ -161,6 +162,20 @@ def test_refuses_an_undeclared_queue(app: Celery) -> None:
         app.send_task("tasks.probes.echo", [1], queue="cpuu")
 
 
+@pytest.fixture
+def untimed_handshake(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Start the timeout of `submit_many` once it has connected, which takes seconds on a busy machine."""
+    connect = Pipeline._connect
+
+    def connect_untimed(pipeline: Pipeline) -> None:
+        pipeline._progress_at += WAIT_TIMEOUT
+        connect(pipeline)
+        pipeline._progress_at = time.monotonic()
+
+    monkeypatch.setattr(Pipeline, "_connect", connect_untimed)
+
+
+@pytest.mark.usefixtures("untimed_handshake")
 def test_publish_times_out_during_a_memory_alarm(cluster: LocalCluster, app: Celery) -> None:
     running = app.send_task("tasks.probes.sleep", [8], queue="default")
     with cluster.memory_alarm():

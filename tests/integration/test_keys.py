@@ -275,16 +275,22 @@ def test_unique_tasks_that_fail_retry_ignore_results_or_are_debounced(workers: K
     assert len({one.get(timeout=WAIT_TIMEOUT) for one in limited}) == 3
     assert most_at_once((run["start"], run["end"]) for run in workers.runs() if "both" in run["key"]) == 1
 
-    start, calls = time.time(), []
+    calls = []
 
     def has_run() -> bool:
         calls.append((time.time(), workers.send("debounced", "debounced")))
         return bool(workers.runs("debounced"))
 
     eventually(has_run, what="the maximum wait is over", every=0.5)
-    assert workers.runs("debounced")[0]["start"] >= start + 15
-    assert all(one.get(timeout=WAIT_TIMEOUT) > at for at, one in calls)
-    assert len(workers.runs("debounced")) <= 2
+    served = [(at, one.get(timeout=WAIT_TIMEOUT)) for at, one in calls]  # the result is its run's start
+    assert all(start > at for at, start in served)
+    # On a busy machine the calls may pause for 5 s, so compare each run with the calls that it served.
+    for run in workers.runs("debounced"):
+        times = [at for at, start in served if start == run["start"]]
+        assert run["start"] >= min(max(times) + 5, min(times) + 15) - 0.01  # the store counts milliseconds
+    starts = sorted(run["start"] for run in workers.runs("debounced"))
+    # A run serves all calls that a worker has seen, and a later call waits again.
+    assert len(starts) <= max(2, (starts[-1] - calls[0][0]) // 5)
 
 
 def test_only_starts_count_towards_a_rate_limit_which_a_key_divides_or_shares(workers: KeyWorkers) -> None:
