@@ -340,6 +340,26 @@ def test_a_failed_flush_fails_the_task_and_its_retry_covers_the_unflushed_items(
     assert (job.retry_failed(), written) == (SUCCESS, ALL)
 
 
+def test_a_retry_from_a_finally_or_with_block_runs_the_failed_loop_again(job: Job) -> None:
+    def flush() -> None:
+        if job.runs == 1:
+            raise job.task.retry()
+
+    def in_finally() -> None:
+        try:
+            work.loop()
+        finally:
+            flush()
+
+    def in_with() -> None:
+        with contextlib.closing(SimpleNamespace(close=flush)):
+            work.loop()
+
+    for task in (in_finally, in_with):
+        work = Work(throw)
+        assert (job.run(task), work) == (SUCCESS, ALL[:3] + ALL)
+
+
 @pytest.mark.parametrize(("at", "expires"), [(3, False), (0, True)])
 def test_the_retry_of_a_task_with_progress_does_not_expire(job: Job, at: int, expires: bool) -> None:
     assert job.run(Work(lambda: throw(AutoretriedError), at).loop, expires=3_600) == SUCCESS

@@ -27,7 +27,15 @@ from clusterkit.runtime._compat.redis_client import CONNECTION_ERRORS
 from clusterkit.runtime._config import stops
 from clusterkit.runtime._store import backend, history
 from clusterkit.runtime._store.connection import RETRY_INTERVAL, store_client
-from clusterkit.runtime._store.steps import FROM_START, CheckpointError, Interrupted, Position, Run, Scope
+from clusterkit.runtime._store.steps import (
+    FROM_START,
+    CheckpointError,
+    Interrupted,
+    Position,
+    Run,
+    Scope,
+    is_passing_through,
+)
 from clusterkit.runtime._util.digests import digest
 from clusterkit.runtime.contract import publish_ids
 from clusterkit.runtime.contract.headers import CHECKPOINT, COPY_RESULT, DEATHS, ORIGIN, SENT
@@ -137,6 +145,7 @@ class TaskRun(Run):
         headers.pop(CHECKPOINT, None)
         if not has_arguments and _digest_of_call(retry.args, retry.kwargs) == self._arguments:
             self.count += 1
+            self.has_cleanup_failed |= not self.is_in_step and is_passing_through(sys.exception())
             headers[CHECKPOINT] = self.dump(self.after(sys.exception()), failed=True)
             headers[ORIGIN] = publish_ids.origin(self._fields)
         retry.options["headers"] = headers

@@ -97,6 +97,18 @@ class Scope:
         return any(frame.f_code is code and (line or 0) <= last_line for frame, line in entries)
 
 
+def is_passing_through(error: BaseException | None) -> bool:
+    """Return whether ``error``, which is being handled, is in a `finally` or `with` block, not `except`."""
+    if error is None or error.__traceback__ is None:
+        return False
+    frame = error.__traceback__.tb_frame
+    code = list(dis.get_instructions(frame.f_code))
+    current = next(one for one in reversed(code) if one.offset <= frame.f_lasti)
+    # Python compiles a `finally` block twice: for an error, and for the normal end of the `try` block.
+    copies = sum((one.opname, one.positions) == (current.opname, current.positions) for one in code)
+    return copies > 1 or current.opname == "WITH_EXCEPT_START"
+
+
 class Run:
     """The steps of one run of a task. This class stores nothing."""
 
@@ -110,6 +122,8 @@ class Run:
         self.count = 0
         #: Whether an earlier run has reached a step, and whether this run may end before it.
         self.is_resumed = self.may_end_early = False
+        #: Whether the task has asked for a retry while it cleaned up after an error.
+        self.has_cleanup_failed = False
         self._scopes: list[Scope] = []
         self._inherited = self.progress()
 
@@ -130,6 +144,11 @@ class Run:
     def has_moved(self) -> bool:
         """Whether a cursor differs from the start of this run, or a step has finished."""
         return self.progress() != self._inherited
+
+    @property
+    def is_in_step(self) -> bool:
+        """Whether the task is inside a step."""
+        return bool(self._scopes) and self._scopes[-1].is_active
 
     def dump(self, steps: list[Position] | None = None, **more: Any) -> str:
         """Return the task's position as JSON text."""
@@ -208,8 +227,8 @@ class Run:
         """
         steps = [replace(one) for one in self.steps]
         if not isinstance(self.error, Exception):  # a refusal keeps the position for a corrected release
-            is_active = self._scopes and self._scopes[-1].is_active
-            is_inside = not self.error and (is_active or self._is_from_step(error))
+            is_doubtful = self.error or self.has_cleanup_failed
+            is_inside = not is_doubtful and (self.is_in_step or self._is_from_step(error))
             for one in steps[: len(self._scopes)]:
                 if one.is_loop and not (is_inside and (one.value or one.finished)):
                     one.rewind()
