@@ -594,10 +594,24 @@ def parser() -> Any:
     return typer.main.get_command(app)
 
 
+#: The commands of 0.5.0 that others have replaced. Their options and output differ, so they are no aliases.
+_REPLACED = {
+    "dlq": "clusterkit failed list --dead; `failed show`, `retry` and `drop` take --dead too",
+    "cluster move": "clusterkit cluster import --from OLD --cluster NEW",
+}
+
+
+def _refuse_replaced(arguments: list[str]) -> None:
+    for old, new in _REPLACED.items():
+        if arguments[: len(old.split())] == old.split():
+            raise BadInputError(f"the command `{old}` has been replaced", next_step=f"run {new}")
+
+
 def main() -> NoReturn:
     """Run the command and exit with its exit code. A closed output pipe (`| head`) is not an error."""
     printed = os.dup(1)  # rich redirects descriptor 1 after a broken pipe
     try:
+        _refuse_replaced(sys.argv[1:])
         parser()(prog_name="clusterkit")  # exits, with 2 for a usage error and 130 for Ctrl-C
     except ClusterkitError as error:
         for cluster in options.loaded:

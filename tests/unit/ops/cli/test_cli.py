@@ -26,6 +26,8 @@ def clusterkit(*arguments: str) -> subprocess.CompletedProcess[str]:
     ("arguments", "code", "output"),
     [
         (("cluster", "upp"), 2, "upp"),
+        (("dlq", "list"), 2, "failed list --dead"),
+        (("cluster", "move", "--to", "green"), 2, "cluster import --from"),
         (("cluster", "up", "--colour"), 2, "--colour"),
         (("cluster", "status", "--cluster", "nowhere"), 13, "nowhere"),
         (("drill", "--table", "a", "b"), 2, "repeat --table"),
