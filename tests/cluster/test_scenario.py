@@ -259,12 +259,19 @@ def test_expiring_certificate_fails_the_status_and_is_renewed_when_due(
 ) -> None:
     before, other = cluster.pids_without_sentinel(), cluster.broker_certificate("h2")
     cluster.install_expiring_certificate("h1", timedelta(days=30, hours=1))
-    status = cluster.make("cluster-status", code=7)
-    assert "the certificate of h1 (amqp, management) expires on" in status.stdout
-    assert "in 30 days: clusterkit cluster rotate --cluster" in status.stdout
-    shown = {
-        (one["host"], one["server"]): one["days_left"] for one in cluster.status()["certificates"]["hosts"]
-    }
+
+    def days_left() -> dict[tuple[str, str], int]:
+        found = cluster.status()["certificates"]["hosts"]
+        days = {(one["host"], one["server"]): one["days_left"] for one in found}
+        return days if days["h1", "amqp"] and days["h2", "amqp"] else {}
+
+    def printed() -> str:
+        text = cluster.make("cluster-status", code=7).stdout
+        return text if "the certificate of h1 (amqp, management) expires on" in text else ""
+
+    # A status waits only 3 s for each handshake, which a busy server can miss.
+    shown = eventually(days_left, what="the brokers present their certificates")
+    assert "in 30 days: clusterkit cluster rotate --cluster" in eventually(printed, what="h1 is reported")
     assert shown["h1", "amqp"] == 30
     assert shown["h2", "amqp"] > 90
     assert "due: the certificate of h1\n" in cluster.make("cluster-rotate", "DUE=1").stdout

@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 
 #: Seconds that a server has to reply. Servers are queried in parallel, so a status waits this long once.
 _TIMEOUT: Final = 3.0
+#: The same for a renewal, which must not miss the certificate of a busy server.
+_RENEWAL_TIMEOUT: Final = 30.0
 _MAX_THREADS: Final = 32
 _DAY: Final = timedelta(days=1)
 
@@ -201,18 +203,18 @@ def due_of(cluster: Cluster) -> Due:
         PreflightError: the cluster has no certificates, or its keys cannot be read.
     """
     require(cluster)
-    return due(_query_all(cluster), pki.stored(cluster))
+    return due(_query_all(cluster, _RENEWAL_TIMEOUT), pki.stored(cluster))
 
 
 def check(cluster: Cluster) -> Certificates | None:
     """Fetch the certificate of every server. Return None if the cluster does not use TLS."""
-    return _query_all(cluster) if cluster.has_ca else None
+    return _query_all(cluster, _TIMEOUT) if cluster.has_ca else None
 
 
-def _query_all(cluster: Cluster) -> Certificates:
+def _query_all(cluster: Cluster, timeout: float) -> Certificates:
     cas = _trusted_cas(cluster)
     with ThreadPoolExecutor(_MAX_THREADS) as pool:
-        served = tuple(pool.map(lambda server: _query(cluster, server, cas), servers(cluster)))
+        served = tuple(pool.map(lambda server: _query(cluster, server, cas, timeout), servers(cluster)))
     expiry = cas[0].not_valid_after_utc if cas else None
     return Certificates(expiry, served, datetime.now(UTC), cluster.command("cluster rotate"))
 
@@ -234,23 +236,25 @@ def servers(cluster: Cluster) -> list[Server]:
     ]
 
 
-def _query(cluster: Cluster, server: Server, cas: list[x509.Certificate]) -> ServedCertificate:
+def _query(
+    cluster: Cluster, server: Server, cas: list[x509.Certificate], timeout: float
+) -> ServedCertificate:
     host, name, port = server
     try:
-        certificate = _presented(cluster.listen_address(host), port)
+        certificate = _presented(cluster.listen_address(host), port, timeout)
     except OSError as error:  # includes ssl.SSLError
         return ServedCertificate(host, name, error=error.strerror or str(error))
     trusted = not cas or any(_issued(certificate, ca) for ca in cas)
     return ServedCertificate(host, name, certificate.not_valid_after_utc, trusted)
 
 
-def _presented(address: str, port: int) -> x509.Certificate:
+def _presented(address: str, port: int, timeout: float) -> x509.Certificate:
     """Fetch a server's certificate without verifying it; no data is sent to the server."""
     # Not create_default_context(): loading the system's CAs is slow.
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     with (
-        socket.create_connection((address, port), timeout=_TIMEOUT) as plain,
+        socket.create_connection((address, port), timeout=timeout) as plain,
         context.wrap_socket(plain) as encrypted,
     ):
         return x509.load_der_x509_certificate(encrypted.getpeercert(binary_form=True) or b"")

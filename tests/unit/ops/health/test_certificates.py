@@ -220,12 +220,11 @@ def serve(tmp_path: Path) -> Iterator[Serve]:
 
 @pytest.mark.parametrize("left", [300 * DAY, -2 * DAY], ids=["valid", "expired"])
 def test_fetches_the_certificate_that_a_server_presents(
-    tmp_path: Path, serve: Serve, left: timedelta, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, serve: Serve, left: timedelta
 ) -> None:
-    monkeypatch.setattr(certificates, "_TIMEOUT", 60.0)
     today = datetime.now(UTC).replace(microsecond=0)
     made = vaults.certificates(tmp_path / "pki", IDENTITIES, now=today - pki.CERTIFICATE_LIFETIME + left)
-    seen = certificates._presented("127.0.0.1", serve(made.hosts["h1"]))
+    seen = certificates._presented("127.0.0.1", serve(made.hosts["h1"]), 60)
     assert seen.not_valid_after_utc == today + left
     other = vaults.certificates(tmp_path / "other", IDENTITIES)
     cas = [x509.load_pem_x509_certificate(one.ca.encode()) for one in (made, other)]
