@@ -318,7 +318,8 @@ def test_stock_app_under_load_loses_no_task_although_the_import_is_killed_twice(
         if kind == "Redis":
             assert "note" in report["missing_tasks"], "the deployed release is not the test's app"
         else:  # the old worker may have emptied the other queue
-            assert "were only counted" in run(cluster, "--dry-run", "--queue", f"slow={QUEUE}", **secret)[1]
+            _, counted = run(cluster, "--dry-run", "--queue", f"slow={QUEUE}", code=0, **secret)
+            assert "were only counted" in counted
         assert report["chords"] == rounds
         assert "an old worker" in log
 
