@@ -17,8 +17,8 @@ from urllib.parse import quote
 import amqp
 from amqp import serialization
 from amqp.exceptions import AMQPError, MessageNacked, NotFound
-from kombu.transport.native_delayed_delivery import calculate_routing_key
 
+from clusterkit.runtime._compat.delays import delayed_key
 from clusterkit.runtime._publish import priorities
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.queues import DELAY_EXCHANGE, EXCHANGE
@@ -319,7 +319,7 @@ class Publisher:
         exchange, key = EXCHANGE if queue in self._queues else "", queue
         content = message.to_publish()
         if delay:
-            exchange, key = DELAY_EXCHANGE, calculate_routing_key(delay, queue)
+            exchange, key = DELAY_EXCHANGE, delayed_key(delay, queue)
             priority = content.properties.get("priority")
             content.properties["priority"] = priorities.fitted(priority, self._channel.connection, key)
         try:
