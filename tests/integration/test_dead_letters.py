@@ -146,6 +146,7 @@ def test_lists_rejected_messages_with_the_workers_reason(cluster: LocalCluster) 
         return cluster.broker().queues()[DEAD_LETTERS].ready
 
     eventually(lambda: counted() == 6, what="the broker has counted them")
+    cluster.healthy()  # the notifier of a new cluster may still be starting
     assert "6 dead letters" in cluster.make("cluster-status").stdout
 
 
