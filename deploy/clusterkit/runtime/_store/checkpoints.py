@@ -13,7 +13,6 @@ import json
 import sys
 import time
 from contextvars import ContextVar
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from celery import current_task, states
@@ -80,12 +79,11 @@ _UNCOMMITTED: Final = (
 )
 
 
-@dataclass(slots=True)
 class Attempt:
-    """One call of a task's function. Every task pays for creating it."""
+    """One call of a task's function. Every task pays for creating it, so it has no `__init__`."""
 
     #: The monotonic time of the call; None when the function has ended.
-    started: float | None
+    started: float | None = None
     #: `Run.outer_error`.
     outer_error: BaseException | None = None
     #: Created at the first step, or before the call if the task resumes.
@@ -347,16 +345,13 @@ def resume(task: Any, call: Attempt) -> None:
         Interrupted: The task must resume in another run.
         Reject: The result store has failed, so the message must be requeued.
     """
-    request = task.request
-    headers = request.headers or ()
-    if ORIGIN in headers or CHECKPOINT in headers or (request.delivery_info or {}).get("redelivered"):
-        try:
-            found = (store := backend.store_of(task.app)) and has_position(store.client, _fields_of(request))
-        except RedisError as error:
-            raise Reject(repr(error), requeue=True) from error
-        if found:
-            call.run = run = StoredRun(task, call)
-            run.claim()
+    try:
+        found = (store := backend.store_of(task.app)) and has_position(store.client, _fields_of(task.request))
+    except RedisError as error:
+        raise Reject(repr(error), requeue=True) from error
+    if found:
+        call.run = run = StoredRun(task, call)
+        run.claim()
 
 
 def key_of(fields: Mapping[str, Any]) -> str:

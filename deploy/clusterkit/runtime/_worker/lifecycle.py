@@ -254,15 +254,18 @@ class Lifecycle(BaseConsumer):
         is_handler = body == task.before_start
 
         def call(*args: Any, **kwargs: Any) -> Any:
-            attempt = checkpoints.Attempt(time.monotonic(), sys.exception())
+            attempt, request = checkpoints.Attempt(), task.request
+            attempt.started, attempt.outer_error = time.monotonic(), sys.exception()
+            headers, delivery = request.headers or (), request.delivery_info or {}
+            has_run = ORIGIN in headers or CHECKPOINT in headers or delivery.get("redelivered")
             checkpoints.attempt.set(attempt)
             transactions.sessions.set(None)
             try:
-                if not is_handler:
+                if has_run and not is_handler:
                     checkpoints.resume(task, attempt)
                 result = body(*args, **kwargs)
             except BaseException as error:
-                if is_handler and isinstance(error, Ignore):  # a guard, which may end a resumed task
+                if has_run and is_handler and isinstance(error, Ignore):  # a guard may end a resumed task
                     with contextlib.suppress(Interrupted):  # the run keeps it
                         checkpoints.resume(task, attempt)
                 if attempt.run:

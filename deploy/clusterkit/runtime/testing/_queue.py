@@ -295,7 +295,9 @@ def _trace(run: checkpoints.TaskRun, request: dict[str, Any], *, propagate: bool
     run.transactions.ignore_open()
     transactions.sessions.set(None)
     transactions.track_sessions()
-    token = checkpoints.attempt.set(checkpoints.Attempt(0.0, run=run))
+    attempt = checkpoints.Attempt()
+    attempt.started, attempt.run = 0.0, run
+    token = checkpoints.attempt.set(attempt)
     try:
         with denied_join_result():  # a prefork worker refuses get() inside a task
             value, problem, *_ = tracer(request["id"], request["args"], request["kwargs"], request)
