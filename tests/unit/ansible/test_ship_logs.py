@@ -28,9 +28,9 @@ exec sed -n "$from,\\$p" "$JOURNALS/$journal"
 """
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def ship() -> ModuleType:
-    """The script as a module."""
+    """The script as a new module: it remembers which errors it has reported."""
     spec = importlib.util.spec_from_file_location("ship", FILE)
     assert spec
     assert spec.loader
