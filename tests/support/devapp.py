@@ -73,6 +73,7 @@ def worker(app: Celery) -> Iterator[None]:
 
 def main() -> None:
     app = Celery("dev")
+    app.conf.broker_connection_timeout = TIMEOUT  # a busy broker can miss the default of 4 s
     app.conf.task_queues = [Queue("celery"), Queue("video", Exchange("media", "topic"), "video.#")]
     app.conf.task_routes = {"routed": {"queue": "mail"}}
     configure(app)

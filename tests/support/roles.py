@@ -68,6 +68,7 @@ def spawn(services: ServiceSet, service: Service) -> subprocess.Popen[bytes]:
             shlex.split(service["command"]),
             cwd=service["working_directory"],
             env=common | service.get("environment", {}),
+            start_new_session=True,  # Linux divides the CPU time among sessions; pytest's is crowded
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,

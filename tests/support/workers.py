@@ -14,6 +14,7 @@ import subprocess
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 from harness import ENVIRONMENT, PIDBOX, WAIT_TIMEOUT, LocalCluster, eventually
 
@@ -104,7 +105,11 @@ class Workers:
         for name in self.nodes:
             self.kill(name)
             print(f"--- {name}\n{self.log(name)[-3_000:]}")  # noqa: T201 - pytest shows it for a failure
-        with transport.connected(self.cluster.model) as connection, connection.channel() as channel:
+        with (
+            mock.patch.object(transport, "_CONNECT_TIMEOUT", WAIT_TIMEOUT),  # the broker may be busy
+            transport.connected(self.cluster.model) as connection,
+            connection.channel() as channel,
+        ):
             eventually(
                 lambda: not channel.queue_declare(self.queue, passive=True).consumer_count,
                 what="the broker has noticed that the workers are gone",
