@@ -16,6 +16,8 @@ import yaml
 from harness import ENVIRONMENT, PORT_BASE, WAIT_TIMEOUT, LocalCluster, eventually, new_cluster
 
 from clusterkit.ops.config import urls
+from clusterkit.ops.health import probes
+from clusterkit.ops.remote import session
 from clusterkit.ops.state import secrets
 from clusterkit.runtime import client
 
@@ -83,6 +85,8 @@ def test_servers_alone_run_the_tasks_of_external_nodes(cluster: LocalCluster, tm
             what="Flower shows the replica",
         )
         assert node["name"] in cluster.make("cluster-status", "PROBE=1").stdout
+        operator, unnamed = session.operator_app(cluster.model), cluster.model.absent(())
+        assert probes.probe(operator, cluster.model, deadline=WAIT_TIMEOUT, nodes=unnamed).complete
         assert "not in the inventory" not in cluster.make("cluster-doctor").stdout
         assert cluster.plan(differs=False) == set()
         assert cluster.up()["changes"] == 0

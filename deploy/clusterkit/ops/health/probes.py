@@ -18,7 +18,7 @@ from amqp.exceptions import MessageNacked
 from clusterkit.runtime._builtin.probe import PROBE
 from clusterkit.runtime._queues.pausing import obstacle, sync_pauses
 from clusterkit.runtime.contract import counters, pauses
-from clusterkit.runtime.contract.node_name import logical
+from clusterkit.runtime.contract.node_name import ANY_REPLICA, logical
 from clusterkit.runtime.errors import PublishTimeoutError
 
 if TYPE_CHECKING:
@@ -141,7 +141,8 @@ class _Run:
             if result.successful():
                 node = logical(value["node"])
                 self._found.answers[queue].setdefault(node, (time.monotonic() - at) * 1000)
-                self._missing[queue].discard(node)
+                # A replica that has just started was not known by name.
+                self._missing[queue] -= {node, f"{node.partition('@')[0]}@{ANY_REPLICA}"}
             result.forget()
 
     def skip_busy_nodes(self) -> None:
