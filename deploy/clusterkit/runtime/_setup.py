@@ -148,7 +148,7 @@ def set_publish_deadline(app: Celery, seconds: float) -> None:
 
 
 def tolerate_unreadable_messages() -> None:
-    """Let this process consume messages whose headers cannot be decoded, as a dead-letter queue may hold."""
+    """Accept messages whose headers cannot be decoded, as a dead-letter queue may hold."""
     registry.apply(Role.DEAD_LETTER_READER)
 
 
