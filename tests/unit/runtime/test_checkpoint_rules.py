@@ -453,9 +453,15 @@ def test_a_task_cannot_hide_a_misuse(job: Job, misuse: Any) -> None:
 
 
 def test_does_not_adopt_the_checkpoint_of_another_task(job: Job) -> None:
-    job.run(Work(stop).loop)
-    work, header = Work(), job.message.content["headers"][CHECKPOINT]
-    assert (job.run(work.loop, headers={CHECKPOINT: header}), work) == (SUCCESS, ALL)
+    work = Work(stop)
+
+    def task() -> None:
+        checkpoint.once("begin", work.do, "begin")
+        work.loop()
+
+    job.run(task)
+    assert job.run(task, headers={CHECKPOINT: job.message.content["headers"][CHECKPOINT]}) == SUCCESS
+    assert work == ["begin", *ALL] * 2
 
 
 def test_resumes_a_cursor_of_0_5_0_and_repeats_its_unverified_list(job: Job) -> None:
