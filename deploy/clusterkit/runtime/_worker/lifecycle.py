@@ -281,6 +281,7 @@ class Lifecycle(BaseConsumer):
             if attempt.run:
                 interruptions.conclude(attempt.run, None)
             if type(result) in _LAZY:  # with `ignore_result`, Celery would report a success
+                getattr(result, "close", list)()  # or Python warns of a coroutine during a later task
                 raise TypeError(
                     f"the task returned {result!r}, which Celery does not run. If it is a coroutine, make the"
                     " task `async def` and await the coroutine. If it is a generator, return a list instead"

@@ -220,7 +220,6 @@ async def async_generator() -> AsyncIterator[None]:
     yield
 
 
-@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 @pytest.mark.parametrize("base", [celery.Task, Plain], ids=["usual class", "own class"])
 @pytest.mark.parametrize("body", [coroutine, generator, async_generator])
 def test_a_task_that_returns_a_coroutine_or_generator_fails(
