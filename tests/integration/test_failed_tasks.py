@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import json
-import subprocess
 import threading
 import uuid
 from collections import Counter
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from types import SimpleNamespace
@@ -386,22 +384,6 @@ def test_keeps_a_message_near_the_size_limit(cluster: LocalCluster, app: Celery,
     cluster.make("failed-drop", f"ERROR={gate}", "YES=1")
 
 
-@contextlib.contextmanager
-def memory_alarm(cluster: LocalCluster) -> Iterator[None]:
-    def evaluate(code: str) -> str:
-        command = [str(cluster.home / "bin/rabbitmqctl"), "-q", "eval", f"vm_memory_monitor:{code}."]
-        return subprocess.check_output(command, text=True).strip()
-
-    normal = evaluate("get_vm_memory_high_watermark()")
-    evaluate("set_vm_memory_high_watermark({absolute, 1000000})")
-    try:
-        eventually(cluster.has_memory_alarm, what="there is an alarm")
-        yield
-    finally:
-        evaluate(f"set_vm_memory_high_watermark({normal})")
-        eventually(lambda: not cluster.has_memory_alarm(), what="the alarm is over")
-
-
 @pytest.mark.long
 def test_a_failure_during_an_alarm_is_dead_lettered_and_does_not_rerun(
     cluster: LocalCluster, app: Celery, store: Any, gate: str
@@ -411,7 +393,7 @@ def test_a_failure_during_an_alarm_is_dead_lettered_and_does_not_rerun(
         for _ in range(2):
             app.send_task("promises.app.hold", [f"{gate}-start"], queue=queue)
     sent = [app.send_task(TASK, [gate, []], queue=queue) for queue in queues for _ in range(4)]
-    with memory_alarm(cluster):
+    with cluster.memory_alarm():
         open_gate(store, f"{gate}-start")
         assert {one.id for one in wait_for(cluster, gate, len(sent), DEAD)} == {one.id for one in sent}
     assert {runs(store, one) for one in sent} == {1}
