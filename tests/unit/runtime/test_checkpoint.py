@@ -26,6 +26,7 @@ from clusterkit.runtime._compat.ignored_results import Handover
 from clusterkit.runtime._config import stops, task_keys
 from clusterkit.runtime._publish import producer
 from clusterkit.runtime._store import backend, checkpoints
+from clusterkit.runtime._util.backoff import Backoff
 from clusterkit.runtime._worker.admit import unique
 from clusterkit.runtime._worker.lifecycle import Lifecycle
 from clusterkit.runtime.checkpoint import CheckpointError
@@ -410,6 +411,22 @@ def test_a_checkpoint_expires_soon_after_a_success(runs: Runs, store: resultstor
     assert admin.ttl(key) > 13 * 86_400
     runs.run(numbers)
     assert 0 < admin.ttl(key) <= 600
+
+
+def test_the_main_process_does_not_wait_again_for_a_store_that_has_failed(
+    runs: Runs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fields, backoff = {"id": runs.id, SENT: 1.0}, Backoff()
+    monkeypatch.setattr(checkpoints, "_backoff", backoff)
+    assert not checkpoints.may_have_position(runs.app, fields)
+    store = checkpoints.client_of(runs.app)
+    store.rpush(checkpoints.key_of(fields), "reading this key as a string fails")
+    backoff._seconds = 3_600
+    assert checkpoints.may_have_position(runs.app, fields)
+    store.delete(checkpoints.key_of(fields))
+    assert checkpoints.may_have_position(runs.app, fields), "the store was queried again"
+    backoff._until = 0
+    assert not checkpoints.may_have_position(runs.app, fields)
 
 
 def test_a_resumed_unique_task_does_not_share_its_result(runs: Runs, monkeypatch: pytest.MonkeyPatch) -> None:

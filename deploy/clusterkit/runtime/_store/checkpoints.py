@@ -35,6 +35,7 @@ from clusterkit.runtime._store.steps import (
     Scope,
     is_passing_through,
 )
+from clusterkit.runtime._util.backoff import Backoff
 from clusterkit.runtime._util.digests import digest
 from clusterkit.runtime.contract import publish_ids
 from clusterkit.runtime.contract.headers import CHECKPOINT, COPY_RESULT, DEATHS, ORIGIN, SENT
@@ -58,6 +59,7 @@ STALLED_AFTER: Final = 600
 _KEPT, _KEPT_AFTER_SUCCESS = 14 * 86_400, 600
 #: Seconds to wait for each server of the store. After a failure, the task works four times as long.
 _TIMEOUT, _PAUSE_FACTOR = 1.0, 4
+_backoff: Final = Backoff()
 
 # The number of a run is a time, so that it also exceeds the numbers that a failover has lost.
 _CLAIM: Final = """
@@ -336,6 +338,23 @@ def has_position(store: Any, fields: Mapping[str, Any]) -> bool:
         redis.exceptions.RedisError: ``store``, a client of the result store, has failed.
     """
     return bool(_carried(fields) or (store.get(key_of(fields)) or b"").partition(b" ")[2])
+
+
+def may_have_position(app: Celery, fields: Mapping[str, Any]) -> bool:
+    """Return `has_position`, or True at once while the store is failing: the main process must not wait."""
+    problem = "the result store has failed recently"
+    if _backoff.is_over():
+        try:
+            found = bool((store := client_of(app)) and has_position(store, fields))
+        except (RedisError, OSError) as error:
+            _backoff.start()
+            problem = repr(error)
+        else:
+            _backoff.reset()
+            return found
+    task = f"{fields.get('task')}[{fields['id']}]"
+    logger.warning("Task %s may have a checkpoint, so it does not expire: %s", task, problem)
+    return True
 
 
 def resume(task: Any, call: Attempt) -> None:

@@ -422,20 +422,15 @@ class Request(KeptRequest):
 
     def maybe_expire(self) -> bool:
         """Return whether the message has expired. A task that has stored a checkpoint does not expire."""
-        if super().maybe_expire() and (self.delivery_info["redelivered"] or ORIGIN in self.request_dict):
-            self._keep_progress_from_expiring()
-        return super().maybe_expire()
+        if not super().maybe_expire():
+            return False
+        has_run = self.delivery_info["redelivered"] or ORIGIN in self.request_dict
+        return not (has_run and self._keep_progress_from_expiring())
 
-    def _keep_progress_from_expiring(self) -> None:
-        try:
-            store = checkpoints.client_of(self.app)
-            if not (store and checkpoints.has_position(store, self.request_dict)):
-                return
-        except (RedisError, OSError) as error:
-            logger.warning(
-                "Task %s[%s] may have a checkpoint, so it does not expire: %r", self.name, self.id, error
-            )
-        clear_expiry(self)
+    def _keep_progress_from_expiring(self) -> bool:
+        if has_progress := checkpoints.may_have_position(self.app, self.request_dict):
+            clear_expiry(self)
+        return has_progress
 
     def revoked(self) -> bool:
         """Discard the task and return True if it is revoked or has expired."""
