@@ -23,10 +23,10 @@ from clusterkit.runtime._compat import delays
 from clusterkit.runtime._compat.prefetch import TaskConsumer
 from clusterkit.runtime._compat.publishing import BaseAMQP, BaseProducer
 from clusterkit.runtime._config import hidden_arguments
-from clusterkit.runtime._publish import argsrepr, connecting, priorities, refusals, tracing
+from clusterkit.runtime._publish import argsrepr, connecting, priorities, refusals, sender, tracing
 from clusterkit.runtime._publish.routes import Router
 from clusterkit.runtime.contract import publish_ids, size_limits
-from clusterkit.runtime.contract.headers import FIRST_SENT, SENT, Headers, extended
+from clusterkit.runtime.contract.headers import FIRST_SENT, RELEASE, SENT, Headers, extended
 from clusterkit.runtime.errors import PublishTimeoutError
 
 if TYPE_CHECKING:
@@ -216,10 +216,10 @@ class AMQP(CapturableAMQP, BaseAMQP):
     def wrap_task_sender(self, send: Callable[..., Any]) -> Callable[..., Any]:
         """Return a wrapper for ``send``, Celery's function that publishes a task message.
 
-        The wrapper adds headers for the publish time and for tracing. Unless the caller sets these options,
-        it also passes ``mandatory=True``, and the app's ``task_default_priority`` as ``priority``.
+        The wrapper adds headers for the publish time, the release and tracing. Unless the caller sets these
+        options, it also passes ``mandatory=True``, and the app's ``task_default_priority`` as ``priority``.
         """
-        priority = self.app.conf.task_default_priority
+        priority, release = self.app.conf.task_default_priority, sender.own_release(self.app)
 
         def send_task_message(producer: Any, name: str, message: Any, **options: Any) -> Any:
             # Without `mandatory`, the broker also confirms a message that no queue receives.
@@ -233,6 +233,10 @@ class AMQP(CapturableAMQP, BaseAMQP):
             if SENT in carried:
                 own[FIRST_SENT] = publish_ids.called_at(carried)
             headers = options["headers"] = extended(carried, own)
+            if release or RELEASE in headers:
+                headers[RELEASE] = sender.release_of(self.app, release, name, message)
+                if not headers[RELEASE]:
+                    del headers[RELEASE]
             delays.round_up(self.app, message, options)
             try:
                 with tracing.sending(name, message.headers.get("id", ""), headers):

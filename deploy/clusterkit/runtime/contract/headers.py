@@ -14,6 +14,9 @@ SENT: Final = "clusterkit-sent"
 FIRST_SENT: Final = "clusterkit-first-sent"
 #: On a replay, and on the retry of a task with checkpoints: `publish_ids.origin` of the earlier message.
 ORIGIN: Final = "clusterkit-origin"
+#: The id of the release that chose the arguments: that of the worker or scheduler that sent the message.
+#: A copy, a replay and a retry with the same arguments keep the header. Other producers send none.
+RELEASE: Final = "clusterkit-release"
 #: The sender cannot read the app's own result backend.
 COPY_RESULT: Final = "clusterkit-copy-result"
 #: When a worker first saw the message, by the result store's clock.
@@ -42,6 +45,7 @@ Headers = TypedDict(
         "clusterkit-sent": float,
         "clusterkit-first-sent": float | None,
         "clusterkit-origin": float,
+        "clusterkit-release": str,
         "clusterkit-copy-result": bool,
         "clusterkit-waiting-since": float,
         "clusterkit-turn": float,

@@ -17,6 +17,8 @@ CLUSTER_FILE: Final = "cluster.json"
 NODE_FILE: Final = "node.json"
 #: Holds the files (`packed`) where no folder can be mounted.
 EXPORT_VARIABLE: Final = "CLUSTERKIT_EXPORT"
+#: ``$CLUSTERKIT_RELEASE`` of an external node that sets none. It does not identify a version of the app.
+UNNAMED_RELEASE: Final = "external"
 
 
 class NodeSettings(TypedDict, total=False):

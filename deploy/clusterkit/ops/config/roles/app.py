@@ -11,7 +11,7 @@ from clusterkit.ops.state import app_environment
 from clusterkit.runtime._config import app_setup
 from clusterkit.runtime._deploy import environment
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
-from clusterkit.runtime.contract.node_file import NodeFile
+from clusterkit.runtime.contract.node_file import UNNAMED_RELEASE, NodeFile
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -34,7 +34,7 @@ def node_file(
     plain = {key: one for key, one in own.items() if isinstance(one, str)}
     kit = {
         "CLUSTERKIT_APP": cluster.celery_app,
-        "CLUSTERKIT_RELEASE": "external",
+        "CLUSTERKIT_RELEASE": UNNAMED_RELEASE,
         "CLUSTERKIT_SERVICE": name,
         "PYTHONUNBUFFERED": "1",
         app_setup.VARIABLE: cluster.app_setup,

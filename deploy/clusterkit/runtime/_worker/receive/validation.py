@@ -25,7 +25,16 @@ from celery.utils.time import maybe_iso8601
 
 from clusterkit.runtime._config import task_keys
 from clusterkit.runtime.contract import custom_properties
-from clusterkit.runtime.contract.headers import DELIVERIES, FIRST_SENT, ORIGIN, SENT, SINCE, TURN, UNREADABLE
+from clusterkit.runtime.contract.headers import (
+    DELIVERIES,
+    FIRST_SENT,
+    ORIGIN,
+    RELEASE,
+    SENT,
+    SINCE,
+    TURN,
+    UNREADABLE,
+)
 
 if TYPE_CHECKING:
     from kombu import Message
@@ -241,6 +250,7 @@ FIELDS: Final[dict[str, _Rule]] = {
     SENT: _none_or(_seconds),
     FIRST_SENT: _none_or(_seconds),
     ORIGIN: _none_or(_seconds),
+    RELEASE: _none_or(_text),
     custom_properties.HEADER: _none_or(custom_properties.problem),
 }
 #: Request fields that the worker sets, and that the body's third part would overwrite.

@@ -1,0 +1,72 @@
+"""A message names the release that chose its arguments."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from celery import Celery
+from celery.app.trace import build_tracer
+
+from clusterkit.runtime._publish import frames
+from clusterkit.runtime._setup import join
+from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.contract.headers import RELEASE
+
+
+@pytest.fixture(autouse=True)
+def release(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CLUSTERKIT_RELEASE", "own")
+
+
+def joined(role: str = "worker") -> Celery:
+    file = ClusterFile("c", role, "amqp://localhost:1", "redis://localhost:1", ("default",), "default", "app")
+    return join(Celery(set_as_current=False), file)
+
+
+def senders(app: Celery, send: Callable[[], object]) -> list[str | None]:
+    with frames.captured(app) as messages:
+        send()
+    return [one.content.properties["application_headers"].get(RELEASE) for one in messages]
+
+
+def sent_by(body: Callable[[Any], object], **request: Any) -> list[str | None]:
+    """Run ``body`` as a task, and return the sender of each message that it publishes."""
+    app = joined()
+
+    @app.task(name="task", bind=True, ignore_result=True, shared=False)  # type: ignore[untyped-decorator]
+    def task(self: Any, *_: Any, **__: Any) -> None:
+        body(self)
+
+    trace = build_tracer("task", task, app=app)
+    return senders(app, lambda: trace("id", [[1]], {"to": {}}, {"id": "id", "delivery_info": {}, **request}))
+
+
+@pytest.mark.parametrize(("role", "named"), [("worker", "own"), ("scheduler", "own"), ("producer", None)])
+def test_only_workers_and_schedulers_name_their_release(role: str, named: str | None) -> None:
+    app = joined(role)
+    assert senders(app, lambda: app.send_task("task")) == [named]
+
+
+def test_an_external_node_without_a_version_names_no_release(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CLUSTERKIT_RELEASE", "external")
+    assert sent_by(lambda task: task.apply_async(headers=task.request.headers), **{RELEASE: "a"}) == [None]
+
+
+def test_bulk_messages_name_the_release() -> None:
+    maker = frames.Maker(joined(), "task", {})
+    assert b"clusterkit-releaseS\0\0\0\3own" in maker.message(0, "i" * 36, [], {}).head
+
+
+def test_a_call_and_a_continuation_name_the_release_that_publishes_them() -> None:
+    request = {RELEASE: "other", "chain": [{"task": "task", "args": [], "kwargs": {}, "options": {}}]}
+    assert sent_by(lambda task: task.delay(), **request) == ["own", "own"]
+
+
+@pytest.mark.parametrize("first", ["other", None])
+def test_a_retry_keeps_the_sender_unless_it_changes_the_arguments(first: str | None) -> None:
+    request = {RELEASE: first} if first else {}
+    assert sent_by(lambda task: task.retry(), **request) == [first]
+    assert sent_by(lambda task: task.retry(args=[[2]]), **request) == ["own"]
+    assert sent_by(lambda task: task.retry(kwargs={"cc": task.request.kwargs["to"]}), **request) == ["own"]
