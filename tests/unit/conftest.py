@@ -27,5 +27,6 @@ _restore_after_test = pytest.fixture(_restore_process, autouse=True, name="_rest
 def _own_memory_broker() -> None:
     """Give each file a new in-memory broker: files declare the exchange `celery` with different types."""
     memory.Transport.global_state = virtual.BrokerState()
+    memory.Channel.queues.clear()  # the messages are not part of that state
     pools.connections.clear()  # a pooled connection keeps the state that it was opened with
     pools.producers.clear()
