@@ -84,6 +84,7 @@ nav:
           - howto/plan.md
           - howto/release.md
           - howto/canary.md
+          - howto/mixed-releases.md
       - Operate:
           - howto/operate.md
           - howto/team.md

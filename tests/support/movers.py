@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any, NamedTuple
+from unittest import mock
 
 import amqp
 from celery import Celery
@@ -33,9 +34,9 @@ from clusterkit.runtime._queues.dead_message import DEAD, Selection
 from clusterkit.runtime._setup import configure, join
 from clusterkit.runtime._worker.admit.step import Answer, Policy
 from clusterkit.runtime._worker.consumer import Consumer
-from clusterkit.runtime._worker.settle import republish
+from clusterkit.runtime._worker.settle import deferral, republish
 from clusterkit.runtime.contract.failure_record import FAILED
-from clusterkit.runtime.contract.headers import SENT
+from clusterkit.runtime.contract.headers import DEFERRED, SENT
 from clusterkit.runtime.contract.queues import DELAY_EXCHANGE, EXCHANGE
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.services.flower.failure_index import Index, Job
@@ -60,6 +61,7 @@ WAYS = {
     "fail": Way("worker", FAILED, FAILED, ["reject"], DEAD_LETTERS),
     "interrupt": Way("worker", EXCHANGE, QUEUE, ["requeue"], QUEUE),
     "defer": Way("worker", DELAY_EXCHANGE, DELAYED, ["requeue"], QUEUE),
+    "defer_unknown": Way("worker", DELAY_EXCHANGE, DELAYED, ["requeue"], QUEUE),
     "pause": Way("worker", EXCHANGE, QUEUE, [], QUEUE),
     "retry": Way("commands", EXCHANGE, QUEUE, [], DEAD_LETTERS),
     "retry_on_the_page": Way("commands", EXCHANGE, QUEUE, [], DEAD_LETTERS),
@@ -205,6 +207,13 @@ class Worker(Mover, Policy):
 
     def defer(self) -> None:
         self.run("defer")
+
+    def defer_unknown(self) -> None:
+        self.app.conf.clusterkit_cluster_file = replace(
+            self.app.conf.clusterkit_cluster_file, unknown_task_timeout=10 * DELAY
+        )
+        with mock.patch.object(deferral, "_LONGEST_DELAY", DELAY):
+            self.run("unknown", **{DEFERRED: 4 * DELAY})
 
     def pause(self) -> None:
         self.run("hold")

@@ -15,6 +15,7 @@ from kombu.exceptions import OperationalError
 from clusterkit.runtime import client
 from clusterkit.runtime._util.pipes import is_read
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
+from clusterkit.runtime.contract.headers import NEVER_DEFERRED
 from clusterkit.runtime.errors import (
     BadInputError,
     ClusterkitError,
@@ -96,7 +97,9 @@ def submit(  # noqa: PLR0913 - the options of a command
     default = client.queue_of(app, task)
     # Before sending: a Ctrl-C between sending and waiting would advise sending the task again.
     paused = client.pause_of(app, queue or default)
-    result = app.send_task(task, positional, keywords, queue=queue or default, countdown=countdown)
+    result = app.send_task(
+        task, positional, keywords, queue=queue or default, countdown=countdown, headers=NEVER_DEFERRED
+    )
     sys.stderr.write(f"submitted task {result.id}\n")
     if paused:
         sys.stderr.write(f"the task waits until its queue is resumed: {paused}\n")

@@ -183,7 +183,7 @@ def test_a_refusing_store_loses_no_task(
     mover.take(queue)
 
 
-@pytest.mark.parametrize("way", ["fail", "interrupt", "defer", "forward"])
+@pytest.mark.parametrize("way", ["fail", "interrupt", "defer", "defer_unknown", "forward"])
 def test_a_copy_is_persistent_and_has_no_time_to_live(way: str, mover: Any) -> None:
     mover.headers, mover.properties = {"expires": in_an_hour()}, {"expiration": "3600000", "delivery_mode": 1}
     getattr(mover, way)()
@@ -193,6 +193,18 @@ def test_a_copy_is_persistent_and_has_no_time_to_live(way: str, mover: Any) -> N
 
 
 # The worker.
+
+
+def test_an_unknown_task_stays_in_the_node_while_the_broker_takes_no_copy(
+    worker: Worker, faults: Faults, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Requeued at once, it would reach its delivery limit during an alarm."""
+    is_blocked = iter([True, True])
+    monkeypatch.setattr(failed_tasks, "_RETRY_INTERVAL", 0)
+    monkeypatch.setattr(worker.keeper, "_is_still_blocked", lambda: next(is_blocked, False))
+    worker.defer_unknown()
+    assert faults.tap.settled == MOVED
+    assert worker.take(DELAYED).headers["clusterkit-deferred"] == 5 * DELAY
 
 
 def test_an_interruption_into_a_full_queue_does_not_delay_a_failure(

@@ -41,6 +41,7 @@ def cluster_file(
         client_certificate=_client_certificate(cluster, secrets, role),
         result_master=RESULT_MASTER if cluster.sentinel else "",
         result_expires=cluster.result_expires,
+        unknown_task_timeout=cluster.unknown_task_timeout,
         log_format="json" if cluster.logs else cluster.log_format,
         traces=cluster.traces,
         stock=cluster.stock,

@@ -22,6 +22,7 @@ from clusterkit.runtime import client, configure
 from clusterkit.runtime._builtin.drill import DRILL
 from clusterkit.runtime._publish.frames import Maker
 from clusterkit.runtime._publish.pipeline import WINDOW, Message, Pipeline
+from clusterkit.runtime.contract.headers import NEVER_DEFERRED
 from clusterkit.runtime.errors import RefusedError
 
 if TYPE_CHECKING:
@@ -135,6 +136,7 @@ class Sender:
             "args": [options.drill, number, milliseconds(options, number), kind],
             "task_id": task_id(options.drill, number),
             "queue": queue,
+            "headers": NEVER_DEFERRED,  # a drill expects an unknown task to be dead-lettered at once
         }
 
     @contextlib.contextmanager

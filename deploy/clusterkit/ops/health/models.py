@@ -51,6 +51,8 @@ class NodeStatus:
     """Empty if the node cannot pause a queue."""
     failed_safeguards: dict[str, str] = field(default_factory=dict)
     """Safeguard, such as "the watchdog" -> why it did not start (``_util.safeguards``)."""
+    incompatible: dict[str, str] = field(default_factory=dict)
+    """Task name -> why the node deferred one of its messages for another release, in the last minute."""
 
     @property
     def answers(self) -> bool:

@@ -107,6 +107,7 @@ def judge(facts: Facts) -> Status:
         *(() if "brokers" in facts.unknown else problems.of_brokers(cluster, facts.brokers, hosts.services)),
         *(problems.of_node(cluster, node) for node in found if node.problem),
         *problems.of_safeguards(cluster, found),
+        *problems.of_incompatible(cluster, found),
         *problems.of_pauses(cluster, found, paused),
         *problems.of_services(cluster, hosts.services),
         *problems.of_handovers(cluster, hosts.services),
@@ -229,4 +230,5 @@ def _node_status(name: str, stats: Stats, queues: list[ActiveQueue], running: in
         sizing=stats.get("clusterkit_sizing", {}),
         pauses=stats.get("clusterkit_pauses", {}),
         failed_safeguards=stats.get("clusterkit_failed_safeguards", {}),
+        incompatible=stats.get("clusterkit_incompatible", {}),
     )

@@ -25,6 +25,7 @@ from clusterkit.ops.state import inventory_edit, scale_marks
 from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.runtime import client, script
 from clusterkit.runtime._config.profiles import FULL, MEMORY_SHARE, PROFILES
+from clusterkit.runtime.contract.headers import NEVER_DEFERRED
 from clusterkit.runtime.contract.node_name import logical
 
 if TYPE_CHECKING:
@@ -223,6 +224,7 @@ def feed(app: Celery, sample: Sample, watch: Watch) -> None:
                 task_id=task_id,
                 queue=sample.queue,
                 ignore_result=True,
+                headers=NEVER_DEFERRED,
             )
 
 

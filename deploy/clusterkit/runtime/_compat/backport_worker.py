@@ -86,7 +86,7 @@ class Consumer(celery.worker.consumer.Consumer):
         self.qos_global: bool | None = None
         self._lasting_timers: set[Any] = set()
         self._connection_timers: set[Any] = set()
-        self._waker = _Waker(self.hub) if self.hub and not self.pool.uses_semaphore else None
+        self._waker = _Waker(self.hub) if self.hub else None
 
     def start(self) -> None:
         """Run the consumer until shutdown, and keep Celery from clearing all timers at each reconnect."""
@@ -180,7 +180,7 @@ class Consumer(celery.worker.consumer.Consumer):
 
 
 class _Waker:
-    """Wakes the event loop when a pool thread schedules a call, which kombu before 5.7 does not do."""
+    """Wakes the event loop when another thread schedules a call, which kombu before 5.7 does not do."""
 
     def __init__(self, hub: Any) -> None:
         self._receiver, self._sender = socket.socketpair(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)

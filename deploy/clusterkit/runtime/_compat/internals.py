@@ -44,6 +44,11 @@ def cached_value(result: AsyncResult) -> Any:
     return (result._cache or {}).get("result")
 
 
+def argument_check(task: Any) -> Any:
+    """Return the empty function with which ``apply_async`` checks the arguments of ``task``, or None."""
+    return getattr(task, "__header__", None) if getattr(task, "typing", False) else None
+
+
 def converts_arguments(task: Any) -> bool:
     """Return whether Celery converts Pydantic models in the arguments to plain data when sending ``task``."""
     return getattr(task, "_dump_pydantic_arguments", None) is not None

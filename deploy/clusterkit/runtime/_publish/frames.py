@@ -167,7 +167,7 @@ class Maker:
         self._task = task
         self._options = dict(options)
         self._connection = app.connection_for_write()
-        self._check = getattr(task, "__header__", None) if getattr(task, "typing", False) else None
+        self._check = internals.argument_check(task)
         self._can_use_template = _can_use_template(app, task)
         self._timed = any(options.get(name) is not None for name in ("countdown", "eta", "expires")) or (
             getattr(task, "expires", None) is not None

@@ -26,7 +26,7 @@ from clusterkit.runtime._config import hidden_arguments
 from clusterkit.runtime._publish import argsrepr, connecting, priorities, refusals, sender, tracing
 from clusterkit.runtime._publish.routes import Router
 from clusterkit.runtime.contract import publish_ids, size_limits
-from clusterkit.runtime.contract.headers import FIRST_SENT, RELEASE, SENT, Headers, extended
+from clusterkit.runtime.contract.headers import DEFERRED, FIRST_SENT, RELEASE, SENT, Headers, extended
 from clusterkit.runtime.errors import PublishTimeoutError
 
 if TYPE_CHECKING:
@@ -237,6 +237,8 @@ class AMQP(CapturableAMQP, BaseAMQP):
                 headers[RELEASE] = sender.release_of(self.app, release, name, message)
                 if not headers[RELEASE]:
                     del headers[RELEASE]
+            if DEFERRED in headers and self.app.current_task:  # a retry may wait as long as a new call
+                del headers[DEFERRED]
             delays.round_up(self.app, message, options)
             try:
                 with tracing.sending(name, message.headers.get("id", ""), headers):

@@ -20,6 +20,7 @@ from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.contract import publish_ids, store_keys
 from clusterkit.runtime.contract.headers import (
     DEATHS,
+    DEFERRED,
     DELIVERIES,
     FAILURE,
     ORIGIN,
@@ -43,7 +44,7 @@ if TYPE_CHECKING:
 _BATCH: Final = 200
 _STORE_TIMEOUT: Final = 2.0  # seconds
 #: Headers that a replay removes. With its old `SINCE`, a unique task would reuse an earlier run's result.
-_NOT_REPLAYED: Final = frozenset({FAILURE, SINCE, DELIVERIES})
+_NOT_REPLAYED: Final = frozenset({FAILURE, SINCE, DELIVERIES, DEFERRED})
 
 Report = Callable[[str], None]
 

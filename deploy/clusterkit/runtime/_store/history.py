@@ -40,7 +40,7 @@ MAX_RECORDS, MAX_ATTEMPTS, MAX_STEPS, LONGEST = 100_000, 20, 10, 250
 #: A member's score is one of these plus its index. It only rises, because nodes write in any order.
 SPAN: Final = 10**9
 UNFINISHED, FAILED, SUCCEEDED = 0, SPAN, 2 * SPAN
-DEAD, INTERRUPTED = "DEAD-LETTERED", "INTERRUPTED"
+DEAD, INTERRUPTED, DEFERRED = "DEAD-LETTERED", "INTERRUPTED", "DEFERRED"
 FAILURES: Final = frozenset({states.FAILURE, states.REVOKED, DEAD})
 #: Records per script call. The store serves other clients between calls.
 _BATCH: Final = 500

@@ -37,7 +37,7 @@ _FINISHED: Final = "FINISHED"
 #: State -> its sign, for readers who cannot tell colours apart, and its colour. Other states are running.
 _SIGNS: Final = {
     **dict.fromkeys(FAILURES, ("✕", "red")),
-    **dict.fromkeys((states.RETRY, "REQUEUED", history.INTERRUPTED), ("↻", "yellow")),
+    **dict.fromkeys((states.RETRY, "REQUEUED", history.INTERRUPTED, history.DEFERRED), ("↻", "yellow")),
     **dict.fromkeys((states.PENDING, states.RECEIVED, states.IGNORED, "UNFINISHED", "UNKNOWN"), ("○", "dim")),
     _FINISHED: ("?", "dim"),
     states.SUCCESS: ("✓", "green"),
@@ -95,6 +95,8 @@ def describe(
         "This task has not started, or its start was not recorded.": not is_known and steps,
         "A worker has received this task. It waits for a free slot, or was deferred by a key or a rate"
         " limit.": task["state"] == states.RECEIVED,
+        "A worker node could not run this message, so it waits for a node of another release. It fails after"
+        " the inventory's unknown_task_timeout.": task["state"] == history.DEFERRED,
         "The app has its own result backend, so results and progress are not shown.": file.app_backend,
         "The result store has no result: the task ignores its result, or the result was forgotten, was"
         f" deleted for a retry, or has expired after {kept}.": task["state"] in states.READY_STATES

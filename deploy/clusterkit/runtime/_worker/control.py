@@ -17,6 +17,7 @@ from clusterkit.runtime._compat.consumer import GreenPidbox
 from clusterkit.runtime._util import safeguards
 from clusterkit.runtime._worker.execute import revokes
 from clusterkit.runtime._worker.node import inspection
+from clusterkit.runtime.contract.counters import counters
 from clusterkit.runtime.contract.inspection import ROUTING_KEY
 from clusterkit.runtime.contract.queues import EXCHANGE, REVOKES
 
@@ -111,8 +112,11 @@ class ControlStep(celery.worker.consumer.control.Control):
         self._has_listened = False
 
     def info(self, _consumer: Connected) -> Stats:
-        """Add the safeguards that failed to start to the output of ``celery inspect stats``."""
-        return {"clusterkit_failed_safeguards": dict(safeguards.failed)}
+        """Add the failed safeguards, and the tasks that wait for another release, to ``inspect stats``."""
+        return {
+            "clusterkit_failed_safeguards": dict(safeguards.failed),
+            "clusterkit_incompatible": counters.recently_incompatible(),
+        }
 
     def _start(self, c: Connected) -> None:
         if not self._has_listened:  # after a reconnect the waiting commands were meant for this process

@@ -44,12 +44,12 @@ from clusterkit.runtime._store.steps import Interrupted
 from clusterkit.runtime._worker.admit import unique
 from clusterkit.runtime._worker.execute import revokes
 from clusterkit.runtime._worker.receive import duplicates, redelivery, validation
-from clusterkit.runtime._worker.settle import failures, interruptions, requeue
+from clusterkit.runtime._worker.settle import deferral, failures, interruptions, requeue
 from clusterkit.runtime._worker.settle.failed_tasks import KeptRequest
 from clusterkit.runtime.contract import custom_properties, size_limits
 from clusterkit.runtime.contract.counters import counters
 from clusterkit.runtime.contract.failure_record import without_arguments
-from clusterkit.runtime.contract.headers import CHECKPOINT, ORIGIN, REDELIVERED, SENT
+from clusterkit.runtime.contract.headers import CHECKPOINT, DEFERRED, ORIGIN, REDELIVERED, SENT
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -130,13 +130,44 @@ class Lifecycle(BaseConsumer):
                 message.delivery_info["redelivered"] = True
             task_log.received.message = message
             try:
-                return build_request_and_admit(message)
+                return self._defers(message) or build_request_and_admit(message)
             except self.boundary.connection_errors:
                 raise
             except Exception as error:  # noqa: BLE001 - must affect only this message
                 return self._abandon(message, error)
 
         return on_task_received
+
+    def _defers(self, message: Message) -> bool:
+        """Defer ``message`` and return True if only another release may have its task, or its later steps."""
+        fields, body = message.headers, message.payload
+        name: str = fields.get("task") or (body.get("task", "") if isinstance(body, dict) else "")
+        if name in self.strategies:
+            if not validation.has_steps(name, body):
+                return False
+            reason = deferral.workflow_problem(self.app, name, message)
+        else:
+            reason = deferral.UNKNOWN if name and deferral.seconds_left(self.app, fields) else ""
+        if not reason:
+            return False
+        if isinstance(body, dict):  # protocol 1
+            fields, body = body | fields, ((), {}, body)
+        request = Request(
+            message,
+            on_ack=functools.partial(self.call_soon, message.ack_log_error),
+            on_reject=functools.partial(self.call_soon, message.reject_log_error),
+            app=self.app,
+            hostname=self.hostname,
+            eventer=self.event_dispatcher,
+            # A request needs a task, if only to store that the message has expired.
+            task=self.app.tasks.get(name) or self.app.tasks["celery.accumulate"],
+            connection_errors=self.connection_errors,
+            headers=fields,
+            body=body,
+            decoded=True,
+        )
+        request.defer_ack = self.defer_ack
+        return request.revoked() or deferral.defer(request, reason)
 
     # 2. Validate. Besides `validation.check`, kombu and Celery report invalid messages through these hooks.
 
@@ -270,6 +301,8 @@ class Lifecycle(BaseConsumer):
                         checkpoints.resume(task, attempt)
                 if attempt.run:
                     interruptions.conclude(attempt.run, error)
+                if isinstance(error, TypeError) and not is_handler:
+                    deferral.raise_if_unbound(task, error, args, kwargs)
                 if isinstance(error, Exception) or failures.is_termination(error):
                     raise
                 raise failures.TaskExitedError(
@@ -288,7 +321,7 @@ class Lifecycle(BaseConsumer):
                 )
             return result
 
-        return call
+        return deferral.check_arguments(task, call) if body == task.run else call
 
     # 5. Settle. Back in the main process, the outcome decides what happens to the message.
 
@@ -302,8 +335,7 @@ class Lifecycle(BaseConsumer):
                     request.is_revoked = True
                     return request.revoked()
                 if outcome[0] and isinstance(handover := exception_of(outcome[1]), Handover):
-                    request.record_history(history.INTERRUPTED)
-                    return interruptions.hand_over(request, handover, self.pauses.queue_of(request))
+                    return self._hand_over(request, handover)
                 if not outcome[0] and outcome[2] is not None:  # None: a duplicate, which did not run
                     counters.succeeded(request.type, outcome[2])
             return callback(*args, **options)
@@ -313,6 +345,13 @@ class Lifecycle(BaseConsumer):
             if not isinstance(error, Exception) and failures.is_termination(error):
                 raise
             return self.boundary.abandon(request, error)
+
+    def _hand_over(self, request: Request, handover: Handover) -> None:
+        if not isinstance(handover, deferral.Mismatch):
+            request.record_history(history.INTERRUPTED)
+            interruptions.hand_over(request, handover, self.pauses.queue_of(request))
+        elif not deferral.defer(request, str(handover)):  # the message's body has overridden its headers
+            self.boundary.abandon(request, TypeError(str(handover)))
 
     def settle_unparsed(self, deliveries: list[wire.Delivery], totals: fast_path.Totals) -> bool:
         """Acknowledge successful tasks in bulk, without creating a Celery ``Request`` for each message.
@@ -473,7 +512,9 @@ class Request(KeptRequest):
         """Return whether the task is in a workflow, or has run before, as `fast_path.execute` does."""
         get, embed = self.request_dict.get, decoded_body(self)[2] or {}
         is_repeated = get("retries") or ORIGIN in self.request_dict or self.delivery_info["redelivered"]
-        return bool(get("group") or is_repeated or embed.get("chain") is not None)
+        return bool(
+            get("group") or is_repeated or DEFERRED in self.request_dict or embed.get("chain") is not None
+        )
 
     def record_history(self, state: str, error: str = "") -> None:
         """Add the ``state`` of this run to the task's history."""

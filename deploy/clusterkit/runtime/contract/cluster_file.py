@@ -51,6 +51,7 @@ class ClusterFile:
         client_certificate: The certificate and private key for the brokers in PEM, or "" if there is none.
         result_master: The Sentinel master name of a replicated result store.
         result_expires: How long results are kept, in seconds.
+        unknown_task_timeout: Seconds for which a worker defers a message that its code cannot run.
         log_format: ``text`` or ``json``.
         traces: The URL of the trace collector.
         stock: Whether the app keeps Celery's defaults, which can lose tasks. For comparison tests only.
@@ -77,6 +78,7 @@ class ClusterFile:
     client_certificate: str = field(default="", repr=False)
     result_master: str = ""
     result_expires: int = 86_400
+    unknown_task_timeout: int = 0
     log_format: str = "text"
     traces: str = ""
     stock: bool = False

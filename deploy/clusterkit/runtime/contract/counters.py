@@ -90,6 +90,8 @@ class Counts:
     """Skipped duplicate calls of a unique task. They also count as started and succeeded."""
     interrupted: int = 0
     """Runs that stopped at a checkpoint, to resume from a copy of their message."""
+    incompatible: int = 0
+    """Messages that were deferred for another release. With unfit arguments, they also count as started."""
     waited: Histogram = field(default_factory=Histogram)
     """The time from the publish or the ETA to the start."""
     ran: Histogram = field(default_factory=Histogram)
@@ -112,6 +114,8 @@ class Counters:
         self.examples: dict[tuple[str, str], str] = {}
         #: (queue, second on the monotonic clock) -> the number of deferred messages that return then.
         self._returning: Counter[tuple[str, int]] = Counter()
+        #: Task name -> when and why a message was last deferred for another release.
+        self._incompatible: dict[str, tuple[float, str]] = {}
         self._lock = threading.Lock()
         #: Seconds for which tasks have blocked this process's asyncio event loop; None if it has no loop.
         self.blocked: float | None = None
@@ -180,6 +184,18 @@ class Counters:
         """Count a message that is delayed because of `concurrency_limit`, `unique_key` or `debounce`."""
         with self._lock:
             self._of(task).deferred += 1
+
+    def incompatible(self, task: str, reason: str) -> None:
+        """Count a message that is deferred because this node's code cannot run it."""
+        with self._lock:
+            self._of(task).incompatible += 1
+            self._incompatible[task if task in self._tasks else OTHER] = time.monotonic(), reason
+
+    def recently_incompatible(self) -> dict[str, str]:
+        """Return the latest reason for each task name that was `incompatible` in the last minute."""
+        since = time.monotonic() - KEPT
+        with self._lock:
+            return {task: reason for task, (at, reason) in self._incompatible.items() if at > since}
 
     def returns(self, queue: str, seconds: int) -> None:
         """Note that a deferred message returns to ``queue`` in ``seconds``."""

@@ -17,6 +17,8 @@ ORIGIN: Final = "clusterkit-origin"
 #: The id of the release that chose the arguments: that of the worker or scheduler that sent the message.
 #: A copy, a replay and a retry with the same arguments keep the header. Other producers send none.
 RELEASE: Final = "clusterkit-release"
+#: The seconds for which nodes have deferred the message, because their code could not run it.
+DEFERRED: Final = "clusterkit-deferred"
 #: The sender cannot read the app's own result backend.
 COPY_RESULT: Final = "clusterkit-copy-result"
 #: When a worker first saw the message, by the result store's clock.
@@ -46,6 +48,7 @@ Headers = TypedDict(
         "clusterkit-first-sent": float | None,
         "clusterkit-origin": float,
         "clusterkit-release": str,
+        "clusterkit-deferred": int,
         "clusterkit-copy-result": bool,
         "clusterkit-waiting-since": float,
         "clusterkit-turn": float,
@@ -60,6 +63,9 @@ Headers = TypedDict(
     },
     total=False,
 )
+
+#: The headers of a call that is meant for the running release: if a node cannot run it, it fails at once.
+NEVER_DEFERRED: Final[Headers] = {DEFERRED: 2**31 - 1}
 
 
 def extended(headers: Mapping[str, Any] | None, own: Headers) -> dict[str, Any]:

@@ -41,7 +41,9 @@ class Outcomes(_Reply, total=False):
 
     pid: int
     recent: int  # `Counters.recent`
-    tasks: dict[str, dict[str, int]]  # task name -> `started` or one of `BAD_OUTCOMES` -> runs
+    tasks: dict[
+        str, dict[str, int]
+    ]  # task name -> `started`, `incompatible` or one of `BAD_OUTCOMES` -> runs
     example: str  # the latest error of the task and outcome in the command's arguments
 
 
@@ -98,6 +100,7 @@ class Stats(TypedDict, total=False):
     clusterkit_degraded: Degradation
     clusterkit_failed_safeguards: dict[str, str]  # `safeguards.failed`
     clusterkit_fast_path: FastPathUse
+    clusterkit_incompatible: dict[str, str]  # `Counters.recently_incompatible`
     clusterkit_pauses: PauseState
     clusterkit_replaced: dict[str, int]  # pool processes, by reason: `tasks`, `memory` or `died`
     clusterkit_sizing: Sizing

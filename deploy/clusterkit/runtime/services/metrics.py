@@ -106,6 +106,12 @@ METRICS: Final[dict[str, Metric]] = {
     "clusterkit_tasks_deferred_total": Metric(
         "counter", _TASK, "Number of times that a task was sent back to the broker to wait for its key."
     ),
+    "clusterkit_tasks_incompatible_total": Metric(
+        "counter",
+        _TASK,
+        "Number of times that a message was deferred for another release, because the worker does not have"
+        " the task, or the task does not take the arguments.",
+    ),
     "clusterkit_tasks_deduplicated_total": Metric(
         "counter",
         _TASK,
@@ -376,6 +382,7 @@ def _of_worker(worker: tuple[str, str], report: Report) -> Iterator[Value]:
         for what in ("started", "redelivered", "succeeded", "failed", "retried", "deferred", "deduplicated"):
             yield f"clusterkit_tasks_{what}_total", labels, (getattr(counted, what),)
         yield "clusterkit_tasks_interrupted_total", labels, (counted.interrupted,)
+        yield "clusterkit_tasks_incompatible_total", labels, (counted.incompatible,)
         if counted.started:  # histograms have five times as many series as the counters
             yield "clusterkit_task_wait_seconds", labels, _buckets(counted.waited)
             yield "clusterkit_task_run_seconds", labels, _buckets(counted.ran)

@@ -658,6 +658,26 @@ def test_the_tables_show_nodes_queues_and_problems() -> None:
         assert words in output.getvalue()
 
 
+class Deferring(Control):
+    """A node that defers a task that it does not have."""
+
+    def stats(self) -> dict[str, Any]:
+        found = super().stats()
+        found["cpu@localhost"]["clusterkit_incompatible"] = {"shop.new": "no such task"}
+        return found
+
+
+def test_remarks_on_tasks_that_wait_for_another_release() -> None:
+    found = collect(Deferring())
+    assert not found.problems
+    assert found.remarks == (
+        (
+            "worker node cpu@localhost defers calls of 'shop.new' ('no such task'):"
+            " deploy a release that can run them, or they fail after 600 s"
+        ),
+    )
+
+
 class Stuck(Control):
     """A node that has recovered leaked messages and pool slots."""
 

@@ -12,7 +12,7 @@ from celery.app.trace import build_tracer
 from clusterkit.runtime._publish import frames
 from clusterkit.runtime._setup import join
 from clusterkit.runtime.contract.cluster_file import ClusterFile
-from clusterkit.runtime.contract.headers import RELEASE
+from clusterkit.runtime.contract.headers import DEFERRED, RELEASE
 
 
 @pytest.fixture(autouse=True)
@@ -25,22 +25,23 @@ def joined(role: str = "worker") -> Celery:
     return join(Celery(set_as_current=False), file)
 
 
-def senders(app: Celery, send: Callable[[], object]) -> list[str | None]:
+def senders(app: Celery, send: Callable[[], object], header: str = RELEASE) -> list[str | None]:
     with frames.captured(app) as messages:
         send()
-    return [one.content.properties["application_headers"].get(RELEASE) for one in messages]
+    return [one.content.properties["application_headers"].get(header) for one in messages]
 
 
-def sent_by(body: Callable[[Any], object], **request: Any) -> list[str | None]:
-    """Run ``body`` as a task, and return the sender of each message that it publishes."""
+def sent_by(body: Callable[[Any], object], header: str = RELEASE, /, **request: Any) -> list[str | None]:
+    """Run ``body`` as a task, and return the ``header`` of each message that it publishes."""
     app = joined()
 
-    @app.task(name="task", bind=True, ignore_result=True, shared=False)  # type: ignore[untyped-decorator]
+    @app.task(name="task", bind=True, ignore_result=True, shared=False)
     def task(self: Any, *_: Any, **__: Any) -> None:
         body(self)
 
     trace = build_tracer("task", task, app=app)
-    return senders(app, lambda: trace("id", [[1]], {"to": {}}, {"id": "id", "delivery_info": {}, **request}))
+    request |= {"id": "id", "delivery_info": {}}
+    return senders(app, lambda: trace("id", [[1]], {"to": {}}, request), header)
 
 
 @pytest.mark.parametrize(("role", "named"), [("worker", "own"), ("scheduler", "own"), ("producer", None)])
@@ -62,6 +63,19 @@ def test_bulk_messages_name_the_release() -> None:
 def test_a_call_and_a_continuation_name_the_release_that_publishes_them() -> None:
     request = {RELEASE: "other", "chain": [{"task": "task", "args": [], "kwargs": {}, "options": {}}]}
     assert sent_by(lambda task: task.delay(), **request) == ["own", "own"]
+
+
+def test_a_workflow_with_an_unknown_step_keeps_its_sender_until_it_has_been_deferred() -> None:
+    def request() -> dict[str, Any]:
+        steps: Any = [{"task": name, "args": [], "kwargs": {}, "options": {}} for name in ("unknown", "task")]
+        return {RELEASE: "other", "chain": steps}
+
+    assert sent_by(id, **request()) == ["other"]
+    assert sent_by(id, **request(), **{DEFERRED: 600}) == ["own"]
+
+
+def test_a_retry_may_be_deferred_for_the_whole_timeout_again() -> None:
+    assert sent_by(lambda task: task.retry(), DEFERRED, **{DEFERRED: 600}) == [None]
 
 
 @pytest.mark.parametrize("first", ["other", None])

@@ -170,6 +170,10 @@ class Settings(Model):
     result_expires: int = Field(default=86_400, ge=1)
     """Seconds to keep a task result. If the app sets `result_expires`, that is the default."""
 
+    unknown_task_timeout: int = Field(default=600, ge=0, le=86_400)
+    """Seconds for which a message [waits for another release](../howto/mixed-releases.md) if a worker node
+    does not have its task, or the task does not take its arguments. With 0, the message fails at once."""
+
     failed_max_days: int = Field(default=14, ge=1, le=365)
     """Days to keep a [failed task](../howto/failed-tasks.md)."""
 

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from json.encoder import encode_basestring_ascii as quoted
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
-from celery import bootsteps, signals
+from celery import bootsteps, current_app, signals
 from celery.app.trace import fast_trace_task
 from celery.utils.imports import symbol_by_name
 from celery.utils.log import get_logger
@@ -28,9 +28,10 @@ from clusterkit.runtime._compat.events import BufferedDispatcher
 from clusterkit.runtime._store import history
 from clusterkit.runtime._worker.protocols import Connected, PoolOwner
 from clusterkit.runtime._worker.receive import validation
+from clusterkit.runtime._worker.settle import deferral
 from clusterkit.runtime.contract import custom_properties
 from clusterkit.runtime.contract.counters import Histogram
-from clusterkit.runtime.contract.headers import ORIGIN, SENT
+from clusterkit.runtime.contract.headers import DEFERRED, ORIGIN, SENT
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -260,7 +261,8 @@ def execute(call: Call) -> tuple[Any, Summary | None]:
         custom_properties.unpack(request, headers)
     name, sent, started = headers.get("shadow") or headers["task"], headers.get(SENT), time.time()
     embed, attempt = call.payload[2] or {}, None
-    if headers.get("group") or headers.get("retries") or ORIGIN in headers or embed.get("chain") is not None:
+    is_repeated = headers.get("retries") or ORIGIN in headers or DEFERRED in headers
+    if headers.get("group") or is_repeated or embed.get("chain") is not None:
         attempt = history.Attempt(request | embed, tracer.node_name(), started)
     result = fast_trace_task(headers["task"], headers["id"], request, call.payload, None, None)
     failed, text, seconds = result
@@ -323,6 +325,8 @@ def check_immediate(message: Any, name: str) -> None:
             "no action is needed: the worker decodes this message in its main process, because the message"
             " has an ETA, an expiry, compression, a time limit, a dict body or an unexpected task name"
         )
+    if validation.has_steps(name, message.payload) and any(deferral.obstacles(current_app, name, message)):
+        raise ValueError("no action is needed: the worker's main process may defer this message's workflow")
 
 
 def received_fields(headers: dict[str, Any]) -> dict[str, Any]:

@@ -112,7 +112,7 @@ def task_outcomes(_state: object, task: str = "", outcome: str = "", **_: Any) -
         "pid": os.getpid(),
         "recent": counters.recent(but=PROBE),
         "tasks": {
-            name: {one: getattr(counts, one) for one in ("started", *BAD_OUTCOMES)}
+            name: {one: getattr(counts, one) for one in ("started", "incompatible", *BAD_OUTCOMES)}
             for name, counts in counters.tasks().items()
             if name != PROBE
         },

@@ -24,8 +24,10 @@ from celery.canvas import Signature
 from celery.utils.time import maybe_iso8601
 
 from clusterkit.runtime._config import task_keys
+from clusterkit.runtime._publish.workflow import CARRIERS
 from clusterkit.runtime.contract import custom_properties
 from clusterkit.runtime.contract.headers import (
+    DEFERRED,
     DELIVERIES,
     FIRST_SENT,
     ORIGIN,
@@ -247,6 +249,7 @@ FIELDS: Final[dict[str, _Rule]] = {
     SINCE: _none_or(_seconds),
     TURN: _none_or(_seconds),
     DELIVERIES: _none_or(_number),
+    DEFERRED: _none_or(_number),
     SENT: _none_or(_seconds),
     FIRST_SENT: _none_or(_seconds),
     ORIGIN: _none_or(_seconds),
@@ -338,6 +341,11 @@ def check(message: Message) -> None:
                 "the task id is missing: the body of a Celery protocol 1 message needs the key 'id'"
             )
         _check_protocol_1(payload)
+
+
+def has_steps(name: str, payload: Any) -> bool:
+    """Return whether a message of task ``name`` with the body ``payload`` may call other tasks."""
+    return isinstance(payload, dict) or any((payload[2] or {}).values()) or name in CARRIERS
 
 
 def explain(message: Message, error: Exception) -> Exception:

@@ -155,10 +155,11 @@ class KeptRequest(BaseRequest):
 class _Entry:
     request: KeptRequest
     error: BaseException | None
-    """The task's exception; None if it was interrupted."""
+    """The task's exception; None if it was interrupted or deferred."""
     copy: republish.Copy
     is_held: bool
     """Whether the message is still unacknowledged. False for a task with ``acks_late=False``."""
+    is_deferred: bool = False
 
     @property
     def is_requeued(self) -> bool:
@@ -184,7 +185,7 @@ class Keeper:
         self._app, self._node = app, node
         #: Whether `keep` returns only after the message is settled, because no event loop would send the ack.
         self._waits = False
-        self._forks = False
+        self._forks = self._is_finishing = False
         self._entries: deque[_Entry] = deque()
         self._changed = threading.Condition()
         self._working = threading.RLock()
@@ -211,19 +212,27 @@ class Keeper:
         if self._waits or state.should_terminate:
             self._wait()
 
-    def resend(self, request: Any, headers: dict[str, Any], route: tuple[str, str], *, is_held: bool) -> None:
-        """Publish an interrupted task with ``headers``, then acknowledge or else requeue the original."""
+    def resend(
+        self,
+        request: Any,
+        headers: dict[str, Any],
+        route: tuple[str, str],
+        *,
+        is_held: bool,
+        is_deferred: bool = False,
+    ) -> None:
+        """Publish an interrupted or deferred task with ``headers``, then acknowledge or else requeue it."""
         message = request.message
         priority = priorities.fitted(message.properties.get("priority"), message.channel.connection, route[1])
         copy = republish.copy_of(message, headers, route, priority=priority)
-        self.keep(_Entry(request, None, copy, is_held))
+        self.keep(_Entry(request, None, copy, is_held, is_deferred))
 
     def finish(self) -> None:
         """Prepare for shutdown: wait until the messages of failed tasks are copied to `celery.failed`.
 
         If another task fails after this call, `keep` blocks while that task's message is copied.
         """
-        self._waits = True
+        self._waits = self._is_finishing = True
         self._wait()
 
     def _pause(self) -> None:
@@ -268,14 +277,16 @@ class Keeper:
             entry.request.release()
 
     def _give_up(self, entry: _Entry, problem: str) -> None:
-        """Requeue an interrupted task, or dead-letter a failed one, because its copy was not confirmed."""
+        """Dead-letter a failed task, or requeue another task, because its copy was not confirmed."""
         request = entry.request
         if entry.is_requeued:
             return  # the task runs again
         task = f"{request.name}[{request.id}]"
         if entry.error is None:
-            fate = "requeued, and resumes from its last stored checkpoint" if entry.is_held else "lost"
-            logger.error("Interrupted task %s is %s: cannot publish it: %s", task, fate, problem)
+            kind = "Deferred" if entry.is_deferred else "Interrupted"
+            resumes = "" if entry.is_deferred else ", and resumes from its last stored checkpoint"
+            fate = f"requeued{resumes}" if entry.is_held else "lost"
+            logger.error("%s task %s is %s: cannot publish it: %s", kind, task, fate, problem)
             if entry.is_held:
                 send_reject(request, requeue=True)
             return
@@ -290,7 +301,15 @@ class Keeper:
             finally:
                 send_reject(request)
 
+    def _wait_for_broker(self, entry: _Entry) -> None:
+        """Hold a deferred message during an alarm. Requeued, it would soon reach its delivery limit."""
+        while entry.is_deferred and not (self._is_finishing or entry.is_requeued):
+            if self._backoff.is_over() and not self._is_still_blocked():
+                break
+            time.sleep(_RETRY_INTERVAL)
+
     def _store(self, entry: _Entry, copy: republish.Copy) -> None:
+        self._wait_for_broker(entry)
         if self._is_still_blocked():
             raise BlockedError("the broker has a memory or disk alarm")
         if not self._backoff.is_over():

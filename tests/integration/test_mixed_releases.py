@@ -1,0 +1,143 @@
+"""A node defers the messages that only another release can run, and fails them if no such release comes."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from celery import Celery, chord
+from harness import WAIT_TIMEOUT, LocalCluster, eventually
+from workers import Workers
+
+from clusterkit.ops.remote.session import operator_app
+from clusterkit.runtime._store import task_info
+from clusterkit.runtime.contract.counters import BAD_OUTCOMES
+from clusterkit.runtime.contract.failure_record import FAILED
+from clusterkit.runtime.contract.headers import DEFERRED
+from clusterkit.runtime.contract.replies import OUTCOMES_COMMAND
+from clusterkit.runtime.contract.x_death import DEAD_LETTERS
+from clusterkit.runtime.errors import DeadLetterError
+
+TIMEOUT = 3_600
+LIVE = {"unknown_task_timeout": TIMEOUT}
+LIVE_SERVICES = ()
+#: The tasks of `twoversions` that get a new keyword, each defined in another way.
+CHANGED = ("scale", "decorated", "custom", "retried", "keyed", "early", "awaited")
+
+
+@pytest.fixture(scope="module")
+def shared(cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Workers]:
+    folder: Path = tmp_path_factory.mktemp("workers")
+    with contextlib.closing(Workers(cluster, "default", folder, "twoversions")) as workers:
+        workers.wait_until_ready(workers.launch("twoversions", "--concurrency=1", CLUSTERKIT_RELEASE="old"))
+        yield workers
+
+
+@pytest.fixture
+def workers(shared: Workers) -> Iterator[Workers]:
+    """The workers, of which only the old release's node runs."""
+    yield shared
+    for name in list(shared.nodes)[1:]:
+        shared.stop(name)  # after a kill, the old node could receive a message again
+        shared.join(name)
+
+
+def ask(workers: Workers, command: str) -> Any:
+    """Return the old node's reply to a control command."""
+    node = next(iter(workers.nodes))
+    with operator_app(workers.cluster.model) as operator:
+        (reply,) = operator.control.broadcast(command, destination=[node], reply=True, timeout=WAIT_TIMEOUT)
+    return reply[node]
+
+
+def counted(workers: Workers, outcome: str) -> dict[str, int]:
+    tasks = ask(workers, OUTCOMES_COMMAND)["tasks"]
+    return {name: counts[outcome] for name, counts in tasks.items() if counts[outcome]}
+
+
+def kept(cluster: LocalCluster) -> tuple[int, int]:
+    return cluster.waiting(FAILED), cluster.waiting(DEAD_LETTERS)
+
+
+def test_a_correct_release_causes_no_failure_beside_an_old_node(workers: Workers, app: Celery) -> None:
+    def call(name: str, *args: Any, **kwargs: Any) -> Any:
+        return app.signature(name, args, kwargs)
+
+    def harm() -> object:
+        return kept(workers.cluster), [counted(workers, outcome) for outcome in BAD_OUTCOMES]
+
+    before = harm()
+
+    # A web app of the new release is deployed before its workers.
+    sent: list[tuple[Any, object]] = [(call(name, 2, times=3).delay(), 6) for name in CHANGED]
+    sent += [((call("scale", 2) | call(name, times=3)).delay(), 6) for name in ("scale", "decorated")]
+    sent += [(chord([call("scale", 1), call("scale", 2)], call("total"))(), 3)]
+    sent += [(call("celery.map", task=call("total"), it=[[1, 2]]).delay(), [3])]
+    sent += [(unknown := call("total", [4]).delay(), 4)]
+    names = {*CHANGED, "total", "celery.map"}
+    eventually(
+        lambda: counted(workers, "incompatible").keys() >= names or any(one.ready() for one, _ in sent),
+        what="the old node has deferred each task",
+    )
+    assert [one.result for one, _ in sent if one.ready()] == []
+    assert "'times'" in ask(workers, "stats")["clusterkit_incompatible"]["retried"]
+    assert f"total[{unknown.id}] is deferred for up to {TIMEOUT} s" in workers.log(next(iter(workers.nodes)))
+    with operator_app(workers.cluster.model) as operator:
+        store, file = operator.backend.client, operator.conf.clusterkit_cluster_file
+        eventually(
+            lambda: task_info.describe(store, file, unknown.id)["state"] == "DEFERRED",
+            what="`task show` reports the deferral",
+        )
+
+    workers.wait_until_ready(workers.launch("twoversions", "--pool=threads", CLUSTERKIT_RELEASE="new"))
+    orders = [call("order", number).delay() for number in range(20)]
+    totals = [app.AsyncResult(one.get(timeout=WAIT_TIMEOUT)).get(timeout=WAIT_TIMEOUT) for one in orders]
+    assert totals == [3 * number for number in range(20)]
+    assert [result.get(timeout=WAIT_TIMEOUT) for result, _ in sent] == [value for _, value in sent]
+    assert harm() == before
+
+    # Celery calls this kind of errback in the process of the task that has failed.
+    failing = [call("scale", None).apply_async(link_error=call("explain")) for _ in range(4)]
+    runs = workers.folder / "runs"
+    eventually(
+        lambda: set(runs.read_text().splitlines()) == {f"{one.id} TypeError" for one in failing},
+        what="the new errback has run for each failure",
+    )
+    workers.cluster.take(FAILED, len(failing))
+
+
+def test_does_not_defer_a_call_that_works_or_that_fails_inside_the_task(
+    workers: Workers, app: Celery
+) -> None:
+    before = counted(workers, "incompatible")
+    assert app.send_task("custom", [1], {"tenant": "a"}).get(timeout=WAIT_TIMEOUT) == 1
+    with pytest.raises(TypeError, match="unsupported operand"):
+        app.send_task("decorated", [None]).get(timeout=WAIT_TIMEOUT)
+    workers.cluster.take(FAILED, 1)
+    steps = [app.signature("scale", [1]), app.signature("scale"), app.signature("of.other.nodes", queue="io")]
+    (steps[0] | steps[1] | steps[2]).delay()
+    (last,) = workers.cluster.take("io", 1)
+    assert "clusterkit-release" not in last.headers, "a node of this release would not defer it"
+    assert counted(workers, "incompatible") == before
+
+
+@pytest.mark.parametrize("sender", ["the same release", "a producer"])
+def test_fails_a_call_that_no_release_can_run(workers: Workers, app: Celery, sender: str) -> None:
+    cluster, before = workers.cluster, counted(workers, "incompatible")
+    if sender == "a producer":
+        nearly = {DEFERRED: TIMEOUT - 1}
+        calls: Any = (("nobody.knows", [], {}), ("scale", [1], {"tims": 2}))
+        unknown, unfit = (app.send_task(*one, headers=nearly) for one in calls)
+        before |= {name: before.get(name, 0) + 1 for name, _, _ in calls}
+    else:
+        unknown, unfit = map(app.AsyncResult, app.send_task("misspell").get(timeout=WAIT_TIMEOUT))
+    with pytest.raises(DeadLetterError, match="NotRegistered"):
+        unknown.get(timeout=WAIT_TIMEOUT)
+    with pytest.raises(TypeError, match="tims"):
+        unfit.get(timeout=WAIT_TIMEOUT)
+    for queue, result in ((DEAD_LETTERS, unknown), (FAILED, unfit)):
+        assert [one.headers["id"] for one in cluster.take(queue, 1)] == [result.id]
+    assert counted(workers, "incompatible") == before
