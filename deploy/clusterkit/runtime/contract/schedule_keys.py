@@ -11,6 +11,8 @@ PREFIX: Final = "clusterkit:redbeat:"
 DUE: Final = f"{PREFIX}:schedule"
 #: The names of the entries from `beat_schedule`, as opposed to those added at run time.
 STATICS: Final = f"{PREFIX}:statics"
+#: The names of django-celery-beat's rows that `beat_schedule` has created, as opposed to an administrator.
+ROWS: Final = f"{PREFIX}:rows"
 #: The active scheduler's lock. It expires 30 s after its last renewal.
 LOCK: Final = f"{PREFIX}:lock"
 #: For `_store.timetable`: the scheduler's report, the requests to run an entry, and the answers' prefix.

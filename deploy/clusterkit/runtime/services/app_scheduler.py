@@ -9,6 +9,7 @@ from redbeat import RedBeatScheduler
 
 from clusterkit.runtime._compat import apps
 from clusterkit.runtime.contract.schedule_keys import LOCK
+from clusterkit.runtime.services import schedule_changes
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -33,9 +34,22 @@ def require_entries(scheduler: Any) -> None:
 def create(app: Celery, name: str, **options: Any) -> Scheduler:
     """Return an instance of the scheduler class `name` (`ClusterFile.app_scheduler`)."""
     own: Any = apps.own_scheduler(app, name)
-    # A lazy instance is only for the start-up banner. RedBeat takes the same lock itself.
-    if options.get("lazy") or issubclass(own, RedBeatScheduler):
+    if options.get("lazy"):  # only for the start-up banner
         return own(app=app, **options)
+    if issubclass(own, RedBeatScheduler):  # it takes the same lock itself
+        schedule_changes.in_redbeat(app, own.Entry)
+        return own(app=app, **options)
+    return _locked(app, own, **options)
+
+
+def _load_schedule(scheduler: Any) -> None:
+    if any(one.__module__ == "django_celery_beat.schedulers" for one in type(scheduler).__mro__):
+        schedule_changes.in_database(scheduler.app, scheduler.Model)
+    scheduler.setup_schedule()
+    require_entries(scheduler)
+
+
+def _locked(app: Celery, own: Any, **options: Any) -> Scheduler:
     lock = app.redbeat_redis.lock(LOCK, timeout=app.conf.redbeat_lock_timeout, thread_local=False)  # type: ignore[attr-defined, unused-ignore]
     interval: float = app.conf.beat_max_loop_interval
 
@@ -57,11 +71,14 @@ def create(app: Celery, name: str, **options: Any) -> Scheduler:
                 if not lock.acquire(blocking=False):
                     return interval
                 _log.info("beat: Acquired lock")
-                self.setup_schedule()
-                require_entries(self)
+                _load_schedule(self)
                 self.__active = True
             lock.reacquire()  # raises if the lock was lost; the service then restarts as a standby
             return min(super().tick(*args, **kwargs) or 0.0, interval)
+
+        def merge_inplace(self, *args: Any, **kwargs: Any) -> None:
+            schedule_changes.in_entries(app, self.schedule)
+            super().merge_inplace(*args, **kwargs)
 
         def should_sync(self) -> bool:
             return self.__active and super().should_sync()

@@ -14,6 +14,7 @@ from redbeat.schedulers import ensure_conf
 
 from clusterkit.runtime._compat import beat, registry
 from clusterkit.runtime.contract.schedule_keys import CLOCK_TOLERANCE, ClockCheck
+from clusterkit.runtime.services import schedule_changes
 from clusterkit.runtime.services.app_scheduler import require_entries
 
 if TYPE_CHECKING:
@@ -39,6 +40,7 @@ class DatabaseScheduler(Unlocked):
 
     def setup_schedule(self) -> None:
         """Store the app's `beat_schedule` in the database. Raise the error of an entry that it rejects."""
+        schedule_changes.in_database(self.app, self.Model)
         super().setup_schedule()
         require_entries(self)
 

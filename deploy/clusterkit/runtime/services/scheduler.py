@@ -33,7 +33,7 @@ from clusterkit.runtime._store.connection import RETRY_TIMEOUT, store_client
 from clusterkit.runtime._util import probes
 from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.schedule_keys import CLOCK_TOLERANCE, DUE, EPOCH, PREFIX, STATICS, ClockCheck
-from clusterkit.runtime.services import app_scheduler, schedule_reporter
+from clusterkit.runtime.services import app_scheduler, schedule_changes, schedule_reporter
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -115,11 +115,12 @@ class Entry(EntryClock, RedBeatSchedulerEntry):
         """The time at which the scheduler must next check the entry, or None for never."""
         if self.last_run_at is None:
             return self.default_now()
-        if _is_custom(self.schedule):
+        if _is_custom(self.schedule) and type(self.schedule) is not crontab:
             return EPOCH  # check on every tick: only its `is_due` knows
         remaining = self.schedule.remaining_estimate(self.last_run_at)
+        now = maybe_make_aware(self.schedule.app.now()).astimezone(UTC)  # a crontab's own clock may differ
         # Not "now" for an overdue entry: a standby scheduler with a wrong clock stores this time, too.
-        return None if remaining is None else max(self.default_now() + remaining, EPOCH)
+        return None if remaining is None else max(now + remaining, EPOCH)
 
     def is_due(self) -> schedstate:
         """Return whether the entry is due now, and the seconds until the next check."""
@@ -158,6 +159,11 @@ class Scheduler(RedBeatScheduler):
         registry.apply(registry.Role.SCHEDULER)
         self._clock_check = ClockCheck()
         super().__init__(app, **options)
+
+    def setup_schedule(self) -> None:
+        """Store the app's `beat_schedule`, without repeating a run of an entry whose time has changed."""
+        schedule_changes.in_redbeat(self.app, self.Entry)
+        super().setup_schedule()
 
     def tick(self, *args: Any, **options: Any) -> float:
         """Send the tasks that are due, and return the seconds until the next tick."""

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from celery import Celery
 from celery.schedules import BaseSchedule, crontab
+from resultstore import running
 
 from clusterkit.runtime._deploy.schedule import check
 from clusterkit.runtime.errors import BadInputError
@@ -93,10 +94,12 @@ app.conf.beat_schedule = {
 
 #: The table's constraint rejects a negative priority.
 START = """
+import sys
 from django.core.management import call_command
 from clusterkit.runtime.services.database_scheduler import DatabaseScheduler
 
 call_command("migrate", verbosity=0)
+app.conf.update(redbeat_redis_url=sys.argv[1], redbeat_redis_options={})
 class Skipping(DatabaseScheduler):
     def update_from_dict(self, entries): pass
 assert not Skipping(app).Model.objects.exists()
@@ -129,7 +132,9 @@ def test_django_celery_beat_needs_the_apps_scheduler_for_a_custom_schedule(tmp_p
     assert run("shop.Own", "app.conf.beat_schedule['plain']['argz'] = []") == ["plain"]
     assert run("shop:Own", "app.conf.beat_schedule['plain']['name'] = 'other'") == ["plain"]
 
-    command = [sys.executable, "-B", "-c", DJANGO_APP + START]
-    started = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    (tmp_path / "store").mkdir()
+    with running(tmp_path / "store", replicated=False) as store:
+        command = [sys.executable, "-B", "-c", DJANGO_APP + START, store.file("operator").result_url]
+        started = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert (started.returncode, started.stdout) == (1, "1\n1\n"), started.stderr
     assert "IntegrityError" in started.stderr.splitlines()[-1]

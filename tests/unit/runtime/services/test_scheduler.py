@@ -6,6 +6,7 @@ import itertools
 import os
 import signal
 import subprocess
+import sys
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
@@ -21,10 +22,11 @@ from celery.apps.beat import Beat
 from celery.beat import Service
 from celery.schedules import BaseSchedule, crontab, schedstate, schedule
 from redbeat import RedBeatScheduler, RedBeatSchedulerEntry
-from redbeat.schedulers import acquire_distributed_beat_lock
+from redbeat.schedulers import acquire_distributed_beat_lock, get_redis
 from resultstore import program
 
 from clusterkit.runtime._setup import protect
+from clusterkit.runtime.services import app_scheduler
 from clusterkit.runtime.services.scheduler import Scheduler, scheduler_of
 
 MINUTE, HOUR, DAY = timedelta(minutes=1), timedelta(hours=1), timedelta(days=1)
@@ -218,6 +220,135 @@ def test_after_an_outage_each_entry_runs_once_unless_past_its_deadline(app: App)
     assert [f"{time:%H:%M}" for time in app.ran["interval_at_once"]] == ["06:50"]
     assert [f"{time:%H:%M}" for time in app.ran["hourly_at_once"]] == ["07:00"]
     assert [f"{time:%H:%M}" for time in app.ran["hourly"]] == ["06:15", "07:00"]
+
+
+def deploy(app: App, kind: str, folder: Path, rule: Any, at: str, until: str) -> None:  # noqa: PLR0913, PLR0917
+    """Run a scheduler with the entry ``rule``. The times are a day of June and a local time: `1 10:02:25`."""
+    app.time, end = (
+        datetime.fromisoformat(f"2026-06-0{one}").replace(tzinfo=app.timezone) for one in (at, until)
+    )
+    plan(app, entry=rule)
+    app.conf.beat_max_loop_interval, app.conf.redbeat_lock_timeout = 3_600, 3_600
+    app.set_current()  # for the entries that Celery's scheduler reads from its file
+    get_redis(app)
+    options = {"schedule_filename": str(folder / "schedule")}
+    scheduler = app_scheduler.create(app, kind, **options) if kind else Scheduler(app=app)
+    acquire_distributed_beat_lock(sender=SimpleNamespace(scheduler=scheduler))
+    while app.time < end:
+        app.time += timedelta(seconds=max(scheduler.tick(), 0) + 0.01)
+    scheduler.close()
+
+
+def daily(time: str) -> crontab:
+    return crontab(*reversed(time.split(":")))
+
+
+@pytest.mark.parametrize("kind", ["", "redbeat:RedBeatScheduler", "celery.beat:PersistentScheduler"])
+@pytest.mark.parametrize(
+    ("old", "new", "stopped", "deployed", "runs"),
+    [
+        ("10:01", "10:02", "2 10:01:30", "2 10:02:25", ["2 10:01", "3 10:02"]),
+        ("10:01", "10:02", "2 10:01:30", "3 09:00:00", ["2 10:01", "3 10:02"]),
+        ("08:00", "21:00", "2 08:00:30", "2 22:00:00", ["2 08:00", "3 21:00"]),
+        ("23:59", "00:01", "2 23:59:30", "3 00:02:00", ["2 23:59"]),
+        # The day's run is not skipped.
+        ("10:05", "10:02", "2 10:05:30", "3 10:03:00", ["2 10:05", "3 10:03"]),
+        # Nor is the run that an outage has missed, with or without a change.
+        ("10:01", "10:02", "2 10:01:30", "3 12:00:00", ["2 10:01", "3 12:00"]),
+        ("10:01", "10:01", "2 10:01:30", "3 12:00:00", ["2 10:01", "3 12:00"]),
+        # A time that is still to come is kept.
+        ("10:01", "10,14:01", "2 10:01:30", "2 12:00:00", ["2 10:01", "2 14:01", "3 10:01", "3 14:01"]),
+    ],
+)
+def test_moving_an_entry_neither_repeats_nor_skips_a_run(  # noqa: PLR0913, PLR0917
+    app: App, tmp_path: Path, kind: str, old: str, new: str, stopped: str, deployed: str, runs: list[str]
+) -> None:
+    deploy(app, kind, tmp_path, daily(old), "2 07:00:00", stopped)
+    deploy(app, kind, tmp_path, daily(new), deployed, "3 23:00:00")
+    assert [f"{time.day} {time:%H:%M}" for time in app.ran["entry"]] == runs
+
+
+@pytest.mark.parametrize("change", ["the app's time zone", "a crontab with a clock", "an interval"])
+def test_other_changes_of_a_schedule_repeat_no_run(app: App, tmp_path: Path, change: str) -> None:
+    old, new = daily("10:01"), daily("10:02")
+    if change == "a crontab with a clock":
+        old, new = (crontab(minute, "10", nowfun=app.now) for minute in "12")
+    first = ("1 10:01:00", 86_400) if change == "an interval" else ("2 07:00:00", old)
+    deploy(app, "", tmp_path, first[1], first[0], "2 10:01:30")
+    if change == "the app's time zone":
+        app.timezone, new = UTC, daily("10:01")
+    deploy(app, "", tmp_path, new, "2 10:02:25", "3 23:00:00")
+    assert [time.day for time in app.ran["entry"]] == [2, 3]
+
+
+DJANGO = """
+import datetime, sys, django, django.conf, django.core.management
+from celery import Celery, schedules
+
+django.conf.settings.configure(
+    INSTALLED_APPS=["django_celery_beat"],
+    TIME_ZONE="UTC",
+    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db"}},
+)
+django.setup()
+django.core.management.call_command("migrate", verbosity=0)
+from django_celery_beat.models import IntervalSchedule, PeriodicTask
+from redbeat.schedulers import acquire_distributed_beat_lock, get_redis
+from clusterkit.runtime.services import app_scheduler, database_scheduler
+
+app = Celery("shop", broker="memory://")
+app.conf.update(redbeat_redis_url=sys.argv[1], redbeat_redis_options={}, result_expires=None)
+app.conf.update(beat_max_loop_interval=5, redbeat_lock_timeout=300, task_always_eager=True)
+rows, ran = PeriodicTask.objects, []
+
+@app.task(name="work")
+def work(): ran.append(1)
+
+def add_in_admin(name):
+    hourly = IntervalSchedule.objects.create(every=1, period="hours")
+    rows.create(name=name, task="work", interval=hourly)
+
+def release(own, **rules):
+    app.conf.beat_schedule = {name: {"task": "work", "schedule": rule} for name, rule in rules.items()}
+    if own:
+        scheduler = app_scheduler.create(app, "django_celery_beat.schedulers:DatabaseScheduler")
+    else:
+        scheduler = database_scheduler.DatabaseScheduler(app)
+    acquire_distributed_beat_lock(sender=type("Service", (), {"scheduler": scheduler}))
+    scheduler.tick(), scheduler.tick(), scheduler.close()
+    return sorted(rows.values_list("name", flat=True))
+
+def minutes_ago(number):
+    return datetime.datetime.now(datetime.UTC) - datetime.timedelta(minutes=number)
+
+for own in (False, True):
+    get_redis(app).flushall(), rows.all().delete()
+    add_in_admin("admin"), add_in_admin("both"), add_in_admin("older")
+    assert release(own, older=3_600) == ["admin", "both", "older"]
+    assert release(own, older=3_600, new=3_600, both=3_600) == ["admin", "both", "new", "older"]
+    assert release(own, older=3_600) == ["admin", "both", "older"], "a rollback"
+    add_in_admin("new")
+    assert release(own) == ["admin", "both", "new"], "a removal"
+
+    old, new = minutes_ago(3), minutes_ago(2)
+    release(own, daily=schedules.crontab(old.minute, old.hour))
+    rows.filter(name="daily").update(last_run_at=old, total_run_count=1)
+    release(own, daily=schedules.crontab(new.minute, new.hour))
+    assert not ran, "it was moved"
+    rows.filter(name="daily").update(last_run_at=minutes_ago(24 * 60))
+    release(own, daily=schedules.crontab(new.minute, new.hour))
+    assert ran.pop(), "it was missed"
+"""
+
+
+@pytest.mark.integration
+def test_django_celery_beat_follows_the_release_and_keeps_the_admins_entries(
+    server: str, tmp_path: Path
+) -> None:
+    packages = ["django-celery-beat", "django-timezone-field", "python-crontab", "cron-descriptor"]
+    install = ["pip", "install", "--quiet", "--no-compile", "--no-deps", "--target", str(tmp_path), *packages]
+    subprocess.run([sys.executable, "-m", *install], check=True)
+    subprocess.run([sys.executable, "-B", "-c", DJANGO, server], cwd=tmp_path, check=True)
 
 
 def run_with(scheduler: Scheduler, app: App, duration: timedelta) -> None:
