@@ -34,7 +34,7 @@ pytestmark = pytest.mark.long
 #: The inventory's secrets, which the examples expect from the user.
 SECRETS = {"LAB_SECRET": "a", "LAB_KEY": "b"}
 HELD = """
-@app.task(bind=True)
+@app.task(bind=True, clusterkit_stalled_after=3_600)  # the status stays healthy while it fills all slots
 def held(task, key):
     app.backend.client.rpush(f"{key}:starts", task.request.hostname)
     while not app.backend.client.get(f"{key}:released"):

@@ -10,6 +10,7 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
+from clusterkit.runtime._queues.health import FAILED_RUNS
 from clusterkit.runtime._util.host_capacity import FULL_BYTES, FULL_SHARE
 from clusterkit.runtime.contract import failure_record
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
@@ -115,6 +116,16 @@ def _queue_alerts(cluster: Cluster) -> Iterator[Alert]:
             "{{ $value | humanize }} tasks are waiting and no worker node is consuming them.",
             status,
         )
+    yield Alert(
+        "ClusterkitQueueStalled",
+        "page",
+        # A time limit that kills the tasks interrupts the measurement for a minute.
+        "max_over_time(clusterkit_queue_stalled[2m]) == 1",
+        "3m",
+        "queue {{ $labels.queue }} has stalled",
+        "Tasks are waiting, and its worker nodes have finished none for far longer than usual.",
+        status,
+    )
     yield Alert(
         "ClusterkitQueueNearlyFull",
         "page",
@@ -385,6 +396,15 @@ def _service_alerts(cluster: Cluster, job: str) -> Iterator[Alert]:
         "no scheduler is running",
         "Periodic tasks are not being sent.",
         status,
+    )
+    yield Alert(
+        "ClusterkitPeriodicTaskFails",
+        "ticket",
+        f"max_over_time(clusterkit_schedule_failed_runs[5m]) >= {FAILED_RUNS}",
+        "1m",
+        "periodic task {{ $labels.entry }} keeps failing",
+        "Its last {{ $value }} runs failed.",
+        cluster.command("schedule list"),
     )
     for severity, days in CERTIFICATE_DAYS.items():
         yield Alert(

@@ -22,6 +22,7 @@ from clusterkit.ops.remote.replies import listening
 from clusterkit.runtime import client
 from clusterkit.runtime._publish import connecting
 from clusterkit.runtime._setup import configure, join, set_publish_deadline
+from clusterkit.runtime._store import timetable
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.contract import counters, pauses
 from clusterkit.runtime.contract.cluster_file import ClusterFile
@@ -111,9 +112,11 @@ class Facts:
     store_master: str = ""
     outbox: backlog.Backlog | None = None
     schedule_problems: tuple[Finding, ...] = ()
+    failed_runs: dict[str, int] = field(default_factory=dict)
+    """Periodic task -> its failed runs in a row."""
     paused: dict[str, pauses.Pause] = field(default_factory=dict)
-    stalled: dict[str, list[Response]] = field(default_factory=dict)
-    """Worker node -> its `Report.stalled`."""
+    reports: dict[str, counters.Report] = field(default_factory=dict)
+    """Worker node -> its latest report, unless it has stopped."""
     certificates: Certificates | None = None
     """Collected only for the status. The remaining fields are collected only for the doctor."""
     access: dict[str, list[Response]] = field(default_factory=dict)
@@ -351,8 +354,9 @@ def _query_store(cluster: Cluster, store: Any, *, doctor: bool) -> Response:
             "outbox": backlog.read(store) if cluster.outbox else None,
             "store_master": session.master_of(cluster, store) if cluster.sentinel else "",
             "schedule_problems": tuple(schedule_problems.check(cluster, store)),
+            "failed_runs": timetable.failures(store),
             "paused": pauses.read(store, cluster.queues),
-            "stalled": {node: one.stalled for node, one in counters.read(store).items() if not one.final},
+            "reports": {node: one for node, one in counters.read(store).items() if not one.final},
         }
         if doctor:
             settings = store.config_get("maxmemory", "maxmemory-policy", "appendonly")

@@ -41,6 +41,13 @@ def check(facts: Facts, consumed: Collection[str]) -> Iterator[Finding]:
         severity = Severity.REMARK if one.is_remark else Severity.PROBLEM
         in_app = one.rule == "unserved" and not one.is_remark
         yield Finding(one.what, _advice(cluster, one), severity, in_app=in_app)
+    for one in health.of_stalls(queues, facts.reports.values(), facts.paused):
+        advice = (
+            f"check `{cluster.command('cluster logs')}`. If a new release hangs, run"
+            f" `{cluster.command('cluster rollback')}`; if the tasks are just slow, set their"
+            " `clusterkit_stalled_after`"
+        )
+        yield Finding(one.what, advice, Severity.REMARK if one.is_remark else Severity.PROBLEM)
     for name, held in facts.blocked.items():
         yield Finding(
             f"{held} dead letters cannot leave queue {name}",

@@ -1,4 +1,4 @@
-"""Detect periodic tasks that the scheduler does not send on time."""
+"""Detect periodic tasks that the scheduler does not send on time, or that keep failing."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from kombu.utils.encoding import bytes_to_str
 
 from clusterkit.ops.health.findings import Finding
 from clusterkit.ops.health.problems import restart
-from clusterkit.runtime._queues.health import list_names
+from clusterkit.runtime._queues.health import list_names, of_schedule
 from clusterkit.runtime.contract.schedule_keys import DUE, EPOCH, LOCK, PREFIX
 from clusterkit.runtime.services.scheduler import last_run_in_future
 
@@ -47,3 +47,12 @@ def check(cluster: Cluster, store: Any) -> list[Finding]:
         advice = "correct the clocks of the scheduler hosts; the schedule then recovers within a minute"
         found.append(Finding(what, advice))
     return found
+
+
+def of_failures(cluster: Cluster, failures: dict[str, int]) -> list[Finding]:
+    """Return a problem for each periodic task that keeps failing. ``failures`` is `timetable.failures`."""
+    where = f"find the error with `{cluster.command('failed list')}` or in the scheduler's log"
+    return [
+        Finding(one.what, f"{where}, fix it, then run `{cluster.command('schedule run', one.name)}`")
+        for one in of_schedule(failures)
+    ]

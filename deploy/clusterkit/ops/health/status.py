@@ -8,7 +8,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 from clusterkit.ops.config import urls
-from clusterkit.ops.health import problems, queue_problems
+from clusterkit.ops.health import problems, queue_problems, schedule_problems
 from clusterkit.ops.health.facts import query_workers
 from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.ops.health.models import NO_REPLICA, STRAY, UNRESPONSIVE, NodeStatus
@@ -111,7 +111,7 @@ def judge(facts: Facts) -> Status:
         *problems.of_pauses(cluster, found, paused),
         *problems.of_services(cluster, hosts.services),
         *problems.of_handovers(cluster, hosts.services),
-        *problems.of_stalled(cluster, facts.stalled),
+        *problems.of_stalled(cluster, {node: one.stalled for node, one in facts.reports.items()}),
         *problems.of_disks(hosts.full_disks),
         *problems.of_clocks(hosts.clocks),
         *(() if "queues" in facts.unknown else queue_problems.check(facts, {*consumed, *paused})),
@@ -120,6 +120,7 @@ def judge(facts: Facts) -> Status:
         *problems.of_store(facts.write_error),
         *(() if "results" in facts.errors else problems.of_outbox(cluster, facts.outbox)),
         *(() if facts.write_error else facts.schedule_problems),
+        *schedule_problems.of_failures(cluster, facts.failed_runs),
         *problems.of_logs(cluster, hosts.unsent),
         *problems.of_dev(hosts.dev_source),
         *dict.fromkeys(one for node in found for one in problems.of_degraded(node.degraded)),

@@ -1,4 +1,4 @@
-"""The rules by which `cluster status`, `queue list` and the pages' banner judge the broker and its queues.
+"""The rules by which `cluster status`, `queue list`, the banner and the exporter judge queues and brokers.
 
 The status adds advice to each `Problem`, because only the command has the inventory.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
+from clusterkit.runtime._util.durations import duration
 from clusterkit.runtime._util.quorum_members import UNKNOWN
 from clusterkit.runtime.contract.failure_record import FAILED, NEARLY_FULL, capacity
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
@@ -15,14 +16,19 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping
 
     from clusterkit.runtime._queues.statistics import Node, Queue
+    from clusterkit.runtime.contract.counters import Report, Standstill
 
 _MAX_NAMES: Final = 3
+#: A full node has stalled after this many seconds, and this many times the longest run of its tasks.
+_STALLED_AFTER, _STALLED_FACTOR = 60, 3
+#: A periodic task is failing after this many failed runs in a row.
+FAILED_RUNS: Final = 3
 
 
 class Problem(NamedTuple):
-    """``what`` is wrong with the queue or broker node ``name``. A remark leaves the cluster healthy."""
+    """``what`` is wrong with the queue, node or periodic task ``name``. A remark is still healthy."""
 
-    rule: Literal["memory", "disk", "down", "cut off", "unserved", "full", "too large"]
+    rule: Literal["memory", "disk", "down", "cut off", "unserved", "full", "too large", "stalled", "failing"]
     name: str
     what: str
     is_remark: bool = False
@@ -81,6 +87,45 @@ def of_queues(
             yield Problem("full", name, f"queue {name} is full with {queue.ready} messages, and {effect}")
     if FAILED in queues:
         yield from _of_failed_tasks(queues[FAILED])
+
+
+def of_stalls(
+    queues: Mapping[str, Queue], reports: Collection[Report], paused: Collection[str]
+) -> Iterator[Problem]:
+    """Yield each queue whose tasks wait while all of its nodes have finished nothing for unusually long.
+
+    It is a remark if no earlier run shows what is usual. A task that waits for a rate limit or a key occupies
+    no slot, so it causes no standstill.
+    """
+    live = [one for one in reports if not one.final]
+    for name, queue in queues.items():
+        nodes = [one.standstill for one in live if name in one.queues]
+        stalled = [one for one in nodes if one and one["seconds"] >= _limit(one)]
+        prefetched = queue.unacknowledged - sum(one.running.get(name, 0) for one in live)
+        waiting = queue.ready + max(prefetched, 0)
+        if name in paused or not waiting or not stalled or len(stalled) < len(nodes):
+            continue
+        usual = [one["usual"] for one in stalled if one["usual"] is not None]
+        what = (
+            f"queue {name} {'has' if usual else 'may have'} stalled: {waiting} tasks wait, and none has"
+            f" finished for {duration(min(one['seconds'] for one in stalled))}. All slots run"
+            f" {list_names(sorted({task for one in stalled for task in one['tasks']}))}, and "
+        )
+        what += (
+            f"runs usually take up to {duration(int(max(usual)) + 1)}" if usual else "no earlier run is known"
+        )
+        yield Problem("stalled", name, what, is_remark=not usual)
+
+
+def _limit(node: Standstill) -> float:
+    return max(_STALLED_AFTER, _STALLED_FACTOR * (node["usual"] or 0), node["allowed"])
+
+
+def of_schedule(failures: Mapping[str, int]) -> Iterator[Problem]:
+    """Yield each periodic task whose recent runs all failed. ``failures`` is `timetable.failures`."""
+    for name, runs in failures.items():
+        if runs >= FAILED_RUNS:
+            yield Problem("failing", name, f"the last {runs} runs of periodic task {name!r} failed")
 
 
 def _of_failed_tasks(queue: Queue) -> Iterator[Problem]:

@@ -42,7 +42,10 @@ def read(get: Callable[[str], Any], store: redis.Redis, names: Sequence[str], vh
     queues = {name: Queue.from_api(item) for name, item in items.items()}
     reports, paused = [*counters.read(store).values()], pauses.read(store, names)
     consumed = {*paused, *(name for one in reports if not one.final for name in one.queues)}
-    found = health.of_queues(queues, names, _served(store, names), consumed)
+    found = [
+        *health.of_queues(queues, names, _served(store, names), consumed),
+        *health.of_stalls(queues, reports, paused),
+    ]
     problems = [(name, f"queue {name} is not declared") for name in names if name not in queues]
     problems += [(one.name, one.what) for one in found if not one.is_remark]
     short = {name: what.removeprefix(f"queue {name} ") for name, what in problems}

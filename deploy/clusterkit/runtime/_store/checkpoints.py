@@ -389,16 +389,29 @@ def client_of(app: Celery) -> Any:
 def stalled(store: Any, requests: Iterable[Any]) -> list[dict[str, Any]]:
     """Return `Report.stalled` for a worker's running ``requests``, from the times of their last writes."""
     now = time.time()
-    limits = {one: getattr(one.task, "clusterkit_stalled_after", None) or STALLED_AFTER for one in requests}
-    old = [one for one, limit in limits.items() if now - (one.time_start or now) > limit]
-    records = store.mget([key_of(one.request_dict) for one in old]) if old else []
+    old = [one for one in requests if now - (one.time_start or now) > _stalled_after(one)]
     found = []
-    for request, record in zip(old, records, strict=True):
-        position = json.loads((record or b"").partition(b" ")[2] or "{}")
-        if position.get("steps") and (seconds := now - position["at"]) > limits[request]:
+    for request, position in _positions(store, old):
+        if position.get("steps") and (seconds := now - position["at"]) > _stalled_after(request):
             step = position["steps"][-1][0]
             found.append({"task": request.type, "id": request.id, "step": step, "seconds": round(seconds)})
     return found
+
+
+def any_progress(store: Any, requests: Iterable[Any]) -> bool:
+    """Return whether one of a worker's running ``requests`` has a checkpoint, and its next is not overdue."""
+    positions, now = _positions(store, [*requests]), time.time()
+    return any(now - position.get("at", 0) <= _stalled_after(request) for request, position in positions)
+
+
+def _stalled_after(request: Any) -> float:
+    return getattr(request.task, "clusterkit_stalled_after", None) or STALLED_AFTER
+
+
+def _positions(store: Any, requests: list[Any]) -> list[tuple[Any, dict[str, Any]]]:
+    records = store.mget([key_of(one.request_dict) for one in requests]) if requests else []
+    positions = (json.loads((record or b"").partition(b" ")[2] or "{}") for record in records)
+    return [*zip(requests, positions, strict=True)]
 
 
 def current() -> Run:

@@ -172,6 +172,13 @@ def write(store: redis.Redis, records: list[Record], expires: int) -> None:
     store.eval(_WRITE, 1, f"{HISTORY}index", text, expires, MAX_RECORDS)
 
 
+def state_of(store: redis.Redis, task_id: str) -> str:
+    """Return the state of a task's latest attempt, or "" if it has no record."""
+    fields: Any = store.hgetall(f"{HISTORY}task:{task_id[:LONGEST]}")
+    attempts = [field for field in fields if field.startswith(b"@")]
+    return str(json.loads(fields[max(attempts)])["state"]) if attempts else ""
+
+
 def mark_resent(store: redis.Redis, task_id: str, sent: object) -> None:
     """Record that the failed message with the time of sending ``sent`` was published again.
 

@@ -32,6 +32,17 @@ _POLL_INTERVAL: Final = 0.2
 _STALE: Final = 150
 
 
+def failures(store: Any) -> dict[str, int]:
+    """Return how many runs in a row each enabled entry has failed. Empty without a current report."""
+    report = json.loads(store.get(REPORT) or "{}")
+    entries = report["entries"] if "at" in report and not _is_stale(report) else ()
+    return {one["name"]: one.get("failures", 0) for one in entries if one["enabled"]}
+
+
+def _is_stale(report: dict[str, Any]) -> bool:
+    return time.time() - datetime.fromisoformat(report["at"]).timestamp() > _STALE
+
+
 def read(store: Any) -> dict[str, Any]:
     """Return the active ``scheduler`` ("" if none), ``notes`` and ``entries`` (docs/howto/pages.md)."""
     stored, is_active = store.get(REPORT), store.exists(LOCK)
@@ -40,7 +51,7 @@ def read(store: Any) -> dict[str, Any]:
         report["notes"].insert(0, "No scheduler is active, so no periodic task is sent.")
     elif not stored:
         report["notes"].insert(0, "The active scheduler has not reported its schedule yet.")
-    if stored and (not is_active or time.time() - datetime.fromisoformat(report["at"]).timestamp() > _STALE):
+    if stored and (not is_active or _is_stale(report)):
         report["notes"].append(f"This list is from {relative(report['at'])}.")
     return {**report, "scheduler": report["scheduler"] if is_active else ""}
 

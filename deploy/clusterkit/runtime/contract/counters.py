@@ -257,6 +257,15 @@ def expected(store: redis.Redis) -> Expected:
     return found
 
 
+class Standstill(TypedDict):
+    """For how many ``seconds`` all slots of a node have been occupied without a task finishing."""
+
+    seconds: int
+    tasks: list[str]  # the names of the tasks in the slots
+    usual: float | None  # the seconds of their longest successful run; None if there is nothing to compare
+    allowed: float  # the seconds that their `clusterkit_stalled_after` or the node's profile allows
+
+
 @dataclass(frozen=True)
 class Report:
     """The metrics that a worker node periodically stores. Field names are JSON keys: do not rename them."""
@@ -283,6 +292,7 @@ class Report:
     """By queue: running tasks (without those on the fast path), and `Counters.still_deferred`."""
     stalled: list[dict[str, Any]] = field(default_factory=list)
     """The running tasks whose next checkpoint is overdue: `task`, `id`, `step`, `seconds` since the last."""
+    standstill: Standstill | None = None
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> Report:

@@ -36,5 +36,7 @@ CHECKPOINTS: Final = f"{EXECUTIONS}checkpoint:"
 LEASES: Final = f"{EXECUTIONS}key:"
 #: Prefix of the schedules of cluster-wide rate limits. `Rate.name_of` follows.
 RATES: Final = f"{EXECUTIONS}rate:"
+#: Prefix of the sorted sets of tasks by their longest run in seconds. `NODE:WEEK` follows.
+RUN_TIMES: Final = f"{EXECUTIONS}longest:"
 #: Prefix of the lists of a message's deliveries that a worker requeued.
 REQUEUED: Final = f"{EXECUTIONS}requeued:"

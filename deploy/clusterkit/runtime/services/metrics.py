@@ -14,6 +14,10 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Protocol
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 
+from clusterkit.runtime._queues import health
+from clusterkit.runtime._queues.dead_message import readable
+from clusterkit.runtime._queues.statistics import Queue
+from clusterkit.runtime._store import timetable
 from clusterkit.runtime._util import quorum_members
 from clusterkit.runtime.contract import counters, pauses, schedule_keys
 from clusterkit.runtime.contract.failure_record import FAILED, capacity
@@ -21,7 +25,7 @@ from clusterkit.runtime.contract.node_name import ANY_REPLICA, logical
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, REASONS
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
+    from collections.abc import Collection, Iterator, Mapping
 
     import redis
 
@@ -143,6 +147,11 @@ METRICS: Final[dict[str, Metric]] = {
     ),
     "clusterkit_queue_consumers": Metric("gauge", ("queue",), "Number of consumers of a queue."),
     "clusterkit_queue_paused": Metric("gauge", ("queue",), "1 if an operator has paused a queue."),
+    "clusterkit_queue_stalled": Metric(
+        "gauge",
+        ("queue",),
+        "1 if tasks wait in a queue while its worker nodes have finished none for far longer than usual.",
+    ),
     "clusterkit_broker_up": Metric("gauge", ("broker",), "1 if RabbitMQ reports a broker as running."),
     "clusterkit_broker_alarm": Metric(
         "gauge",
@@ -193,6 +202,11 @@ METRICS: Final[dict[str, Metric]] = {
         " if tasks of the current average size reach `failed_max_mib` first.",
     ),
     "clusterkit_scheduler_up": Metric("gauge", (), "1 if a scheduler is active."),
+    "clusterkit_schedule_failed_runs": Metric(
+        "gauge",
+        ("entry",),
+        "Number of a periodic task's last 10 runs that have failed since it last succeeded.",
+    ),
     "clusterkit_certificate_expiry_timestamp_seconds": Metric(
         "gauge",
         ("host", "server"),
@@ -260,22 +274,25 @@ class Metrics:
 
     def values(self) -> Iterator[Value]:
         """Yield the samples from the result store and the broker, and whether each of the two answered."""
-        for source, values in (("results", self.of_store), ("broker", self._of_broker)):
+        queues: dict[str, Queue] = {}
+        for source, values in (("broker", self._of_broker), ("results", self.of_store)):
             try:
-                found, up = list(values()), 1
+                found, up = list(values(queues)), 1
             except Exception as error:  # noqa: BLE001 - the other source is still exported
                 logger.warning("cannot read metrics from the %s: %r", SOURCES[source], error)
                 found, up = [], 0
             yield "clusterkit_source_up", (source,), (up,)
             yield from found
 
-    def of_store(self) -> Iterator[Value]:
-        """Yield the samples from the result store. Raise `RedisError` if it does not answer."""
+    def of_store(self, queues: Mapping[str, Queue]) -> Iterator[Value]:
+        """Yield the store's samples, and which ``queues`` have stalled. Raise `RedisError` if it is down."""
         reports = counters.read(self._store)
         expected = counters.expected(self._store)
         yield "clusterkit_scheduler_up", (), (self._store.exists(schedule_keys.LOCK),)
         yield from self._of_dead_letters()
-        yield from self._of_pauses()
+        for entry, runs in timetable.failures(self._store).items():
+            yield "clusterkit_schedule_failed_runs", (readable(entry),), (runs,)
+        yield from self._of_queues(queues, reports.values())
         yield from self._of_store_health(expected.get("servers", []))
         yield from _of_nodes(expected.get("nodes", {}), expected.get("external", {}), reports)
         yield from _of_hosts(reports)
@@ -297,13 +314,17 @@ class Metrics:
         for death, number in zip(deaths, found, strict=True):
             yield "clusterkit_dead_letters_total", death, (int(number or 0),)
 
-    def _of_pauses(self) -> Iterator[Value]:
-        queues = [queue for queue in self._names if queue != DEAD_LETTERS]
-        paused = pauses.read(self._store, queues)
-        for queue in queues:
-            yield "clusterkit_queue_paused", (queue,), (int(queue in paused),)
+    def _of_queues(self, queues: Mapping[str, Queue], reports: Collection[Report]) -> Iterator[Value]:
+        names = [name for name in self._names if name != DEAD_LETTERS]
+        paused = pauses.read(self._store, names)
+        stalled = {one.name for one in health.of_stalls(queues, reports, paused) if not one.is_remark}
+        for name in names:
+            yield "clusterkit_queue_paused", (name,), (int(name in paused),)
+            if name in queues:
+                yield "clusterkit_queue_stalled", (name,), (int(name in stalled),)
 
-    def _of_broker(self) -> Iterator[Value]:
+    def _of_broker(self, found: dict[str, Queue]) -> Iterator[Value]:
+        """Yield the samples from the broker, and add its task queues to ``found``."""
         nodes, queues = self._broker.nodes(), self._broker.queues()
         running = [node["name"] for node in nodes if node.get("running")]
         down = quorum_members.members_down(queues, running, self._broker.query, self._broker.vhost)
@@ -325,6 +346,7 @@ class Metrics:
                     yield "clusterkit_failed_tasks_capacity", (), (limit,)
             if queue["name"] in self._names:
                 labels = (queue["name"],)
+                found[queue["name"]] = Queue.from_api(queue)
                 # Failed messages that wait for redelivery (RabbitMQ 4.3) count as ready.
                 ready = queue.get("messages_ready", 0) + queue.get("messages_delayed", 0)
                 yield "clusterkit_queue_messages_ready", labels, (ready,)

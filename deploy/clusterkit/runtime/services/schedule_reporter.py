@@ -9,7 +9,8 @@ import json
 import os
 import socket
 import time
-from datetime import UTC, datetime
+from collections import defaultdict, deque
+from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 from celery import states
@@ -18,6 +19,7 @@ from celery.utils.log import get_logger
 from celery.utils.time import maybe_make_aware
 from redbeat import RedBeatScheduler
 
+from clusterkit.runtime._store import history
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.contract.schedule_keys import ANSWER, DUE, PREFIX, REPORT, REQUESTS
 
@@ -29,6 +31,11 @@ _PAUSE_FACTOR, _MIN_PAUSE, _MAX_PAUSE = 50, 4.0, 60.0
 #: The packages whose schedule classes mean what their attributes say.
 _KNOWN: Final = ("celery.", "django_celery_beat.", "redbeat.")
 _NO_RUN: Final = {"last_run": "", "last_id": "", "outcome": ""}
+_FAILED: Final = frozenset({states.FAILURE, history.DEAD, "not sent"})
+#: The number of an entry's runs in which to count failures.
+_RECENT: Final = 10
+#: A quick success without a result leaves no record. After this time, a run without one is taken as such.
+_UNRECORDED: Final = timedelta(seconds=60)
 _UNITS: Final = {"day": 86_400, "hour": 3_600, "minute": 60, "second": 1}
 #: The most times of day that a rule lists one by one.
 _MAX_TIMES: Final = 4
@@ -40,8 +47,10 @@ class Reporter:
     def __init__(self, scheduler: Any) -> None:
         self._scheduler, self._cluster = scheduler, scheduler.app.conf.clusterkit_cluster_file
         self._store: Any = store_client(self._cluster, retry_for=0)
-        #: Entry name -> its latest run, with the keys of `_NO_RUN`. An outcome outlives the result.
-        self._runs: dict[str, dict[str, str]] = {}
+        #: Entry name -> its latest runs, with the keys of `_NO_RUN`. An outcome outlives the result.
+        self._runs: dict[str, deque[dict[str, str]]] = defaultdict(lambda: deque(maxlen=_RECENT))
+        #: Entry name -> its `total_run_count` in the last report.
+        self._counts: dict[str, int] = {}
         self._next_report, self._error = 0.0, ""
         self._tick, self._apply_async = scheduler.tick, scheduler.apply_async
         scheduler.tick, scheduler.apply_async = self.tick, self.apply_async
@@ -57,7 +66,7 @@ class Reporter:
             run = {"last_id": task_id, "outcome": states.PENDING if is_stored else "sent"}
             return result
         finally:
-            self._runs[entry.name] = run | {"last_run": datetime.now(UTC).isoformat()}
+            self._runs[entry.name].append(run | {"last_run": datetime.now(UTC).isoformat()})
 
     def tick(self, *args: Any, **options: Any) -> Any:
         """Send the tasks that are due or requested, report the schedule, and return the seconds to sleep."""
@@ -74,8 +83,12 @@ class Reporter:
 
     def _serve(self) -> None:
         if not self._next_report:  # the first tick: continue the previous scheduler's record
-            earlier = json.loads(self._store.get(REPORT) or "{}").get("entries", ())
-            self._runs = {one["name"]: {key: one[key] for key in _NO_RUN} for one in earlier} | self._runs
+            for one in json.loads(self._store.get(REPORT) or "{}").get("entries", ()):
+                name, before = one["name"], one.get("failures", 0) - (one["outcome"] in _FAILED)
+                runs = [*[_NO_RUN | {"outcome": states.FAILURE}] * before, {key: one[key] for key in _NO_RUN}]
+                self._runs[name] = deque([*runs, *self._runs[name]], maxlen=_RECENT)
+                self._counts[name] = one.get("run_count", 0)
+            self._next_report = time.monotonic()
         answers = {}
         for request in self._store.smembers(REQUESTS):
             if self._store.srem(REQUESTS, request):
@@ -125,7 +138,8 @@ class Reporter:
                 "The app has its own scheduler class. Entries that it has not loaded are missing,"
                 " and it may not follow these rules and next runs."
             )
-        self._runs = {one.name: self._runs[one.name] for one in entries if one.name in self._runs}
+        for name in self._runs.keys() - {one.name for one in entries}:
+            del self._runs[name]
         host = os.environ.get("CLUSTERKIT_HOST") or socket.gethostname()
         report = {
             "scheduler": f"{host}, process {os.getpid()}",
@@ -133,24 +147,28 @@ class Reporter:
             "notes": notes,
             "entries": sorted(map(self._describe, entries[:_MAX_ENTRIES]), key=lambda one: one["name"]),
         }
+        self._counts = {one.name: getattr(one, "total_run_count", 0) for one in entries}
         self._store.set(REPORT, json.dumps(report))
         pause = _PAUSE_FACTOR * (time.monotonic() - started)
         self._next_report = started + min(max(pause, _MIN_PAUSE), _MAX_PAUSE)
 
     def _describe(self, entry: Any) -> dict[str, Any]:
-        app, run = self._scheduler.app, self._runs.get(entry.name, _NO_RUN)
+        app, runs = self._scheduler.app, self._runs[entry.name]
+        run, count = runs[-1] if runs else _NO_RUN, getattr(entry, "total_run_count", 0)
         row = {"name": entry.name, "task": entry.task, "enabled": getattr(entry, "enabled", True)}
         row |= {"rule": "unknown", "timezone": "", "next_run": ""}
-        with contextlib.suppress(Exception):  # for example, a result that cannot be decoded
-            if run["last_id"] and run["outcome"] not in {"sent", *states.READY_STATES}:
-                run["outcome"] = app.backend.get_task_meta(run["last_id"], cache=False)["status"]
+        row |= {"run_count": count, "failures": self._failures(runs)}
         with contextlib.suppress(Exception):  # one broken entry must not hide the others
             rule, zone = entry.schedule, getattr(entry.schedule, "tz", app.timezone)
             row |= {"rule": in_words(rule), "timezone": str(zone)}
             last = maybe_make_aware(entry.last_run_at or getattr(entry, "date_changed", None) or app.now())
             known = datetime.fromisoformat(run["last_run"]) if run["last_run"] else None
-            if entry.total_run_count and not (known and (last - known).total_seconds() < 1):
-                known, run = last, _NO_RUN  # another scheduler did not report this run
+            # `schedule_changes` moves the last run too, but counts none.
+            if count and not (
+                known and ((last - known).total_seconds() < 1 or count == self._counts.get(entry.name))
+            ):
+                known, run = last, _NO_RUN | {"last_run": last.isoformat()}
+                runs.append(run)  # another scheduler did not report this run
             run = run | {"last_run": known.astimezone(zone).isoformat(timespec="seconds") if known else ""}
             if row["enabled"] and type(rule).__module__.startswith(_KNOWN):
                 due = _next_run(rule, last.astimezone(zone))
@@ -158,6 +176,31 @@ class Reporter:
                     due = entry.due_start_time(zone)
                 row["next_run"] = due.astimezone(zone).isoformat(timespec="seconds")
         return row | run
+
+    def _failures(self, runs: deque[dict[str, str]]) -> int:
+        """Update the outcomes of ``runs``, and count the failures since the last success."""
+        failures = 0
+        for run in reversed(runs):
+            state = self._update(run)
+            failures += state in _FAILED
+            if state in {states.SUCCESS, "IGNORED"} or (
+                state == "sent" and datetime.fromisoformat(run["last_run"]) < datetime.now(UTC) - _UNRECORDED
+            ):
+                break
+        return failures
+
+    def _update(self, run: dict[str, str]) -> str:
+        """Return the state of ``run``. Without a result, its history still has a failure."""
+        final, task_id = {*states.READY_STATES, *_FAILED}, run["last_id"]
+        with contextlib.suppress(Exception):  # for example, a result that cannot be decoded
+            if task_id and run["outcome"] not in {"sent", *final}:
+                run["outcome"] = self._scheduler.app.backend.get_task_meta(task_id, cache=False)["status"]
+        with contextlib.suppress(Exception):  # until `cluster up`, the scheduler may lack the permission
+            if task_id and run["outcome"] not in final and (state := history.state_of(self._store, task_id)):
+                if state in final:
+                    run["outcome"] = states.FAILURE if state in _FAILED else state
+                return state
+        return run["outcome"]
 
 
 def _next_run(rule: Any, last: datetime) -> Any:

@@ -92,6 +92,19 @@ CASES = (
         clusterkit_queue_consumers{queue="cpu"} 0x39 2x900
         """,
     ),
+    # A time limit kills the tasks after 5 minutes, and the next ones hang too.
+    Case(
+        "ClusterkitQueueStalled",
+        ("2m", "6m", "23m"),
+        {"queue": "io"},
+        'clusterkit_queue_stalled{queue="io"} 1x9 0x1 1x27 0x900',
+    ),
+    Case(
+        "ClusterkitPeriodicTaskFails",
+        ("9m", "12m", "26m"),
+        {"entry": "report"},
+        'clusterkit_schedule_failed_runs{entry="report"} 2x19 3x19 0x900',
+    ),
     Case(
         "ClusterkitQueueNearlyFull",
         ("4m", "6m", "21m"),
@@ -327,6 +340,7 @@ QUIET = {
         clusterkit_store_memory_bytes{} 900x900
         clusterkit_store_memory_limit_bytes{} 0x900
         """,
+    "a queue that stalls for a minute": 'clusterkit_queue_stalled{queue="io"} 0x20 1x1 0x900',
     "a lot of tasks at once": 'clusterkit_queue_messages_ready{queue="io"} 0x20 100000-300x330 0x900',
     "a broker that is restarted": """
         clusterkit_broker_up{broker="rabbit@h1"} 1x20 0x6 1x900

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 from typing import Any
 
@@ -15,7 +15,8 @@ from harness import WAIT_TIMEOUT
 from redbeat.schedulers import acquire_distributed_beat_lock
 from resultstore import Store, running, wait_until
 
-from clusterkit.runtime._store import backend, timetable
+from clusterkit.runtime._queues import health
+from clusterkit.runtime._store import backend, history, timetable
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.contract.schedule_keys import LOCK, PREFIX, REQUESTS
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, WaitTimeoutError
@@ -103,6 +104,58 @@ def test_a_requested_run_is_listed_with_its_outcome_and_moves_nothing(store: Sto
     assert timetable.read(operator)["scheduler"] == ""
     start(store, own)
     assert entries(store)["leap"]["outcome"] == "FAILURE"
+
+
+def fail(store: Store, task_id: str, where: str) -> None:
+    """Record a failure as a worker does: with a result, or only in the history."""
+    if where == "result":
+        store.app("worker").backend.mark_as_failure(task_id, ValueError())
+    else:
+        attempt = history.Attempt({"id": task_id, "task": "add"}, "node", None)
+        history.write(client(store, "worker"), [attempt.record(where)], 600)
+
+
+@pytest.mark.parametrize("where", ["result", "FAILURE", history.DEAD])
+def test_reports_an_entry_whose_last_three_runs_failed_until_one_succeeds(
+    store: Store, monkeypatch: pytest.MonkeyPatch, where: str
+) -> None:
+    def problems() -> list[str]:
+        scheduler.app.tasks["add"].ignore_result = where != "result"
+        scheduler.tick()
+        return [one.what for one in health.of_schedule(timetable.failures(client(store, "flower")))]
+
+    scheduler = start(store)
+    monkeypatch.setattr(schedule_reporter, "_UNRECORDED", timedelta(days=1))
+    assert problems() == []
+    *earlier, third, _waiting = (request(store, scheduler, "leap") for _ in range(4))
+    for task_id in earlier:  # after the next run was sent
+        fail(store, task_id, where)
+    assert problems() == []
+    fail(store, third, where)
+    assert problems() == ["the last 3 runs of periodic task 'leap' failed"]
+
+    scheduler.close()
+    scheduler = start(store)
+    assert problems() == ["the last 3 runs of periodic task 'leap' failed"]
+    task_id = request(store, scheduler, "leap")
+    if where == "result":
+        store.app("worker").backend.mark_as_done(task_id, 3)
+    else:  # a quick success leaves no record
+        monkeypatch.setattr(schedule_reporter, "_UNRECORDED", timedelta(0))
+    assert problems() == []
+
+
+def test_a_moved_entry_still_lists_its_real_last_run(store: Store) -> None:
+    scheduler = start(store)
+    scheduler.apply_async(scheduler.Entry.from_key(f"{PREFIX}leap", app=scheduler.app))
+    scheduler.tick()
+    before = entries(store)["leap"]
+    entry = scheduler.Entry.from_key(f"{PREFIX}leap", app=scheduler.app)
+    entry.next(last_run_at=datetime.now(UTC) + timedelta(seconds=30), only_update_last_run_at=True)
+    scheduler.close()
+    start(store)
+    assert entries(store)["leap"] == before
+    assert before["last_id"]
 
 
 def test_says_why_an_entry_was_not_sent(store: Store) -> None:

@@ -6,6 +6,7 @@ import os
 import threading
 import time
 from collections import Counter
+from dataclasses import replace
 from typing import Final, Protocol
 
 from celery.concurrency import solo
@@ -17,6 +18,7 @@ from clusterkit.runtime._store import checkpoints, history
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util import host_capacity
 from clusterkit.runtime._util.backoff import Backoff
+from clusterkit.runtime._worker.node import standstill
 from clusterkit.runtime._worker.node.workload import slot_usage
 from clusterkit.runtime._worker.protocols import Connected, PoolOwner, is_consuming
 from clusterkit.runtime.contract import counters as counts
@@ -48,6 +50,7 @@ class Reporter:
         self.sizing: dict[str, float] | None = None
         if self._store is None:
             return
+        self._watch = standstill.Watch(self._store, consumer.hostname)
         counters.expect(consumer.app.tasks)
         if isinstance(consumer.pool, solo.TaskPool):
             # Its loop is blocked while a task runs. A thread is safe, because this pool does not fork.
@@ -97,7 +100,7 @@ class Reporter:
         consumer = self._consumer
         tasks = consumer.task_consumer
         slots, busy = slot_usage(consumer)
-        return Report(
+        report = Report(
             pool=pool_of(type(consumer.pool).__module__),
             release=os.environ.get("CLUSTERKIT_RELEASE", ""),
             slots=slots,
@@ -112,3 +115,4 @@ class Reporter:
             host=host_capacity.measure(),
             stalled=checkpoints.stalled(self._store, snapshot(active_requests)),
         )
+        return replace(report, standstill=self._watch.measure(report))

@@ -12,6 +12,7 @@ from redis.exceptions import RedisError
 
 from clusterkit.runtime._queues import health, overview
 from clusterkit.runtime._queues.statistics import Node
+from clusterkit.runtime._store import timetable
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util.quorum_members import members_down
 from clusterkit.runtime._util.rabbitmq_api import ERRORS
@@ -84,13 +85,14 @@ class Site:
     def _of_store(self) -> Iterator[str]:
         """Yield the stopped services. The status asks their hosts instead, which Flower cannot do."""
         expected = counters.expected(self.store)
-        for name, labels, (value, *_) in self._metrics.of_store():
+        for name, labels, (value, *_) in self._metrics.of_store({}):
             if name == "clusterkit_node_consuming" and not value:
                 yield f"worker node {labels[0]} is down, or does not consume all of its queues"
             elif name == "clusterkit_store_replicas_missing" and value:
                 yield "a replica of the result store is down or lags"
             elif name == "clusterkit_scheduler_up" and not value and expected.get("scheduler"):
                 yield "no scheduler is active"
+        yield from (one.what for one in health.of_schedule(timetable.failures(self.store)))
 
     def queues(self) -> dict[str, Any]:
         """Return `overview.read` of the cluster's queues."""

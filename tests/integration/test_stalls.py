@@ -1,0 +1,73 @@
+"""The status, the banner and the exporter report real workers whose tasks hang, or keep failing."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from harness import WAIT_TIMEOUT, LocalCluster, eventually
+from redbeat import RedBeatSchedulerEntry
+from workers import Workers
+
+from clusterkit.ops.remote.session import operator_app
+from clusterkit.runtime._queues import health
+from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
+from clusterkit.runtime.services.exporter import Certificates
+from clusterkit.runtime.services.flower.site import Site
+from clusterkit.runtime.services.metrics import Metrics
+
+LIVE_SERVICES = ("scheduler",)
+#: A task of `keysapp` without a key. Its arguments are a label, the seconds to sleep, and an action.
+WORK = "own attribute"
+
+
+@pytest.fixture
+def workers(cluster: LocalCluster, tmp_path: Path) -> Iterator[Workers]:
+    with closing(Workers(cluster, "io", tmp_path, "keysapp")) as made:
+        yield made
+
+
+@pytest.fixture
+def site(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> Site:
+    """The source of the pages' banner, with Flower's permissions."""
+    folder = cluster.home / "flower"
+    monkeypatch.setenv(CONFIG_VARIABLE, str(folder / "cluster.json"))
+    return Site(str(folder / "retry.json"), json.loads((folder / "metrics.json").read_text())["broker_api"])
+
+
+def wait_for_report(cluster: LocalCluster, site: Site, text: str, metric: str, label: str) -> None:
+    """Wait until the banner and the status have the problem ``text``, and the metric is above 0."""
+    metrics = Metrics(site.store, site.broker, site.file.queues, Certificates(site.store))
+    for what, check in {
+        "the banner": lambda: any(text in one for one in site.problems()),
+        "the status": lambda: any(text in one for one in cluster.status()["problems"]),
+        metric: lambda: any(one[:2] == (metric, (label,)) and one[2][0] for one in metrics.values()),
+    }.items():
+        eventually(check, what=f"{what} reports it", cluster=cluster, every=3)
+
+
+def test_reports_a_failing_periodic_task_and_then_new_nodes_whose_new_task_hangs(
+    cluster: LocalCluster, workers: Workers, site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app, old = operator_app(cluster.model), workers.launch("keysapp", "--pool", "threads")
+    assert app.send_task("echo", [1], queue="io").get(timeout=WAIT_TIMEOUT) == 1
+    options = {"queue": "io", "ignore_result": True}
+    entry = RedBeatSchedulerEntry("broken", WORK, 2, args=["", 0, "fail"], options=options, app=app).save()
+    try:
+        text = "runs of periodic task 'broken' failed"
+        wait_for_report(cluster, site, text, "clusterkit_schedule_failed_runs", "broken")
+    finally:
+        entry.delete()
+    workers.stop(old)
+    workers.join(old)
+
+    monkeypatch.setattr(health, "_STALLED_AFTER", 1)
+    pools = ("prefork", "threads", "solo")
+    for name in [workers.launch("keysapp", "--pool", pool, "--concurrency", "1") for pool in pools]:
+        workers.wait_until_ready(name)
+    for _ in range(20):
+        app.send_task(WORK, ["", 3_600], queue="io")
+    wait_for_report(cluster, site, "queue io has stalled", "clusterkit_queue_stalled", "io")
