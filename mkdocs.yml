@@ -83,6 +83,7 @@ nav:
           - howto/external-workers.md
           - howto/plan.md
           - howto/release.md
+          - howto/signatures.md
           - howto/canary.md
           - howto/mixed-releases.md
       - Operate:

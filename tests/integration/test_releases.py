@@ -113,7 +113,11 @@ def test_pending_retry_survives_a_broker_restart(cluster: LocalCluster, source: 
     ("lines", "expected"),
     [
         (("import no_such_module",), "no_such_module"),
-        (('app.tasks.unregister("ledger.app.spare")',), "ledger.app.spare: queue default holds"),
+        pytest.param(
+            ('app.tasks.unregister("ledger.app.spare")',),
+            "ledger.app.spare: the task is missing",
+            marks=pytest.mark.long,
+        ),
         pytest.param(
             ('app.tasks["ledger.app.spare"].queue = "gone"',),
             "ledger.app.spare: queue gone",
@@ -247,9 +251,31 @@ def test_up_refuses_a_release_that_lacks_a_task(
     before = cluster.running()
     new_version(source, "broken", 'app.tasks.unregister("ledger.app.spare")')
     refused = cluster.make("cluster-up", code=8).stderr
-    assert "ledger.app.spare: queue default holds" in refused
+    assert "ledger.app.spare: the task is missing" in refused
     assert "--allow-missing" in refused
     assert cluster.running() == before
+
+
+def test_refuses_a_release_that_renames_a_parameter_while_old_calls_wait(
+    cluster: LocalCluster, source: Path, settings: dict[str, Any]
+) -> None:
+    before, version, module = cluster.running(), running_version(cluster), source / "ledger" / "app.py"
+    new_version(source, "renamed", "@app.task\ndef added(): ...")
+    text = module.read_text().replace("def spare()", "def spare(optional=None)")
+    module.write_text(text.replace("seconds: float) ->", "duration: float) ->", 1))
+    cluster.make("queue-pause", "QUEUE=default", "REASON=old calls wait")
+    try:
+        arguments = {"run": uuid.uuid4().hex, "number": 0, "seconds": 0}
+        sent = [cluster.producer().send_task("ledger.app.work", kwargs=arguments) for _ in range(6)]
+        for command in ("cluster-plan", "cluster-release"):
+            refused = cluster.make(command, code=8).stderr.partition("nothing was changed")[2]
+            assert "work(run, number, seconds) becomes (run, number, duration): has no parameter" in refused
+            assert re.search(r"queue default holds \d+ messages", refused), refused
+            assert not re.search(r"spare|added", refused), "these changes are compatible"
+        assert cluster.running() == before
+    finally:
+        cluster.make("queue-resume", "QUEUE=default")
+    assert [one.get(timeout=WAIT_TIMEOUT) for one in sent] == [version] * 6
 
 
 @pytest.mark.long

@@ -52,7 +52,9 @@ Watch = Annotated[bool, typer.Option("--watch", "-w", help="Refresh every 3 s un
 Json = Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")]
 AllowMissing = Annotated[
     bool,
-    typer.Option("--allow-missing", help="Proceed even if tasks of the previous release are missing."),
+    typer.Option(
+        "--allow-missing", help="Accept missing tasks, and parameters that can break waiting calls."
+    ),
 ]
 Force = Annotated[
     bool, typer.Option("--force", help="Deploy even if this clone lacks changes that others have deployed.")

@@ -6,7 +6,7 @@ import typer
 from rich.text import Text
 
 from clusterkit.ops.cli.console import print_json, print_line, stderr, stdout
-from clusterkit.ops.cli.options import ClusterName, Json, load
+from clusterkit.ops.cli.options import AllowMissing, ClusterName, Json, load
 from clusterkit.ops.common.errors import ChangesPendingError
 from clusterkit.ops.common.tables import new_table
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
@@ -14,7 +14,9 @@ from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 _STYLES = {"add": "green", "remove": "red", "restart": "yellow", "replace": "yellow"}
 
 
-def plan(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:
+def plan(
+    cluster: ClusterName = DEFAULT_CLUSTER, allow_missing: AllowMissing = False, as_json: Json = False
+) -> None:
     """Show what a deployment would change.
 
     Changes nothing and takes no lock. Exits with 0 if the cluster matches the inventory and the app, and with
@@ -28,7 +30,7 @@ def plan(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:
     from clusterkit.ops.operations import plan
 
     loaded = load(cluster)
-    found = plan.plan(loaded, stderr)
+    found = plan.plan(loaded, stderr, allow_missing=allow_missing)
     if as_json:
         print_json(found.to_json())
     else:

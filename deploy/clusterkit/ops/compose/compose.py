@@ -20,7 +20,8 @@ from clusterkit.ops.config import app_settings, choices, cluster_files, routes, 
 from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.health import checks, status
 from clusterkit.ops.health.models import Hosts, ServiceStatus
-from clusterkit.ops.operations import rollout
+from clusterkit.ops.operations import compatibility
+from clusterkit.ops.operations.compatibility import Interface
 from clusterkit.ops.remote import session
 from clusterkit.ops.remote.hooks import ReleaseHooks
 from clusterkit.ops.state import app_environment, releases, snapshot, variable_changes
@@ -70,7 +71,7 @@ def up(
     """Build missing images, start or replace containers as needed, then run a health check.
 
     ``debian`` is the Debian release of the images. By default, existing volumes determine the release.
-    ``allow_missing`` permits a new app version that lacks some tasks of the running version.
+    ``allow_missing`` accepts an app version that can break waiting calls (`compatibility`).
 
     Raises:
         PreflightError: Docker or Compose is unavailable, or the existing volumes were created with more
@@ -102,8 +103,8 @@ def up(
         choices.check(cluster, manifest)
         progress.notify(*choices.warnings(cluster))
         record = releases.Record.load(cluster)
-        if not allow_missing:
-            rollout.check_tasks(cluster, record.tasks(), manifest["tasks"])
+        old, new = compatibility.running(record), Interface(manifest["tasks"], manifest["signatures"])
+        progress.notify(*compatibility.check(cluster, old, new, accept=allow_missing))
         changes = variable_changes.compare(cluster, environment, secrets)
         progress.notify(*changes.remarks())
         planned = plan.services(project, secrets, environment, built.id, compose_images.cores())
@@ -132,7 +133,7 @@ def up(
             snapshot.save_app_settings(cluster)
             secret_store.forget(cluster)
             record.deployed(built.id, "up", cluster.app_source, manifest["tasks"])
-            record.update_tasks(manifest["tasks"])
+            record.update_tasks(manifest["tasks"], manifest["signatures"])
             advice = f"clusterkit compose status; {compose.command_line('logs')}"
             probes = checks.verify(cluster, progress, lambda _: advice)
             compose.remove_orphans()

@@ -10,7 +10,8 @@ from clusterkit.ops.build import release
 from clusterkit.ops.common.errors import DeployError, ReleaseError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import addresses, app_settings, operators, routes
-from clusterkit.ops.operations import extra_vars, membership, plan_changes, prepare, rollout
+from clusterkit.ops.operations import compatibility, extra_vars, membership, plan_changes, prepare, rollout
+from clusterkit.ops.operations.compatibility import Interface
 from clusterkit.ops.operations.credentials import Credentials
 from clusterkit.ops.operations.plan_changes import Change
 from clusterkit.ops.remote import playbook
@@ -45,7 +46,7 @@ class Plan:
         return asdict(self)
 
 
-def plan(cluster: Cluster, console: Console) -> Plan:
+def plan(cluster: Cluster, console: Console, *, allow_missing: bool = False) -> Plan:
     """Return what `clusterkit cluster up` would change, without changing or locking the cluster.
 
     Raises:
@@ -69,6 +70,7 @@ def plan(cluster: Cluster, console: Console) -> Plan:
             clone.check_app(built.id)
         keys = Credentials.load(cluster)
         variables = extra_vars.for_release(cluster, keys, environment, built, hosts)
+        manifest = None
         if cluster.derivation:
             manifest = _manifest(cluster, variables, progress, pinned=bool(pinned))
             if manifest:
@@ -77,12 +79,19 @@ def plan(cluster: Cluster, console: Console) -> Plan:
             else:
                 notes.append("the app's queues are unknown, so the deployment may add other queues")
         outcome = playbook.check(cluster, "up", variables, progress)
+        manifest = _cached_manifest(outcome) or manifest
+        is_new = record.current and record.current.id != built.id
+        if is_new and not (manifest or cluster.derivation or cluster.servers_only):
+            progress.doing("comparing the tasks' parameters")
+            manifest = _try_import_here(cluster, variables, progress)
+        if not cluster.servers_only:
+            notes += _compare_tasks(cluster, record, built.id, manifest, accept=allow_missing)
     if _cached_manifest(outcome):
         rollout.check_app(cluster, outcome)
     else:
         notes.append(
             "the hosts have not imported the app with these settings; the deployment is refused if the import"
-            " fails, a task was removed or a task's queue is missing"
+            " fails or a task's queue is missing"
         )
     if record.current and not plan_changes.compared_definitions(outcome):
         notes.append(
@@ -101,6 +110,15 @@ def plan(cluster: Cluster, console: Console) -> Plan:
     if not record.current and not plan_changes.compared_definitions(outcome):
         changes += [Change("add", "queue", name) for name in cluster.queues]
     return Plan(cluster.name, built.id, plan_changes.merged(changes), notes)
+
+
+def _compare_tasks(
+    cluster: Cluster, record: Record, release_id: str, manifest: Manifest | None, *, accept: bool
+) -> list[str]:
+    if not manifest:
+        return ["the tasks and their parameters were not compared"] if record.current else []
+    old, new = compatibility.running(record), Interface(manifest["tasks"], manifest.get("signatures"))
+    return compatibility.check(cluster, old, new, accept=accept, is_back=record.undoes(release_id))
 
 
 def _release_changes(
@@ -138,6 +156,10 @@ def _manifest(
     )
     if found or pinned:  # a pinned release is not built from the app's source
         return found
+    return _try_import_here(cluster, variables, progress)
+
+
+def _try_import_here(cluster: Cluster, variables: dict[str, Any], progress: Progress) -> Manifest | None:
     try:
         return _import_here(cluster, variables, progress)
     except (ReleaseError, DeployError) as error:  # the hosts may have a library that this machine lacks

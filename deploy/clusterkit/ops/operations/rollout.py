@@ -20,8 +20,9 @@ from clusterkit.ops.health import checks
 from clusterkit.ops.inventory.hooks import Hooks
 from clusterkit.ops.inventory.model.app import checked_source
 from clusterkit.ops.inventory.model.workers import RESIZED_POOLS
-from clusterkit.ops.operations import extra_vars, membership, prepare
+from clusterkit.ops.operations import compatibility, extra_vars, membership, prepare
 from clusterkit.ops.operations.canary import Watch
+from clusterkit.ops.operations.compatibility import Interface
 from clusterkit.ops.remote import handover_server, playbook, session
 from clusterkit.ops.remote.handover_server import Checks
 from clusterkit.ops.state import app_environment, deployed, releases, snapshot
@@ -30,7 +31,7 @@ from clusterkit.ops.state.lock import add_to_audit, locked_progress
 from clusterkit.runtime._deploy import review
 from clusterkit.runtime._queues.dead_message import readable
 from clusterkit.runtime._util.redaction import redacted
-from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
+from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
@@ -42,10 +43,9 @@ if TYPE_CHECKING:
     from clusterkit.ops.health.models import NodeStatus
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.operations.prepare import Prepared
-    from clusterkit.ops.remote.management import Queue
     from clusterkit.ops.remote.playbook import Outcome, PlaybookError, Plays
     from clusterkit.ops.state.releases import Record, ReleaseEntry
-    from clusterkit.runtime.contract.manifest import Manifest
+    from clusterkit.runtime.contract.manifest import Manifest, Signatures
 
 #: Task name -> its queue, or None for the default queue.
 Tasks = dict[str, str | None]
@@ -62,7 +62,7 @@ class RolloutOptions:
 
     ``canary`` is the first host to update (default: the first host with worker nodes). The other hosts follow
     in batches of ``serial`` (default: a third of the hosts, at least two). ``allow_missing`` accepts a
-    new release that no longer defines some tasks of the current release. ``force`` deploys from a clone that
+    release that can break waiting calls (`compatibility`). ``force`` deploys from a clone that
     lacks the last deployment's changes. ``skip_unreachable`` leaves out the hosts that SSH cannot reach.
     """
 
@@ -106,7 +106,7 @@ def release(
     """Build the app and roll it out. ``source`` overrides the inventory's app_source.
 
     Raises:
-        ReleaseError: the release cannot be built or imported, or lacks tasks of the current release; or a
+        ReleaseError: the release cannot be built or imported, or can break waiting calls; or a
             new worker or a hook failed. Hosts that have not switched keep running the old release. If the
             release ran a task worse than the old one, the other hosts have returned to the old release too.
         ClusterUnhealthyError: all hosts switched, but a worker node failed the health check.
@@ -130,8 +130,8 @@ def rollback(
 
     Raises:
         BadInputError: the release is unknown.
-        ReleaseError, ClusterUnhealthyError: as for `release`, except that the older release may lack tasks
-            as long as no messages are waiting for those tasks.
+        ReleaseError, ClusterUnhealthyError: as for `release`, except that a change to a task is refused
+            only if a call that it breaks was seen.
     """
     require_app(cluster)
     record = releases.Record.load(cluster)
@@ -291,6 +291,12 @@ class Rollout:
         return self.manifest["tasks"] if self.manifest else self.old_tasks
 
     @property
+    def signatures(self) -> Signatures | None:
+        """The parameters of `tasks`, or None if the release does not report them."""
+        entry = self.record.find(self.ready.built.id)
+        return self.manifest.get("signatures") if self.manifest else entry.signatures if entry else None
+
+    @property
     def _cold(self) -> bool:
         """Whether no service of the cluster was running when the deployment started."""
         return bool(self.ready.variables.get("cluster_cold_start"))
@@ -328,19 +334,24 @@ class Rollout:
         """Check that the installed release can replace the running one.
 
         Raises:
-            ReleaseError: the cluster cannot run the app, or the release lacks a task of the running one.
+            ReleaseError: the cluster cannot run the app, or the release can break a waiting call.
         """
         if self.manifest:
             check_app(self.cluster, self.outcome)
             if found := app_settings.differences(self.cluster, _manifests(self.outcome)):
                 self.progress.notify(*found)
-        if not (allow_missing or self.cluster.servers_only):
-            check_tasks(self.cluster, self.old_tasks, self.tasks, strict=self.how != "rollback")
+        if self.manifest and not self.cluster.servers_only:
+            old = compatibility.running(self.record) or [Interface(self.old_tasks)]
+            is_back = self.how == "rollback" or self.record.undoes(self.ready.built.id)
+            new = Interface(self.tasks, self.signatures)
+            notes = compatibility.check(self.cluster, old, new, accept=allow_missing, is_back=is_back)
+            self.progress.notify(*notes)
 
     def new_entry(self, *, pinned: bool = False) -> ReleaseEntry:
         """Return the entry for the release history."""
         source = self.cluster.app_source
-        return releases.new_entry(self.ready.built.id, self.how, source, self.tasks, pinned=pinned)
+        entry = releases.new_entry(self.ready.built.id, self.how, source, self.tasks, pinned=pinned)
+        return replace(entry, signatures=self.signatures)
 
     def activate(self, order: tuple[tuple[str, ...], ...], entry: ReleaseEntry | None) -> None:
         """Switch the worker hosts batch by batch in ``order``, then the schedulers and Flower.
@@ -388,7 +399,7 @@ class Rollout:
             record.complete()
         else:
             record.discard_unfinished()
-            record.update_tasks(self.tasks)
+            record.update_tasks(self.tasks, self.signatures)
 
     def _switch(self, plays: Plays, order: Sequence[Sequence[str]], node_checks: Checks, **more: Any) -> None:
         """Run the rollout's ``plays``, with the worker hosts in the batches of ``order``."""
@@ -626,46 +637,6 @@ def _check_queues(cluster: Cluster) -> None:
             f"these queues are in the inventory but not on the broker: {', '.join(missing)}",
             next_step=f"run {cluster.command('cluster up')} to declare them",
         )
-
-
-def check_tasks(cluster: Cluster, old: Tasks, new: Tasks, *, strict: bool = True) -> None:
-    """Check that the ``new`` release has every task of the ``old`` one. Both map task names to queues.
-
-    With ``strict=False``, a task may be missing if its queue and Celery's delay queues are all empty.
-
-    Raises:
-        ReleaseError: lists each missing task with its queue and the queue's message count.
-    """
-    missing = {
-        name: old[name] or cluster.default_queue for name in review.required_tasks(old) if name not in new
-    }
-    if not missing:
-        return
-    counts: dict[str, int | str]
-    try:
-        queues = session.monitor(cluster).queues()
-        counts = {name: waiting(queues, queue) for name, queue in missing.items()}
-    except ClusterUnreachableError:  # `up` also runs on a stopped cluster
-        counts = dict.fromkeys(missing, "an unknown number of")
-    if not strict and not any(counts.values()):
-        return
-    lines = [
-        f"{name}: queue {queue} holds {counts[name]} messages, delayed ones included"
-        for name, queue in missing.items()
-    ]
-    raise ReleaseError(
-        "\n  ".join([f"the release lacks {len(missing)} task names that clients may have sent:", *lines]),
-        next_step="keep each task until no client sends it and its queue is empty, or pass --allow-missing"
-        " to deploy anyway; messages for the missing tasks are then dead-lettered",
-    )
-
-
-def waiting(queues: dict[str, Queue], name: str) -> int:
-    """Return the number of messages in queue ``name`` plus the number in all of Celery's delay queues."""
-    counted = [
-        queue for queue in queues.values() if queue.name == name or queue.name.startswith("celery_delayed_")
-    ]
-    return sum(queue.ready + queue.unacknowledged for queue in counted)
 
 
 def known(cluster: Cluster) -> tuple[KnownRelease, ...]:

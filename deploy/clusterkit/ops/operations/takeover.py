@@ -145,7 +145,7 @@ def take_over(cluster: Cluster, console: Console) -> TakeoverResult:
         add_to_audit(release=built.id)
         variable_changes.compare(cluster, environment, keys.secrets).save()  # keyed with the Erlang cookie
         record.discard_unfinished()
-        record.update_tasks(tasks)
+        record.update_tasks(tasks, manifest.get("signatures"))
         takeover.finish(cluster)
         checks.verify(cluster, progress, lambda probes: problems.probe_advice(cluster, probes))
     return TakeoverResult(built.id, resumed, pause, tuple(one.name for one in cluster.producers))

@@ -84,12 +84,12 @@ def up(  # noqa: PLR0913 - the options of the command
     ``bundle_path`` is an archive of Debian packages for offline hosts. ``keep_release`` deploys the current
     release even if the app's source has changed. A role runs only on the hosts where its data or the host
     has changed since the last deployment, unless ``full`` is set.
-    ``allow_missing`` accepts a release that removes tasks. For the other options, see `RolloutOptions`.
+    ``allow_missing`` and the other options are those of `RolloutOptions`.
 
     Raises:
         PreflightError: a host failed a check, or this clone is outdated; nothing was changed.
         ReleaseError: a release hook or a new worker node failed. Also raised, before any service is changed,
-            if the app cannot be built or imported, or no longer defines a task of the current release.
+            if the app cannot be built or imported, or can break a waiting call.
         DeployError: a step failed.
         ClusterUnhealthyError: a worker node did not respond to its probes.
     """

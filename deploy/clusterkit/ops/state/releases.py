@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.runtime.contract.manifest import Signatures
 
 How = Literal["up", "release", "rollback"]
 
@@ -35,6 +36,7 @@ class ReleaseEntry:
     Attributes:
         source: The location of the code that the release was built from.
         tasks: The queue of each task, by task name.
+        signatures: The parameters of the tasks, or None if the release is too old to report them.
         pinned: Whether `cluster up` keeps this release instead of rebuilding the app. True after a rollback,
             or if ``source`` is not the inventory's `app_source`.
         complete: Whether the release reached every host.
@@ -56,6 +58,7 @@ class ReleaseEntry:
     failed: bool = False
     withdrawn: bool = False
     ended: str = ""
+    signatures: Signatures | None = field(default=None, repr=False)
 
     @property
     def outcome(self) -> str:
@@ -159,6 +162,10 @@ class Record:
         """Return whether no rollout of this release has ever reached all hosts."""
         return all(entry.id != release_id for entry in self._completed())
 
+    def undoes(self, release_id: str) -> bool:
+        """Return whether deploying ``release_id`` returns from an unfinished release to the current one."""
+        return bool(self.current and self.unfinished and self.current.id == release_id)
+
     def needs_hooks(self, release_id: str, hooks: list[str]) -> bool:
         """Return whether deploying ``release_id`` must run ``hooks``, the pre- and post-release commands.
 
@@ -201,10 +208,10 @@ class Record:
         if self.unfinished:
             self._write(self._without_unfinished(ended=_now()))
 
-    def update_tasks(self, tasks: dict[str, str | None]) -> None:
-        """Replace the task name -> queue mapping of the newest history entry with ``tasks``."""
-        if self.entries and self.entries[-1].tasks != tasks:
-            self._write([*self.entries[:-1], replace(self.entries[-1], tasks=tasks)])
+    def update_tasks(self, tasks: dict[str, str | None], signatures: Signatures | None) -> None:
+        """Replace the task name -> queue mapping and the signatures of the newest history entry."""
+        if self.entries and (self.entries[-1].tasks, self.entries[-1].signatures) != (tasks, signatures):
+            self._write([*self.entries[:-1], replace(self.entries[-1], tasks=tasks, signatures=signatures)])
 
     def _completed(self) -> list[ReleaseEntry]:
         return [entry for entry in self.entries if entry.complete]

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from clusterkit.runtime._deploy import manifest, review
+from clusterkit.runtime._deploy import manifest, review, signatures
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
 from clusterkit.runtime.contract.node_file import NodeFile
 from clusterkit.runtime.errors import ClusterkitError, report
@@ -19,11 +19,28 @@ if TYPE_CHECKING:
 
 
 def findings(
-    file: ClusterFile, node: NodeFile, found: Manifest, previous: dict[str, str | None]
+    file: ClusterFile, node: NodeFile, found: Manifest, previous: Manifest, *, accept: bool
 ) -> tuple[list[ClusterkitError], list[str]]:
-    """Return the errors and warnings for the manifest ``found``. ``previous`` maps older tasks to queues."""
+    """Return the errors and warnings for the manifest ``found``, which replaces ``previous``.
+
+    ``accept`` turns the errors about calls that would fail into warnings.
+    """
     cluster, queues = review.exported(file, node.settings, node.auto), node.settings.get("queues", ())
     limit = node.settings.get("max_memory_per_child")
+    old = file.tasks | previous["tasks"]
+    own = [name for name, queue in old.items() if (queue or file.default_queue) in queues]
+    changes = signatures.changes(own, previous.get("signatures"), found["tasks"], found["signatures"])
+    unfit, doubtful = signatures.of_schedule(None if node.settings else found["signatures"])
+    acceptable = {
+        (
+            "these changes can break calls that clients may have sent:",
+            (
+                f"make each change in two releases ({signatures.GUIDE})."
+                " Once no such call is sent or waiting, pass --allow-missing"
+            ),
+        ): [line for change in changes for line in change.lines(advice=not accept)],
+        (signatures.UNFIT_SCHEDULE, "correct the entries' args and kwargs"): unfit,
+    }
     errors = {
         ("the app uses queues that are not in the inventory:", "add them, then deploy and export again"): [
             f"{what}: queue {queue}"
@@ -33,20 +50,20 @@ def findings(
         ("gevent and eventlet cannot run these async tasks:", "set `pool: asyncio` for the node"): (
             review.async_on_greenlets(cluster, found, file.default_queue)
         ),
-        (
-            "the app lacks task names that clients may have sent:",
-            "keep each task until no client sends it and its queue is empty, then pass --allow-missing",
-        ): [
-            f"{name}: queue {queue}"
-            for name in review.required_tasks(previous)
-            if name not in found["tasks"] and (queue := previous[name] or file.default_queue) in queues
-        ],
         ("each pool process would be replaced after every task:", "raise the node's max_memory_per_child"): (
             [f"the limit is {limit}, but the app takes {found['memory'] // 1024 + 1}M"]
             * review.exceeds_memory(limit, found)
         ),
     }
     warnings = review.remarks(cluster, found)
+    remarks = {signatures.DOUBTFUL_SCHEDULE: doubtful}
+    if accept:
+        remarks |= {title: lines for (title, _), lines in acceptable.items()}
+    else:
+        errors |= acceptable
+    warnings += ["\n  ".join([title, *lines]) for title, lines in remarks.items() if lines]
+    if previous["tasks"] and "signatures" not in previous:
+        warnings.append("the tasks' parameters were not compared, because --previous does not record them")
     if degraded := found["degraded"]:
         title = f"Celery {degraded['celery']} is untested, so the node lacks these guarantees:"
         warnings.append("\n  ".join([title, *degraded["suspended"]]))
@@ -62,12 +79,16 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="clusterkit-worker check")
     parser.add_argument("--json", action="store_true", help="print the app's manifest")
     parser.add_argument(
-        "--previous", type=Path, metavar="FILE", help="also require the tasks of this manifest"
+        "--previous",
+        type=Path,
+        metavar="FILE",
+        help="compare the tasks and their parameters with this manifest",
     )
-    parser.add_argument("--allow-missing", action="store_true", help="accept an app that lacks tasks")
+    parser.add_argument("--allow-missing", action="store_true", help="accept missing tasks and parameters")
     node, options = NodeFile(**json.loads(sys.argv[1])), parser.parse_args(sys.argv[2:])
     try:
-        previous = json.loads(options.previous.read_bytes())["tasks"] if options.previous else {}
+        previous: Manifest = json.loads(options.previous.read_bytes()) if options.previous else {"tasks": {}}
+        previous["tasks"] = dict(previous["tasks"])
     except (OSError, ValueError, KeyError, TypeError) as error:
         parser.error(f"{options.previous} is not the output of check --json: {error!r}")
     with manifest.own_output() as output:
@@ -75,7 +96,7 @@ def main() -> None:
             os.environ["CLUSTERKIT_APP"], node.outbox, with_schedule=not node.settings
         )
         file = ClusterFile.load(os.environ[CONFIG_VARIABLE])
-        errors, warnings = findings(file, node, found, {} if options.allow_missing else file.tasks | previous)
+        errors, warnings = findings(file, node, found, previous, accept=options.allow_missing)
         sys.stderr.writelines(f"warning: {warning}\n" for warning in warnings)
         if any([report(error) for error in errors]):  # noqa: C419 - reports all of them
             sys.exit(1)

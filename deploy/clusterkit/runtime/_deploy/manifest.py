@@ -31,7 +31,7 @@ from clusterkit.runtime._compat.bindings import DESTINATION, Bindings, UnboundKe
 from clusterkit.runtime._config import task_keys
 from clusterkit.runtime._config.app_choices import SCHEDULER_VARIABLE
 from clusterkit.runtime._config.celery_settings import NO_LOSS, describe_tested
-from clusterkit.runtime._deploy import choices, import_error, settings
+from clusterkit.runtime._deploy import choices, import_error, settings, signatures
 from clusterkit.runtime._deploy.schedule import check as check_schedule
 from clusterkit.runtime._deploy.user_app import load
 from clusterkit.runtime._setup import protect
@@ -99,6 +99,7 @@ def manifest(app: Celery, *, with_schedule: bool = True) -> Manifest:
     }
     return {
         "tasks": tasks,
+        "signatures": signatures.of(app, names, entries),
         "schedule": schedule,
         "named": routes,
         "declared": sorted(bindings.queues.keys() - {DEFAULT}) if own.task_queues else [],

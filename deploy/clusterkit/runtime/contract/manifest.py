@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, TypedDict
 
 if TYPE_CHECKING:
+    from clusterkit.runtime.contract.calls import Call
     from clusterkit.runtime.contract.replies import Degradation
 
 
@@ -21,6 +22,14 @@ class Choices(TypedDict, total=False):
     own_json_decoder: bool  # whether the app has replaced kombu's
 
 
+class Signatures(TypedDict):
+    """The calls that an app's tasks accept, and those that its schedule sends."""
+
+    parameters: dict[str, str]  # task name -> as in Python, without annotations or defaults: "(a, *, b=...)"
+    wrapped: list[str]  # the tasks whose decorator or class can change the arguments of a call
+    schedule: dict[str, Call]  # by beat entry
+
+
 #: Like `tasks`, for `async def` tasks only. A class cannot declare this key.
 _Async = TypedDict("_Async", {"async": dict[str, str | None]}, total=False)
 
@@ -29,6 +38,7 @@ class Manifest(_Async, total=False):
     """An app's tasks, queues and settings."""
 
     tasks: dict[str, str | None]  # task name -> queue, or None for the default queue
+    signatures: Signatures
     schedule: dict[str, str]  # beat entry -> queue, for entries that choose a queue
     named: dict[str, str]  # routing setting -> queue
     declared: list[str]  # the app's own `task_queues`

@@ -5,8 +5,13 @@ A node that lacks a command, as in degraded mode, replies with only the key ``er
 
 from __future__ import annotations
 
-from typing import Any, Final, TypedDict
+from typing import TYPE_CHECKING, Any, Final, TypedDict
 
+if TYPE_CHECKING:
+    from clusterkit.runtime.contract.calls import Call
+
+#: Lists the calls that wait in a node, for a rollback. The reply is a `HeldCalls`.
+CALLS_COMMAND: Final = "held_calls"
 #: Reloads the paused queues. The reply is a `PauseState`.
 PAUSES_COMMAND: Final = "sync_pauses"
 #: Requeues the prefetched messages. The reply is a `Requeued`.
@@ -28,6 +33,12 @@ class PauseState(_Reply, total=False):
     settling: list[str]  # the queues that the node has not finished pausing or resuming
     running: dict[str, int]  # tasks, by paused queue
     kept: dict[str, int]  # prefetched messages that could not be republished, by paused queue
+
+
+class HeldCalls(_Reply, total=False):
+    """A node's prefetched calls, and the later steps of its prefetched and running tasks."""
+
+    calls: list[tuple[Call, int]]  # each with its number
 
 
 class Requeued(_Reply, total=False):

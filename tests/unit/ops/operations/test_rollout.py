@@ -24,9 +24,9 @@ from clusterkit.ops.health import probes
 from clusterkit.ops.health.probes import Probes
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import Cluster
-from clusterkit.ops.operations import extra_vars, rollout, scale, up
+from clusterkit.ops.operations import compatibility, extra_vars, rollout, scale, up
 from clusterkit.ops.operations.canary import Watch
-from clusterkit.ops.operations.rollout import Rollout, batches, waiting
+from clusterkit.ops.operations.rollout import Rollout, batches
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.remote.handover import Pair
 from clusterkit.ops.remote.handover_server import Checks
@@ -78,14 +78,6 @@ def test_rejects_a_canary_without_worker_nodes(canary: str, expected: str) -> No
     with pytest.raises(BadInputError, match=f"--canary {canary} {expected}") as refused:
         batches(FIVE, ("h5",), canary, 0)
     assert "h1, h2, h3, h4" in refused.value.next_step
-
-
-def test_waiting_messages_include_delayed_ones() -> None:
-    queues = {
-        name: Queue(name, "quorum", ready, unacknowledged, 1)
-        for name, ready, unacknowledged in (("cpu", 3, 2), ("io", 7, 0), ("celery_delayed_4", 1, 0))
-    }
-    assert waiting(queues, "cpu") == 6
 
 
 Tasks = dict[str, str | None]
@@ -185,6 +177,25 @@ def test_restores_withdrawn_tasks_and_the_scheduler_if_the_canary_fails(
     assert hosts.calls[3:] == ["clients tasks.a tasks.b", "rollout old: scheduler"]
     assert f"clusterkit cluster {how} again" in failed.value.next_step
     assert [one.id for one in step.record.entries] == ["old"]
+
+
+@pytest.mark.parametrize(
+    ("how", "undoes", "is_back"), [("release", False, False), ("rollback", False, True), ("up", True, True)]
+)
+def test_records_the_signatures_and_knows_the_way_back(
+    start: Start, monkeypatch: pytest.MonkeyPatch, how: releases.How, undoes: bool, is_back: bool
+) -> None:
+    given: dict[str, bool] = {}
+    monkeypatch.setattr(compatibility, "check", lambda *_, **options: given.update(options) or [])
+    step, hosts = start(A, A, how)
+    hosts.manifest["signatures"] = {"parameters": {"tasks.a": "(x)"}, "wrapped": [], "schedule": {}}
+    if undoes:
+        roll(step.record, entry("new"))
+        step.record.start(entry("newer"))
+    step.check(allow_missing=False)
+    assert given == {"accept": False, "is_back": is_back}
+    step.activate((("h1",),), None if undoes else step.new_entry())
+    assert [one.signatures for one in compatibility.running(step.record)] == [hosts.manifest["signatures"]]
 
 
 def test_old_nodes_get_their_concurrency_back_if_the_canary_fails(

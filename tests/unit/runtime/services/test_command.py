@@ -215,12 +215,22 @@ def test_check_reports_every_reason_for_which_a_release_would_be_refused(export:
     for line in (
         "mail: queue absent",
         "fetch: queue default",
-        "refund: queue default",
+        "refund: the task is missing",
         "ship: ",
         "limit is 1M",
     ):
         assert line in errors
     assert "other.node" not in errors
+
+
+def test_check_refuses_changed_parameters_unless_they_are_accepted(export: Export) -> None:
+    old = {"parameters": {"pay": "(order)"}, "wrapped": [], "schedule": {}}
+    (export.folder / "old.json").write_text(json.dumps({"tasks": {"pay": None}, "signatures": old}))
+    change = "pay(order) becomes (): has no parameter order"
+    errors = export.run("check", "--previous", "old.json", code=1)[1]
+    assert change in errors
+    assert "safe way: " in errors
+    assert change in export.run("check", "--previous", "old.json", "--allow-missing")[1]
 
 
 def test_check_refuses_a_serializer_that_the_inventory_lacks(export: Export) -> None:

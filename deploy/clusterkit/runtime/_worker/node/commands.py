@@ -4,23 +4,28 @@ In Celery 5.7, ``add_consumer`` with an unknown queue makes the worker reconnect
 changes nothing. ``pool_grow`` and ``pool_shrink`` have no lasting effect, because clusterkit keeps the pool
 at the size that was deployed.
 
-Also adds the command with which a rollout compares a new release with the old one.
+Also adds the commands with which a rollout compares a new release with the old one.
 """
 
 from __future__ import annotations
 
 import os
+from collections import Counter
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from celery.utils.log import get_logger
 from celery.worker.control import control_command, inspect_command
+from celery.worker.state import active_requests, reserved_requests
 
 from clusterkit.runtime._builtin.probe import PROBE
 from clusterkit.runtime._compat import versions
+from clusterkit.runtime._compat.internals import snapshot
 from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime._worker.protocols import Connected, ControlState, PoolOwner
+from clusterkit.runtime.contract import calls
 from clusterkit.runtime.contract.counters import BAD_OUTCOMES, counters
-from clusterkit.runtime.contract.replies import OUTCOMES_COMMAND, Outcomes
+from clusterkit.runtime.contract.replies import CALLS_COMMAND, OUTCOMES_COMMAND, HeldCalls, Outcomes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -118,6 +123,18 @@ def task_outcomes(_state: object, task: str = "", outcome: str = "", **_: Any) -
         },
         "example": counters.examples.get((task, outcome), ""),
     }
+
+
+@inspect_command(name=CALLS_COMMAND, visible=False)  # type: ignore[untyped-decorator]
+def held_calls(_state: object, **_: Any) -> HeldCalls:
+    """Return the calls in this node that another release may have to run. A running task finishes here."""
+    # Imported here, because that module extends private classes, which an untested Celery may lack.
+    from clusterkit.runtime._compat.request import decoded_body  # noqa: PLC0415
+
+    running, found = snapshot(active_requests), Counter[calls.Call]()
+    for request in snapshot(reserved_requests) | running:
+        found.update(islice(calls.of_message(request.name, decoded_body(request)), request in running, None))
+    return {"calls": list(found.items())}
 
 
 def _refuse_always(name: str, advice: str) -> None:
