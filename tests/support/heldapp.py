@@ -18,5 +18,9 @@ def send(to: str, urgent: bool = False) -> None:
     threading.Event().wait()
 
 
+def audit(result: None) -> None:
+    """Do nothing. A node defers a chain whose later step it lacks."""
+
+
 app.task(send, name="send")
-app.task(lambda result: result, name="audit")
+app.task(audit, name="audit")
