@@ -62,11 +62,18 @@ def project(tmp_path: Path) -> Path:
 
 
 @pytest.fixture(scope="module")
-def built(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Release]:
-    """The build folder and a release for the running Python."""
+def first_build(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("built")
     make_project(folder)
-    return folder, build(folder, "plain", OWN)
+    build(folder, "plain")
+    return folder
+
+
+@pytest.fixture
+def built(first_build: Path, tmp_path: Path) -> tuple[Path, Release]:
+    """A build folder and its release for the running Python. It is a copy, because later builds prune it."""
+    folder = shutil.copytree(first_build, tmp_path / "built")
+    return folder, build(folder, "plain")
 
 
 def make_project(parent: Path) -> Path:
