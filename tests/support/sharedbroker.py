@@ -6,6 +6,7 @@ variable, the node keeps running for later runs, until this file is run as a scr
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import os
 import shutil
@@ -63,6 +64,13 @@ class SharedBroker:
             return str(self.api.request("GET", "overview")["rabbitmq_version"])
         except ERRORS:
             return ""
+
+
+@atexit.register
+def _disown() -> None:
+    """Keep `Popen` from warning that the servers outlive this process: other processes still use them."""
+    for server in _STARTED:
+        server.returncode = 0
 
 
 def _directory() -> Path:
