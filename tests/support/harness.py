@@ -233,8 +233,11 @@ class LocalCluster:
         return {one["name"]: one["pid"] if one["statename"] == "RUNNING" else 0 for one in programs}
 
     def pids(self) -> dict[str, int]:
-        """Return service name -> pid for the running services, without the slot suffix of worker nodes."""
-        return {name.partition(".")[0]: pid for name, pid in self.running("RUNNING").items()}
+        """Return service name -> pid, without the slot suffix of worker nodes.
+
+        A node that serves counts as STARTING for its first 3 s, which may outlast the deployment.
+        """
+        return {one["name"].partition(".")[0]: one["pid"] for one in self._programs("RUNNING|STARTING")}
 
     @contextlib.contextmanager
     def without(self, *services: str) -> Iterator[None]:
