@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from harness import ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
 from labcluster import MEASUREMENTS
-from load import SOURCE, Load, bad_version, has_started, new_version, repair
+from load import SOURCE, Load, bad_version, has_started, interrupt_release, new_version, repair
 
 from clusterkit.ops.drills.long_tasks import LongTask
 from clusterkit.ops.remote.session import operator_app
@@ -94,6 +94,7 @@ def test_a_release_under_load_loses_no_task_and_runs_none_twice(cluster: LocalCl
     assert {execution.version for execution in executions if execution.number > after} == {"two"}
     assert next(e for e in executions if (e.number, e.what) == (0, "end")).version == "one"
     assert current(cluster)["entry"]["id"] == rolled["release"] != rolled["before"]
+    assert rolled["verdict"] == "passed"
     cluster.healthy()
     assert environment(cluster, rolled["release"]) == environment(cluster, rolled["before"])
     assert monitoring(cluster) == before, "a release that changes only code does not restart Flower"
@@ -192,8 +193,8 @@ def test_release_whose_task_fails_is_stopped_and_the_printed_command_repairs_it(
     body = (
         "chance = random.random()",
         "if chance < 0.05: os._exit(1)",
-        "if chance < 0.15: raise task.retry(countdown=0, max_retries=100)",
-        "raise Reject(requeue=False) if chance < 0.4 else KeyError('no such column')",
+        "if chance < 0.1: raise task.retry(countdown=0, max_retries=100)",
+        "raise Reject(requeue=False) if chance < 0.25 else KeyError('no such column')",
     )
     new_version(source, "bad", *bad_version(*body))
     cluster.settings(**settings | {"canary": PATIENT})
@@ -211,6 +212,20 @@ def test_release_whose_task_fails_is_stopped_and_the_printed_command_repairs_it(
     newest, *others = json.loads(cluster.make("cluster-releases", "JSON=1").stdout)
     assert (newest["entry"]["id"], newest["entry"]["failed"], newest["hosts"]) == (stopped[1], True, [])
     assert [one["entry"]["id"] for one in others if one["current"]] == [deployed]
+    assert (
+        f"nothing was changed: release {stopped[1]} was stopped" in cluster.make("cluster-up", code=8).stderr
+    )
+
+
+def test_ctrl_c_withdraws_the_canary(cluster: LocalCluster, source: Path, settings: dict[str, Any]) -> None:
+    before = cluster.running()
+    new_version(source, "interrupted")
+    cluster.settings(
+        **settings | {"canary": PATIENT | {"require_evidence": True}}
+    )  # an idle cluster has none
+    error = interrupt_release(cluster, lambda: cluster.running("RUNNING").keys() - before.keys())
+    assert "No worker host runs the new release" in error
+    wait_for_processes(cluster, before)
 
 
 @pytest.mark.long
@@ -223,7 +238,7 @@ def test_up_stops_a_release_that_kills_its_process_and_its_dead_letters_are_repa
     with Load(cluster, checked=True) as load:
         eventually(lambda: has_started(load, 20), what="tasks run", cluster=cluster)
         error = cluster.make("cluster-up", code=8).stderr
-    assert "task ledger.app.flaky crashed or was requeued in" in error
+    assert re.search("task ledger.app.flaky (crashed or was requeued|failed) in", error), error
     assert "WorkerLostError" in error
     wait_for_processes(cluster, before)
     MEASUREMENTS.append(f"a release that kills its process, at delivery_limit 1: {repair(cluster, error)}")

@@ -6,12 +6,14 @@ import contextlib
 import json
 import re
 import shlex
+import signal
 import subprocess
+import tempfile
 import threading
 import time
 import uuid
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,7 +22,7 @@ from typing import Any, Self
 
 import forkserver
 from celery import Celery
-from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster
+from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
 from redis import Redis
 
 from clusterkit.runtime import client
@@ -87,6 +89,21 @@ def repair(cluster: LocalCluster, error: str) -> str:
     return done.stdout
 
 
+def interrupt_release(cluster: LocalCluster, when: Callable[[], object]) -> str:
+    """Run `cluster release`, press Ctrl-C once ``when()`` is true, and return the command's error."""
+    command = [str(BIN / "clusterkit"), "cluster", "release", "--cluster", str(cluster.directory)]
+    with tempfile.TemporaryFile("w+") as log:
+        with subprocess.Popen(command, cwd=ROOT, env=ENVIRONMENT, stdout=log, stderr=log) as running:
+            try:
+                eventually(lambda: when() or running.poll() is not None, what="the canary runs", every=1)
+            finally:
+                running.send_signal(signal.SIGINT)
+        log.seek(0)
+        error = log.read()
+    assert running.returncode == 130, error
+    return error
+
+
 @dataclass(frozen=True)
 class Execution:
     """One record: task ``number`` started or finished (``what``) on ``node`` at Unix time ``at``."""
@@ -104,6 +121,9 @@ class Load:
     It first sends one long task for each duration in ``long``, in seconds. With ``checked``, it sends
     the task `flaky` instead of `work`, and the results are stored.
     """
+
+    #: The duration of a short task.
+    seconds = 0.01
 
     def __init__(
         self,
@@ -143,7 +163,7 @@ class Load:
 
     def _send_on(self) -> None:
         while not self._stop.wait(1 / self._rate):
-            self.send(0.01, "ledger.app.flaky" if self._checked else "ledger.app.work")
+            self.send(self.seconds, "ledger.app.flaky" if self._checked else "ledger.app.work")
 
     def send(self, seconds: float, task: str = "ledger.app.work") -> int:
         """Send one task that runs for ``seconds``, and return its number."""

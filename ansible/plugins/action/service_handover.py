@@ -7,6 +7,7 @@ Unlike a task delegated to localhost, this action never uses `become`, so it nee
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 from typing import Any
 
@@ -36,7 +37,7 @@ class ActionModule(ActionBase):
 
     def _wait(self, host: str) -> tuple[str, list[str], list[str]]:
         """Return the failure message (empty on success), the failed services, and those that exited."""
-        options = self._task.args
+        options, playbook = self._task.args, os.getppid()
         # A node that was down may also take over a queue.
         started = [{"name": name, "replaces": ""} for name in options["services"]["started"]]
         unverified = [*options["services"]["joining"], *started]
@@ -51,6 +52,9 @@ class ActionModule(ActionBase):
                 try:
                     output, errors = command.communicate(timeout=_CHECK_INTERVAL)
                 except subprocess.TimeoutExpired:
+                    if os.getppid() != playbook:  # Ctrl-C kills the playbook, but not this fork
+                        command.kill()
+                        return "the playbook was stopped", [], []
                     if not (exited := self._exited()):
                         continue
                     command.kill()

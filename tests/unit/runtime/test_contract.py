@@ -40,7 +40,7 @@ NAMES = {
         "clusterkit:executions:",
         "rejected: deaths: history: checkpoint: key: rate: requeued:",
     ),
-    "commands": (constants(replies), "", "sync_pauses requeue_waiting task_outcomes"),
+    "commands": (constants(replies), "", "sync_pauses requeue_waiting task_outcomes shorten_stop_timeout"),
     "stats": (
         set(replies.Stats.__annotations__),
         "clusterkit_",

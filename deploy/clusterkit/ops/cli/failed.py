@@ -41,7 +41,7 @@ commands = command_group("List, retry and drop failed tasks and dead letters.")
 
 Names = Annotated[list[str] | None, typer.Argument(metavar="[ID]...", help="Task IDs or ID prefixes.")]
 Error = Annotated[str, typer.Option("--error", help="Filter by text in the exception's class or message.")]
-Release = Annotated[str, typer.Option("--release", help="Filter by the ID of the release that ran the task.")]
+Release = Annotated[str, typer.Option("--release", help="Filter by the release that ran or sent the task.")]
 All = Annotated[bool, typer.Option("--all", help="Select all failed tasks, or all dead letters.")]
 Dead = Annotated[bool, typer.Option("--dead", help="Select dead letters instead of failed tasks.")]
 Task = Annotated[str, typer.Option("--task", help="Filter by task name.")]
@@ -198,8 +198,8 @@ def retry(
     run twice. If the task fails again, it is listed again. Tasks that cannot be sent are kept and reported.
     Exits with 10 if none of the selected tasks could be sent.
 
-    With `--release`, also retries the tasks that were rejected or reached their delivery limit while that
-    release ran, such as tasks that killed their process.
+    With `--release`, also retries every task that failed, was rejected or reached its delivery limit while
+    that release ran: on the other side of its rollout too, and tasks that killed their process.
 
     \b
     Examples:
@@ -217,7 +217,8 @@ def retry(
     loaded, selection = _select(cluster, wanted.between(since, until), dead=dead, every=every)
     selections = [selection]
     if release and not ids and selection.source == FAILURES:
-        selections.append(replace(selection, source=DEAD, periods=_periods(loaded, release)))
+        periods = _periods(loaded, release)
+        selections = [replace(selection, source=source, periods=periods) for source in (FAILURES, DEAD)]
     title = f"cluster {loaded.name}: retry {selection.source.noun}s"
     with audited(loaded), single_phase(title, "Retry") as doing:
         done = dead_letters.replay_each(

@@ -56,6 +56,7 @@ from clusterkit.ops.cli.console import (
 from clusterkit.ops.cli.options import (
     ROOT,
     AllowMissing,
+    AllowStopped,
     ClusterName,
     Force,
     Json,
@@ -181,6 +182,7 @@ def up(
     allow_missing: AllowMissing = False,
     force: Force = False,
     skip_unreachable: SkipUnreachable = False,
+    allow_stopped: AllowStopped = False,
     show_times: Annotated[bool, typer.Option("--times", help="Show the duration of each step.")] = False,
     as_json: Json = False,
 ) -> None:
@@ -211,6 +213,7 @@ def up(
         allow_missing=allow_missing,
         force=force,
         skip_unreachable=skip_unreachable,
+        allow_stopped=allow_stopped,
     )
     if as_json:
         taken = {"times": [asdict(each) for each in timings.by_task(done.ran)]} if show_times else {}

@@ -65,6 +65,9 @@ SkipUnreachable = Annotated[
         "--skip-unreachable", help="Leave out unreachable hosts. They run no task until they catch up."
     ),
 ]
+AllowStopped = Annotated[
+    bool, typer.Option("--allow-stopped", help="Deploy a release that the canary check has stopped before.")
+]
 Yes = Annotated[bool, typer.Option("--yes", "-y", envvar="YES", help="Skip the confirmation prompt.")]
 
 

@@ -8,7 +8,15 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from clusterkit.ops.cli.console import print_json, stderr, stdout
-from clusterkit.ops.cli.options import AllowMissing, ClusterName, Force, Json, SkipUnreachable, load_deployed
+from clusterkit.ops.cli.options import (
+    AllowMissing,
+    AllowStopped,
+    ClusterName,
+    Force,
+    Json,
+    SkipUnreachable,
+    load_deployed,
+)
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 
@@ -39,13 +47,14 @@ def release(
     allow_missing: AllowMissing = False,
     force: Force = False,
     skip_unreachable: SkipUnreachable = False,
+    allow_stopped: AllowStopped = False,
     as_json: Json = False,
 ) -> None:
     """Build the app and roll it out, starting with a canary host.
 
     The other hosts follow in batches. Old worker nodes keep running until the new ones are ready. Running
-    tasks finish on the release they started on. If the new nodes fail, retry or crash on a task more often
-    than the old nodes, all hosts return to the old release, and the exit code is 8.
+    tasks finish on the release they started on. If the new release fails, hangs or is much slower on a task,
+    all hosts return to the old release, and the exit code is 8. Ctrl-C also withdraws the new release.
 
     \b
     Examples:
@@ -57,7 +66,7 @@ def release(
     from clusterkit.ops.operations import rollout
 
     loaded = load_deployed(cluster)
-    options = rollout.RolloutOptions(canary, serial, allow_missing, force, skip_unreachable)
+    options = rollout.RolloutOptions(canary, serial, allow_missing, force, skip_unreachable, allow_stopped)
     rolled = rollout.release(loaded, stderr, source=source, options=options)
     _show(rolled, as_json=as_json)
 

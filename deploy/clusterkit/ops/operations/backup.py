@@ -318,7 +318,7 @@ def finish_restore(backup: Backup, cluster: Cluster, *, force: bool, console: Co
     Raises:
         PreflightError, ReleaseError, DeployError, ClusterUnhealthyError: the deployment failed (`up.up`).
     """
-    deployed = up.up(cluster, console, allow_missing=force, force=force)
+    deployed = up.up(cluster, console, allow_missing=force, force=force, allow_stopped=force)
     cluster = loader.load(cluster.directory, cluster.root) if cluster.derivation else cluster
     with Progress(f"cluster {cluster.name}: restore", ["Definitions", "Schedule"], console) as progress:
         progress.start("Definitions")

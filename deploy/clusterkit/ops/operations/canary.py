@@ -1,7 +1,8 @@
-"""Watch the tasks of new worker nodes while the nodes that they replace still run. `canary_rule` decides.
+"""Watch the tasks of new worker nodes while the nodes that they replace still run, and give a verdict.
 
 The old node on the same host is the baseline. It shares the new node's queues, host and outages, and it
-exists on a cluster of one host too. To stop a release, the handover only has to remove the new node.
+exists on a cluster of one host too. To stop a release, the handover only has to remove the new node. All
+other nodes are asked too, because they may run the tasks that the new release sends.
 """
 
 from __future__ import annotations
@@ -12,19 +13,22 @@ from collections import Counter
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.ops.operations.canary_rule import Look, Runs, Trial
-from clusterkit.runtime.contract.counters import BAD_OUTCOMES
-from clusterkit.runtime.contract.node_name import logical
-from clusterkit.runtime.contract.replies import OUTCOMES_COMMAND, Outcomes
+from clusterkit.ops.operations.canary_rule import STUCK
+from clusterkit.ops.operations.canary_runs import Comparison, completed, listed, name_of
+from clusterkit.runtime.contract import counters
+from clusterkit.runtime.contract.replies import HURRY_COMMAND, OUTCOMES_COMMAND
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Sequence
+    from collections.abc import Callable, Sequence
 
     from celery import Celery
     from kombu import Connection
 
     from clusterkit.ops.inventory.model.canary import Canary
+    from clusterkit.ops.inventory.model.workers import WorkerNode
+    from clusterkit.ops.operations.canary_runs import Releases, Replies
     from clusterkit.ops.remote.handover import Pair
+    from clusterkit.ops.state.releases import Verdict
 
 #: Seconds between two looks.
 INTERVAL: Final = 1.0
@@ -32,96 +36,101 @@ INTERVAL: Final = 1.0
 MIN_LOOKS: Final = 5
 #: A new and an old node count as idle if together they started fewer tasks in the last 15 s.
 _MIN_RECENT: Final = 5
-#: Seconds to wait for the nodes' replies, and the number of missed replies after which a node is left out.
+#: Seconds to wait for the nodes' replies, and the number of missed replies after which a node is given up.
 _REPLY_TIMEOUT, _MAX_MISSED = 5.0, 4
-#: With fewer runs, the rule misses many releases that fail in a fifth of their runs.
-_FEW_RUNS: Final = 100
-_VERBS: Final = {
-    "failed": "failed",
-    "retried": "was retried",
-    "requeued": "crashed or was requeued",
-    "rejected": "was dead-lettered",
-}
-
-#: Celery node name -> its reply to `OUTCOMES_COMMAND`.
-Replies = dict[str, Outcomes]
+_SENT_BY_NEW: Final = "a retry keeps the arguments that the new release chose, so those calls may fail again"
 
 
 class Watch:
-    """Judges one release, which has ``names`` task names, on all hosts. ``report`` shows the progress.
+    """Judges the new one of two ``releases`` on all hosts. ``report`` shows the progress.
 
-    ``stop_first`` names the inventory's worker nodes whose old node has stopped before the new one starts.
+    ``nodes`` are the inventory's worker nodes.
     """
 
     def __init__(
-        self, settings: Canary, names: int, report: Callable[[str], None], stop_first: Collection[str] = ()
+        self,
+        settings: Canary,
+        releases: Releases,
+        report: Callable[[str], None],
+        nodes: Sequence[WorkerNode] = (),
     ) -> None:
-        self._settings, self._report, self._stop_first = settings, report, stop_first
-        self._trial = Trial(names)
+        self._settings, self._releases, self._report = settings, releases, report
+        self._stop_first = {node.name for node in nodes if node.stop_first}
+        self._solo = {node.name for node in nodes if node.pool == "solo"}
+        self._seen = Comparison(settings, releases)
         #: Held during a look. The hosts of a batch wait in one thread each, and share the looks.
         self._lock = threading.Lock()
         self._looks, self._looked_at = 0, 0.0
-        self._replies: Replies = {}
-        self._missed: Counter[str] = Counter()
+        #: By node: the replies that it has missed in a row, and those of them at which another node answered.
+        self._missed, self._missed_alone = Counter[str](), Counter[str]()
         #: New nodes whose old node still serves, and new nodes of hosts that have passed.
         self._beside: list[Pair] = []
         self._passed: list[Pair] = []
-        #: (old node, task) for each task that had a bad run on that node.
-        self._flawed: set[tuple[str, str]] = set()
-        #: By the inventory's node name: the new release's runs, and when the first was watched.
-        self._runs: Counter[str] = Counter()
+        #: The stored metrics of all nodes that consume.
+        self._reports: dict[str, counters.Report] = {}
+        #: By the inventory's node name: when the first was watched.
         self._since: dict[str, float] = {}
         #: The new nodes that could not be compared with an old one, and why.
         self._unjudged: dict[str, str] = {}
         #: The new nodes that replace no running node. A failed handover does not remove them.
         self.unpaired: list[str] = []
+        #: What the new release does worse; "" if nothing.
+        self.regression = ""
         #: The traceback or error of one of the regression's bad runs. It may contain the app's secrets.
         self.example = ""
+        #: Why the release must not go on: its `regression`, or too little evidence if that is required.
+        self.refusal = ""
+        #: Whether a comparison was given up, because a new node exited or the playbook was stopped.
+        self.was_canceled = False
 
     @property
-    def regression(self) -> str:
-        """A description of what the new release does worse, with both rates; "" if nothing."""
-        if not (found := self._trial.regression):
-            return ""
-        return (
-            f"task {found.task} {_VERBS[found.outcome]} in {found.new} on the new release,"
-            f" and in {found.old} on the old release"
-        )
+    def verdict(self) -> Verdict:
+        """The verdict on the runs so far."""
+        return "stopped" if self.regression else "not enough evidence" if self._seen.lacks() else "passed"
+
+    def summary(self) -> str:
+        """Return the verdict on a release that was not stopped, with its reason."""
+        if lacks := self._seen.lacks():
+            return f"the canary check has not enough evidence: {lacks}"
+        successes = self._seen.successes()
+        return f"the canary check passed: {successes.total()} runs of {len(successes)} task names succeeded"
 
     def remarks(self) -> list[str]:
-        """Return notes about how much was seen of a release that passed."""
-        compared = self._trial.compared
-        runs = sum(compared.values())
-        seen = f"the canary check compared {runs} runs of {len(compared)} task names with the old release"
-        if not runs:
-            notes = ["the canary check saw too few tasks to compare the release with the old one"]
-        elif self._trial.is_suspect or runs < _FEW_RUNS:
-            notes = [f"{seen}: too few to rule out a regression"]
-        else:
-            notes = [f"{seen}, and found no regression"]
-        return notes + [f"the canary check left out {node}: {why}" for node, why in self._unjudged.items()]
+        """Return notes about what was not seen, and then one about the failures of both sides."""
+        unseen = set() if self.regression else set(self._releases.tasks) - self._seen.successes().keys()
+        return [
+            *([f"not seen to succeed on the new release: {listed(unseen)}"] if unseen else []),
+            *(f"the canary check left out {node}: {why}" for node, why in self._unjudged.items()),
+            *([_SENT_BY_NEW] if self._seen.regression and self._seen.regression.by_sender else []),
+            self._seen.failures(),
+        ]
 
     def __call__(self, app: Celery, pairs: Sequence[Pair], canceled: Callable[[], bool]) -> str:
-        """Watch the ready nodes of one host until enough is known. Return the `regression`, or ""."""
+        """Watch the ready nodes of one host until enough is known. Return the `refusal`, or ""."""
         watched, start = [pair for pair in pairs if pair.has_old], time.monotonic()
+        reports = _reports(app) if watched else {}
         with self._lock:
             self._unjudged |= {one.new: "it replaces no running node" for one in pairs if not one.has_old}
             self._unjudged |= {
-                one.new: "it has stop_first" for one in watched if _name(one) in self._stop_first
+                one.new: "it has stop_first" for one in watched if name_of(one) in self._stop_first
             }
             self.unpaired += [one.new for one in pairs if not one.has_old]
             self._beside += watched
+            self._reports |= reports
             for pair in watched:
-                self._since.setdefault(_name(pair), start)
+                self._since.setdefault(name_of(pair), start)
             first_look = self._looks
         connection = app.connection_for_write()
         try:
-            while watched and not canceled():
+            while watched:
+                if canceled():
+                    self.was_canceled = True
+                    return self.refusal
                 with self._lock:
                     is_first = self._looks == first_look
-                    if not self.regression and (is_first or time.monotonic() - self._looked_at >= INTERVAL):
-                        self._look(partial(_ask, app, connection))
-                    if self.regression or self._has_seen_enough(watched, start, self._looks - first_look):
+                    if not self.refusal and (is_first or time.monotonic() - self._looked_at >= INTERVAL):
+                        self._look(partial(_ask, app, connection), of_all=not is_first)
+                    if self.refusal or self._has_seen_enough(watched, start, self._looks - first_look):
                         break
                 time.sleep(INTERVAL / 10)
         finally:
@@ -129,82 +138,91 @@ class Watch:
             with self._lock:
                 self._beside = [pair for pair in self._beside if pair not in watched]
                 self._passed += watched
-        return self.regression
+                self._seen.close(watched)
+        with self._lock:
+            if self._settings.require_evidence and self.verdict == "not enough evidence":
+                self.refusal = self.summary()
+        return self.refusal
 
     def _has_seen_enough(self, pairs: Sequence[Pair], start: float, looks: int) -> bool:
-        now, limits = time.monotonic(), self._settings
-        busy = [_name(pair) for pair in pairs if pair.new not in self._unjudged and not self._is_idle(pair)]
-        if not busy or now - start >= limits.seconds:
+        now, limits, seen = time.monotonic(), self._settings, self._seen
+        pairs = [pair for pair in pairs if pair.new not in self._unjudged]
+        if any(self._missed[pair.new] for pair in pairs):  # it answers again, or is given up
+            return False
+        if not pairs or now - start >= limits.seconds:
             return True
+        if seen.is_open(pairs) or (limits.require_evidence and seen.lacks()):
+            return False
+        busy = [name_of(pair) for pair in pairs if (n := seen.recent(pair)) is None or n >= _MIN_RECENT]
         # Earlier batches count, so that a release to many hosts does not wait in full for each batch.
-        is_known = all(
-            self._runs[one] >= limits.tasks or now - self._since[one] >= limits.seconds for one in busy
+        return all(
+            looks > MIN_LOOKS
+            and (seen.successes(one).total() >= limits.tasks or now - self._since[one] >= limits.seconds)
+            for one in busy
         )
-        return is_known and looks > MIN_LOOKS and not self._trial.is_suspect
 
-    def _is_idle(self, pair: Pair) -> bool:
-        recent = [self._replies[node]["recent"] for node in (pair.new, pair.old) if node in self._replies]
-        return len(recent) > 1 and sum(recent) < _MIN_RECENT
-
-    def _look(self, ask: Callable[..., Replies]) -> None:
+    def _look(self, ask: Callable[..., Replies], *, of_all: bool) -> None:
+        """Ask the nodes, and judge the replies. Only ``of_all`` includes the nodes that are in no pair."""
         beside = [pair for pair in self._beside if pair.new not in self._unjudged]
         passed = [pair for pair in self._passed if pair.new not in self._unjudged]
         owners = {pair.old: pair for pair in beside} | {pair.new: pair for pair in (*beside, *passed)}
-        replies = ask(list(owners))
+        stopped = {pair.old for pair in (*self._beside, *self._passed)}
+        others = [one for one in self._reports.keys() - owners - stopped if of_all and not self._missed[one]]
+        compared = [node for pair in beside for node in (pair.new, pair.old)]
+        answers = ask(OUTCOMES_COMMAND, [*owners, *others], compared=compared)
+        self._looks, self._looked_at = self._looks + 1, time.monotonic()
+        for node in (*owners, *others):
+            self._missed[node] = 0 if node in answers else self._missed[node] + 1
+            self._missed_alone[node] = self._missed_alone[node] + 1 if answers and node not in answers else 0
+        replies = {
+            node: completed(one, self._reports.get(node))
+            for node, one in answers.items()
+            if "error" not in one
+        }
+        new = {pair.new for pair in owners.values()}
+        new |= {node for node, one in self._reports.items() if one.release == self._releases.new}
+        self._seen.add(replies, beside, passed, new)
+        self._report(f"comparing the new release with the old one: {self._seen.successes().total()} runs")
+
+        if found := self._seen.regression:
+            self.regression = self.refusal = self._seen.describe(found)
+            if found.outcome == STUCK:  # or the runs would hold their messages for the whole stop timeout
+                ask(HURRY_COMMAND, list(new & replies.keys()))
+            else:
+                nodes = list(replies if found.by_sender else new & replies.keys())
+                examples = ask(OUTCOMES_COMMAND, nodes, task=found.task, outcome=found.outcome).values()
+                self.example = next(filter(None, (one.get("example") for one in examples)), "")
+            return
         for node, pair in owners.items():
-            self._missed[node] = 0 if node in replies else self._missed[node] + 1
-            if self._missed[node] >= _MAX_MISSED:
-                self._unjudged[pair.new] = f"{node} does not answer"
-            elif "error" in replies.get(node, ()):
+            if node in answers and node not in replies:
                 self._unjudged[pair.new] = f"{node} does not count the outcomes of its tasks"
-                del replies[node]
-        runs = {node: _between(self._replies[node], replies[node]) for node in replies.keys() & self._replies}
-        self._replies, self._looks, self._looked_at = replies, self._looks + 1, time.monotonic()
-        look = self._compare(runs, beside, passed)
-        self._trial = self._trial.after(look)
-        for (name, _), (new, _) in look.items():
-            self._runs[name] += new["started"]
-        self._report(f"comparing the new release with the old one: {self._runs.total()} runs")
-        if found := self._trial.regression:
-            nodes = [pair.new for pair in (*beside, *passed) if pair.new in replies]
-            examples = (
-                one.get("example") for one in ask(nodes, task=found.task, outcome=found.outcome).values()
-            )
-            self.example = str(next(filter(None, examples), ""))
+            elif node == pair.new and self._missed_alone[node] >= _MAX_MISSED and not self._may_be_busy(pair):
+                self.regression = self.refusal = f"the new node {node} has stopped answering"
+            elif self._missed[node] >= _MAX_MISSED:
+                self._unjudged[pair.new] = f"{node} does not answer"
 
-    def _compare(
-        self, runs: dict[str, dict[str, Runs]], beside: Sequence[Pair], passed: Sequence[Pair]
-    ) -> Look:
-        """Sum the ``runs`` (by node and task) of the new and of the old nodes that have the same name."""
-        look: Look = {}
-
-        def add(pair: Pair, task: str, side: int, counted: Runs) -> None:
-            look.setdefault((_name(pair), task), (Runs(), Runs()))[side].update(counted)
-
-        complete = [pair for pair in beside if pair.new in runs and pair.old in runs]
-        for pair in complete:
-            for side, node in enumerate((pair.new, pair.old)):
-                for task, counted in runs[node].items():
-                    add(pair, task, side, counted)
-            old = runs[pair.old]
-            self._flawed |= {(pair.old, task) for task in old if any(old[task][one] for one in BAD_OUTCOMES)}
-        for pair in (one for one in passed if _name(one) in map(_name, complete)):
-            for task, counted in runs.get(pair.new, {}).items():
-                # Its baseline is now on other hosts, where a task that fails only on its host would succeed.
-                if (pair.old, task) not in self._flawed:
-                    add(pair, task, 0, counted)
-        return look
+    def _may_be_busy(self, pair: Pair) -> bool:
+        """Return whether a silent node may only be busy: a solo node cannot answer during a task."""
+        if name_of(pair) not in self._solo:
+            return False
+        longest = self._seen.longest(pair)
+        return longest is None or longest * self._settings.slowdown > _MAX_MISSED * _REPLY_TIMEOUT
 
 
-def _name(pair: Pair) -> str:
-    return logical(pair.new).partition("@")[0]
+def _reports(app: Celery) -> dict[str, counters.Report]:
+    """Return the stored metrics of the nodes that consume; none if the result store is unreachable."""
+    try:
+        found = counters.read(app.backend.client)
+    except Exception:  # noqa: BLE001 - the pairs can be compared without them
+        return {}
+    return {node: report for node, report in found.items() if report.queues and not report.final}
 
 
 class _AllAnswered(Exception):  # noqa: N818 - not an error
     """Ends the wait for replies."""
 
 
-def _ask(app: Celery, connection: Connection, nodes: list[str], **arguments: str) -> Replies:
+def _ask(app: Celery, connection: Connection, command: str, nodes: list[str], **arguments: Any) -> Replies:
     """Return the replies of those ``nodes`` that answer in time; none if the broker is unreachable."""
     replies: Replies = {}
     if not nodes:  # an empty destination means all nodes
@@ -223,16 +241,9 @@ def _ask(app: Celery, connection: Connection, nodes: list[str], **arguments: str
     }
     try:
         connection.connect()  # unlike Celery, this does not retry for as long as the broker is down
-        app.control.broadcast(OUTCOMES_COMMAND, arguments, nodes, connection, reply=True, **options)
+        app.control.broadcast(command, arguments, nodes, connection, reply=True, **options)
     except _AllAnswered:
         pass
     except Exception:  # noqa: BLE001 - a broker failover is no reason to stop; `remarks` names the nodes
         connection.collect()
     return replies
-
-
-def _between(before: Outcomes, after: Outcomes) -> dict[str, Runs]:
-    """Return the runs by task name between two replies of a node."""
-    earlier = before["tasks"] if before["pid"] == after["pid"] else {}
-    runs = {task: Runs(counts) - Runs(earlier.get(task, {})) for task, counts in after["tasks"].items()}
-    return {task: counted for task, counted in runs.items() if counted}

@@ -1,15 +1,20 @@
-"""Decide whether a new release runs a task worse than the old one. Pure functions; `canary` has the effects.
+"""Decide whether a new release runs a task worse than the old one. No effects; `canary` has those.
 
-New and old worker nodes consume the same queues at the same time, and the broker does not know which tasks
-will fail. If the release is no worse, the bad runs of a short interval are therefore spread over both sides
-by chance, whatever the failure rate is in that interval: their number on the new side is hypergeometric, as
-in Fisher's exact test.
+There are three tests (docs/decisions/0031-canary.md):
 
-Each interval yields a likelihood ratio of "worse" against that distribution. The product of these ratios is
-a test martingale, so by Ville's inequality it *ever* reaches 1/a with a probability of at most a, however
-often it is checked (Ramdas, Grünwald, Vovk and Shafer, "Game-theoretic statistics and safe anytime-valid
-inference", Statistical Science 38, 2023). Bonferroni's correction covers the many task names. See
-docs/decisions/0031-canary.md.
+**Side by side.** New and old worker nodes consume the same queues at the same time, and the broker does not
+know which tasks will fail. If the release is no worse, the bad runs of a short interval are therefore spread
+over both sides by chance, whatever the failure rate is in that interval: their number on the new side is
+hypergeometric, as in Fisher's exact test. Each interval yields a likelihood ratio of "worse" against that
+distribution. The product of these ratios is a test martingale, so by Ville's inequality it *ever* reaches 1/a
+with a probability of at most a, however often it is checked (Ramdas, Grünwald, Vovk and Shafer,
+"Game-theoretic statistics and safe anytime-valid inference", Statistical Science 38, 2023).
+
+**Against the history.** A node that fails at once takes all messages from an old node that is busy. While a
+task has no good run on the new side and no bad run on the old side, Fisher's exact test compares the new side
+with the old node's latest runs.
+
+**Stuck runs** have no outcome to count. `Timing` compares their ages with the old node's run times.
 """
 
 from __future__ import annotations
@@ -17,15 +22,28 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field, replace
+from statistics import median
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from clusterkit.runtime.contract.counters import BAD_OUTCOMES, MAX_NAMES
+from clusterkit.runtime.contract.counters import BAD_OUTCOMES, LATEST_RUNS, MAX_NAMES
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterator, Sequence
 
-#: The highest probability of stopping a release that is no worse than the old one.
+    from clusterkit.ops.inventory.model.canary import Canary
+
+#: The probability of stopping a release that is no worse than the old one, from which the thresholds follow.
 FALSE_ALARM: Final = 0.01
+#: The outcomes of `Timing`: a success that took too long, and a run that takes much of the whole comparison.
+SLOW: Final = "slow"
+STUCK: Final = "stuck"
+#: A message that a node has deferred for another release. It does not count as `started` here.
+INCOMPATIBLE: Final = "incompatible"
+#: The outcomes that a `Trial` compares. If several are worse, the first is reported.
+OUTCOMES: Final = (*BAD_OUTCOMES, INCOMPATIBLE, SLOW)
+#: In place of a node's name in a `Key`: the sides are those that sent the messages, wherever they ran.
+BY_SENDER: Final = ""
+
 #: The alternatives, as factors by which the new release multiplies the odds of a bad run.
 _ODDS: Final = (4.0, 16.0, 256.0)
 #: The highest likelihood ratio of one look. An outage never starts at the same instant on both sides, and
@@ -33,11 +51,28 @@ _ODDS: Final = (4.0, 16.0, 256.0)
 _MAX_RATIO: Final = 20.0
 #: A regression may begin at any look. Half of the prior probability is on the first this many.
 _EARLY_LOOKS: Final = 10
+#: The test against the history needs this many bad runs, and as many looks: an outage may spread slowly.
+_MIN_BAD: Final = 3
+#: Nodes get their messages in turn, but senders do not take turns: an outage may hit several of one first.
+_MIN_BAD_CALLS: Final = 10
+#: This many failures, in this share of a task's runs, stop a release however short the history is.
+_MANY_FAILURES, _NEARLY_ALL = 20, 0.9
+#: A task is in doubt if its runs are this unlikely for a release that is no worse.
+_DOUBT: Final = 0.05
+#: Seconds by which a busy host may delay any run.
+_JITTER: Final = 0.05
+#: An old node's run counts as stuck at this fraction of the time: an outage may have reached it later.
+_NEARLY_STUCK: Final = 0.75
+#: The least factor between the sides' shares of bad runs, however many runs there are. It is higher where the
+#: old side includes earlier runs, of which only some fell into an outage.
+_WORSE, _WORSE_THAN_BEFORE = 1.25, 5
 
-#: The number of runs that were `started`, and that had each of the `BAD_OUTCOMES`.
+#: The number of runs that were `started`, `succeeded` or `timed`, and that had each of the `OUTCOMES`.
 Runs = Counter[str]
-#: (worker node's name in the inventory, task name) -> the runs of the new release, and those of the old one.
-Look = dict[tuple[str, str], tuple[Runs, Runs]]
+#: The worker node's name in the inventory or `BY_SENDER`, and the task's name.
+Key = tuple[str, str]
+#: The runs of the new release, and those of the old one.
+Look = dict[Key, tuple[Runs, Runs]]
 
 
 class Sample(NamedTuple):
@@ -45,6 +80,10 @@ class Sample(NamedTuple):
 
     bad: int = 0
     runs: int = 0
+
+    def exceeds(self, other: Sample, factor: float) -> bool:
+        """Return whether the share of bad runs is at least ``factor`` times that of ``other``."""
+        return self.bad * other.runs >= factor * other.bad * self.runs
 
     def __str__(self) -> str:
         return f"{self.bad} of {self.runs} runs ({self.bad / max(self.runs, 1):.0%})"
@@ -56,6 +95,7 @@ class Evidence:
 
     task: str
     outcome: str
+    by_sender: bool = False
     new: Sample = field(default_factory=Sample)
     old: Sample = field(default_factory=Sample)
     looks: int = 0
@@ -66,54 +106,157 @@ class Evidence:
     @property
     def score(self) -> float:
         """The e-value: if the release is no worse, it ever reaches x with a probability of at most 1/x."""
-        return sum(self.ratios) / len(self.ratios)
+        # Enough runs would reveal any small slowdown, because it moves a few runs over the limit.
+        is_minor = self.outcome == SLOW and 2 * self.new.bad <= self.new.runs
+        return 0.0 if is_minor else sum(self.ratios) / len(self.ratios)
 
 
-@dataclass(frozen=True)
 class Trial:
-    """Everything that is known about a release with ``names`` task names. `after` adds a look."""
+    """Counts the outcomes of a release with ``names`` task names, side by side and against the history."""
 
-    names: int
-    evidence: Mapping[tuple[str, str], Evidence] = field(default_factory=dict)
-    unmatched: Look = field(default_factory=dict)
-    """Runs that wait for the other side to run the same task."""
+    def __init__(self, names: int) -> None:
+        # Bonferroni's correction. Each outcome is tested by the side that ran it, and by its sender.
+        self._threshold = min(max(names, 1), MAX_NAMES + 1) * 2 * len(OUTCOMES) / FALSE_ALARM
+        #: All runs of the new nodes, and those of the old nodes during the comparison.
+        self.totals: Look = defaultdict(lambda: (Runs(), Runs()))
+        #: The old nodes' runs before the comparison.
+        self.history: dict[Key, Runs] = defaultdict(Runs)
+        #: The reason to stop the release, once there is one.
+        self.regression: Evidence | None = None
+        #: The tasks for which more runs are useful, and those of them that should not pass as they are.
+        self.suspects: set[str] = set()
+        self.doubts: set[str] = set()
+        self._evidence: dict[tuple[str, str, bool], Evidence] = {}
+        #: Runs that wait for the other side to run the same task, by whether they are compared as `SLOW`.
+        self._unmatched: dict[tuple[Key, bool], tuple[Runs, Runs]] = {}
+        #: The number of looks for which only the new side has had an outcome.
+        self._one_sided: Counter[tuple[Key, str]] = Counter()
+
+    def add(self, look: Look) -> None:
+        """Add ``look``, which has the runs of both releases in the same interval."""
+        tables: dict[tuple[str, str, bool], list[tuple[Sample, Sample]]] = defaultdict(list)
+        for key, sides in look.items():
+            for total, runs in zip(self.totals[key], sides, strict=True):
+                total.update(runs)
+            for outcome, new, old in self._matched(key, *sides):
+                tables[key[1], outcome, key[0] == BY_SENDER].append((new, old))
+        for subject, table in tables.items():
+            self._evidence[subject] = _weigh(self._evidence.get(subject) or Evidence(*subject), table)
+
+        beside = [one for one in self._evidence.values() if one.score > _prior(one.looks)]
+        found = [one for one in beside if one.score >= self._threshold and one.new.exceeds(one.old, _WORSE)]
+        self.doubts = {one.task for one in beside if one.score * _DOUBT > _prior(one.looks)}
+        for one, chance, looks in self._against_history():
+            if chance <= _DOUBT or (one.outcome == "failed" and one.new.bad >= _MIN_BAD and not one.old.bad):
+                self.doubts.add(one.task)
+            is_enough = looks >= _MIN_BAD and one.new.bad >= (_MIN_BAD_CALLS if one.by_sender else _MIN_BAD)
+            if is_enough and chance * self._threshold <= 1 and one.new.exceeds(one.old, _WORSE_THAN_BEFORE):
+                found.append(one)
+        self.suspects = self.doubts | {one.task for one in beside}
+        self.regression = min(
+            found, key=lambda one: (OUTCOMES.index(one.outcome), one.by_sender, -one.new.bad), default=None
+        )
+
+    def _matched(self, key: Key, new: Runs, old: Runs) -> Iterator[tuple[str, Sample, Sample]]:
+        for outcomes in (OUTCOMES[:-1], (SLOW,)):
+            place = key, SLOW in outcomes
+            earlier = self._unmatched.pop(place, None)
+            ours, theirs = (earlier[0] + new, earlier[1] + old) if earlier else (new, old)
+            found = [(one, _sample(ours, one), _sample(theirs, one)) for one in outcomes]
+            if any(a.runs for _, a, _ in found) and any(b.runs for _, _, b in found):
+                yield from found
+            else:
+                self._unmatched[place] = ours, theirs
+
+    def _against_history(self) -> Iterator[tuple[Evidence, float, int]]:
+        """Yield the outcomes that only the new side has, with their p-value and their number of looks."""
+        for key, (new, old) in self.totals.items():
+            for outcome in OUTCOMES:
+                good = new["timed"] - new[SLOW] if outcome == SLOW else new["succeeded"]
+                if not new[outcome] or good or old[outcome]:
+                    continue
+                self._one_sided[key, outcome] += 1
+                ours, theirs = _sample(new, outcome), _sample(old + self.history[key], outcome)
+                is_broken = outcome == "failed" and ours.bad >= max(_MANY_FAILURES, _NEARLY_ALL * ours.runs)
+                chance = 0.0 if is_broken and not theirs.bad else _fisher(ours, theirs)
+                evidence = Evidence(key[1], outcome, key[0] == BY_SENDER, ours, theirs)
+                yield evidence, chance, self._one_sided[key, outcome]
+
+
+class Timing:
+    """The run times of one ``task`` on a new node and its old node, whose latest are in ``history``.
+
+    All times are in seconds.
+    """
+
+    def __init__(self, task: str, settings: Canary, history: Sequence[float]) -> None:
+        self.task, self._settings, self._history = task, settings, list(history)
+        self._new: list[float] = []
+        self._old: list[float] = []
+        #: The ages of the runs that have not finished, on the new and the old node.
+        self.running: tuple[Sequence[float], Sequence[float]] = (), ()
+        #: The time after which a run is `SLOW`.
+        self.limit = self._limit()
+
+    def _limit(self) -> float:
+        usual = (self._history + self._old[:LATEST_RUNS])[:LATEST_RUNS]
+        return self._settings.slowdown * median(usual) + _JITTER if usual else math.inf
 
     @property
-    def regression(self) -> Evidence | None:
-        """The strongest evidence that is enough to stop the release, or None."""
-        tests = min(max(self.names, 1), MAX_NAMES + 1) * len(BAD_OUTCOMES)
-        strongest = max(self.evidence.values(), key=lambda one: one.score, default=None)
-        return strongest if strongest and strongest.score >= tests / FALSE_ALARM else None
+    def stuck_after(self) -> float:
+        """The time after which a run is `STUCK`. It leaves a process time to load what it needs."""
+        return max(self.limit, self._settings.seconds / 2)
+
+    def timed(self, times: Sequence[float]) -> Runs:
+        """Count the successful runs that took these ``times``."""
+        if math.isinf(self.limit):
+            return Runs()
+        return +Runs({"timed": len(times), SLOW: sum(one > self.limit for one in times)})
+
+    def add(self, new: Sequence[float], old: Sequence[float]) -> None:
+        """Add the times of the latest successes on both sides."""
+        self._new += new
+        self._old += old
+        self.limit = self._limit()
 
     @property
-    def is_suspect(self) -> bool:
-        """Whether the runs of some task fit a regression better than chance, so that more runs are useful."""
-        return any(one.score > _prior(one.looks) for one in self.evidence.values())
+    def is_pending(self) -> bool:
+        """Whether a new run is worth waiting for: it is the first and should end soon, or it is overdue."""
+        is_first = bool(self.running[0]) and not self._new
+        return (is_first and self.limit < self._settings.seconds) or self.is_overdue
 
     @property
-    def compared(self) -> dict[str, int]:
-        """Task name -> the number of the new release's runs that were compared with the old release."""
-        return {one.task: one.new.runs for one in self.evidence.values() if one.outcome == BAD_OUTCOMES[0]}
+    def is_overdue(self) -> bool:
+        """Whether a new run is already slow, even compared with the old node's longest."""
+        age = max(self.running[0], default=0)
+        return age > self.limit and age > self._settings.slowdown * max(self._history + self._watched)
 
-    def after(self, look: Look) -> Trial:
-        """Return the trial after ``look``, which has the runs of both releases in the same interval."""
-        unmatched = dict(self.unmatched)
-        tables: dict[tuple[str, str], list[tuple[Sample, Sample]]] = defaultdict(list)
-        for (node, task), (new_runs, old_runs) in look.items():
-            earlier_new, earlier_old = unmatched.pop((node, task), (Runs(), Runs()))
-            new, old = earlier_new + new_runs, earlier_old + old_runs
-            if new and old:
-                for outcome in BAD_OUTCOMES:
-                    tables[task, outcome].append((_sample(new, outcome), _sample(old, outcome)))
-            elif new or old:
-                unmatched[node, task] = new, old
-        weighed = {key: _weigh(self.evidence.get(key) or Evidence(*key), one) for key, one in tables.items()}
-        return Trial(self.names, {**self.evidence, **weighed}, unmatched)
+    @property
+    def _watched(self) -> list[float]:
+        return [*self._old, *self.running[1]]
+
+    def stuck(self, tests: int) -> Evidence | None:
+        """Return the evidence that the new node's runs get stuck, if it is enough among ``tests`` tasks."""
+        long, new = self.stuck_after, [*self._new, *self.running[0]]
+        if max(new, default=0) <= long:
+            return None
+        old = self._watched
+        if max(old, default=0) <= _NEARLY_STUCK * long:  # otherwise the history may predate an outage
+            old += self._history
+        ours = Sample(sum(one > long for one in new), len(new))
+        theirs = Sample(sum(one > _NEARLY_STUCK * long for one in old), len(old))
+        is_enough = (
+            ours.exceeds(theirs, _WORSE_THAN_BEFORE) and _fisher(ours, theirs) * 2 * tests <= FALSE_ALARM
+        )
+        return Evidence(self.task, STUCK, new=ours, old=theirs) if is_enough else None
 
 
 def _sample(runs: Runs, outcome: str) -> Sample:
-    # Starts, not ends: the first runs of a slow task that end on a new node are those that fail early.
-    return Sample(runs[outcome], max(runs["started"], runs[outcome]))
+    # Starts, not ends: the first runs of a slow task that end on a new node are those that fail early. A run
+    # that has not ended thus never counts against a release. It does not count towards passing either.
+    bad = runs.get(outcome, 0)
+    of = runs.get("timed" if outcome == SLOW else "started", 0)
+    return Sample(bad, of + bad if outcome == INCOMPATIBLE else max(of, bad))
 
 
 def _weigh(before: Evidence, tables: Sequence[tuple[Sample, Sample]]) -> Evidence:
@@ -137,6 +280,16 @@ def _weigh(before: Evidence, tables: Sequence[tuple[Sample, Sample]]) -> Evidenc
 def _prior(looks: int) -> float:
     """Return the prior probability that a regression begins within the first ``looks`` looks."""
     return looks / (looks + _EARLY_LOOKS)
+
+
+def _fisher(new: Sample, old: Sample) -> float:
+    """Return the one-sided p-value of Fisher's exact test: the chance of so many bad runs on the new side."""
+    bad = new.bad + old.bad
+    every = _log_choose(new.runs + old.runs, bad)
+    return sum(
+        math.exp(_log_choose(new.runs, on_new) + _log_choose(old.runs, bad - on_new) - every)
+        for on_new in range(new.bad, min(bad, new.runs) + 1)
+    )
 
 
 def _log_ratio(new: Sample, old: Sample, odds: float) -> float:

@@ -67,6 +67,7 @@ def plan(cluster: Cluster, console: Console, *, allow_missing: bool = False) -> 
         kept = pinned.id if pinned else ""
         hosts, built = prepare.check_and_build(cluster, progress, kept, check=cluster.hosts, known={})
         if not pinned:
+            record.refuse_stopped(cluster, built.id)
             clone.check_app(built.id)
         keys = Credentials.load(cluster)
         variables = extra_vars.for_release(cluster, keys, environment, built, hosts)

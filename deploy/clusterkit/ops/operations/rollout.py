@@ -22,6 +22,7 @@ from clusterkit.ops.inventory.model.app import checked_source
 from clusterkit.ops.inventory.model.workers import RESIZED_POOLS
 from clusterkit.ops.operations import compatibility, extra_vars, membership, prepare
 from clusterkit.ops.operations.canary import Watch
+from clusterkit.ops.operations.canary_runs import Releases
 from clusterkit.ops.operations.compatibility import Interface
 from clusterkit.ops.remote import handover_server, playbook, session
 from clusterkit.ops.remote.handover_server import Checks
@@ -31,7 +32,7 @@ from clusterkit.ops.state.lock import add_to_audit, locked_progress
 from clusterkit.runtime._deploy import review
 from clusterkit.runtime._queues.dead_message import readable
 from clusterkit.runtime._util.redaction import redacted
-from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.errors import BadInputError, InterruptedByUserError
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
@@ -64,6 +65,7 @@ class RolloutOptions:
     in batches of ``serial`` (default: a third of the hosts, at least two). ``allow_missing`` accepts a
     release that can break waiting calls (`compatibility`). ``force`` deploys from a clone that
     lacks the last deployment's changes. ``skip_unreachable`` leaves out the hosts that SSH cannot reach.
+    ``allow_stopped`` deploys a release that the canary check has stopped before.
     """
 
     canary: str = ""
@@ -71,6 +73,7 @@ class RolloutOptions:
     allow_missing: bool = False
     force: bool = False
     skip_unreachable: bool = False
+    allow_stopped: bool = False
 
 
 DEFAULT_OPTIONS: Final = RolloutOptions()
@@ -78,13 +81,17 @@ DEFAULT_OPTIONS: Final = RolloutOptions()
 
 @dataclass(frozen=True)
 class RolloutResult:
-    """The result of a rollout: the new and previous release ids, the batches of hosts and the duration."""
+    """The result of a rollout: the new and previous release ids, the batches of hosts and the duration.
+
+    ``verdict`` is that of the canary check.
+    """
 
     release: str
     before: str
     batches: tuple[tuple[str, ...], ...]
     seconds: float
     nodes: tuple[NodeStatus, ...]
+    verdict: releases.Verdict = ""
 
 
 @dataclass(frozen=True)
@@ -224,6 +231,8 @@ def _roll(  # noqa: PLR0913 - options by name
         record = releases.Record.load(cluster)
         before = record.current
         ready = prepare.prepare(cluster, environment, progress, release_id, check=app_hosts, known={})
+        if not (release_id or options.allow_stopped):
+            record.refuse_stopped(cluster, ready.built.id)
         if not (release_id or pinned):
             clone.check_app(ready.built.id)
         plays = {role: list(ready.variables["cluster_roles"][role]) for role in APP_ROLES}
@@ -245,7 +254,10 @@ def _roll(  # noqa: PLR0913 - options by name
         if cluster.external:
             progress.notify(f"external nodes keep their version of the app: {', '.join(cluster.external)}")
         nodes = node_status(cluster)  # only for the report, so it must not fail the hooks
-        return RolloutResult(ready.built.id, before.id if before else "", order, progress.seconds, nodes)
+        verdict = record.entries[-1].verdict
+        return RolloutResult(
+            ready.built.id, before.id if before else "", order, progress.seconds, nodes, verdict
+        )
 
 
 def phases(cluster: Cluster, *playbooks: str) -> list[str]:
@@ -279,6 +291,7 @@ class Rollout:
     old_tasks: Tasks
     outcome: Outcome = field(default_factory=playbook.Outcome)
     _before: Cluster | None = None
+    _may_break_calls: bool = False
 
     @property
     def manifest(self) -> Manifest | None:
@@ -336,6 +349,7 @@ class Rollout:
         Raises:
             ReleaseError: the cluster cannot run the app, or the release can break a waiting call.
         """
+        self._may_break_calls = allow_missing
         if self.manifest:
             check_app(self.cluster, self.outcome)
             if found := app_settings.differences(self.cluster, _manifests(self.outcome)):
@@ -362,6 +376,7 @@ class Rollout:
             ReleaseError: a new worker node failed. Hosts that have not switched keep their old nodes. If
                 the release ran a task worse than the old one, the other hosts have switched back.
             DeployError: another step failed.
+            InterruptedByUserError: Ctrl-C. A release that was still being compared has been withdrawn.
         """
         cluster, record, release_id = self.cluster, self.record, self.ready.built.id
         if self.manifest:
@@ -378,19 +393,15 @@ class Rollout:
         try:
             self._switch(plays, order, node_checks)
         except playbook.PlaybookError as error:
-            done = order[: max(error.plays - 1, 0)]  # the batches are the first plays
-            self._restore_sizes()
-            if watch and watch.regression:
-                raise self._stop(watch, done, order[len(done)], known) from None
-            if done:
-                self._leave_unfinished(done, is_new=bool(entry))
-            elif order:
-                self._abandon(known, is_new=bool(entry))
-            if done == order or not record.current or self._cold:
-                raise  # no host kept an old node
-            raise self._failed(done, order[len(done)], error, node_checks, is_new=bool(entry)) from None
+            raise self._recover(error, order, known, node_checks, watch, is_new=bool(entry)) from None
+        except playbook.PlaybookInterruptedError as error:
+            if watch and error.plays <= len(order):
+                raise self._interrupt(watch, order[: error.plays], known) from None
+            raise
         if watch:
-            self.progress.notify(*watch.remarks())
+            record.judge(watch.verdict)
+            *remarks, failures = watch.remarks()
+            self.progress.notify(watch.summary(), *remarks, f"{failures}; {self._repair}")
         add_to_audit(release=release_id)
         snapshot.save_app_settings(cluster)
         self.ready.keys.write_cluster_files(cluster, self.tasks)
@@ -400,6 +411,31 @@ class Rollout:
         else:
             record.discard_unfinished()
             record.update_tasks(self.tasks, self.signatures)
+
+    def _recover(  # noqa: PLR0913 - the state of the rollout
+        self,
+        error: PlaybookError,
+        order: tuple[tuple[str, ...], ...],
+        known: Tasks,
+        node_checks: Checks,
+        watch: Watch | None,
+        *,
+        is_new: bool,
+    ) -> Exception:
+        """Undo or record a rollout whose playbook has failed, and return the error to raise."""
+        done = order[: max(error.plays - 1, 0)]  # the batches are the first plays
+        self._restore_sizes()
+        if watch and watch.refusal:
+            return self._stop(watch, done, order[len(done)], known)
+        if watch and watch.was_canceled:  # a task may have killed a node, unlike on an idle cluster
+            self.record.judge("stopped", "a new worker node exited during the comparison")
+        if done:
+            self._leave_unfinished(done, is_new=is_new)
+        elif order:
+            self._abandon(known, is_new=is_new)
+        if done == order or not self.record.current or self._cold:
+            return error  # no host kept an old node
+        return self._failed(done, order[len(done)], error, node_checks, is_new=is_new)
 
     def _switch(self, plays: Plays, order: Sequence[Sequence[str]], node_checks: Checks, **more: Any) -> None:
         """Run the rollout's ``plays``, with the worker hosts in the batches of ``order``."""
@@ -414,47 +450,77 @@ class Rollout:
         The way back is never judged: neither a rollback, nor the current release after an unfinished one.
         """
         current, cluster = self.record.current, self.cluster
-        is_forward = entry and current and entry.id != current.id and self.how != "rollback"
-        if not (is_forward and cluster.canary.compare) or cluster.stock or self._cold:
+        if not (entry and current and entry.id != current.id and self.how != "rollback"):
             return None
-        stop_first = [node.name for node in cluster.worker_nodes if node.stop_first]
-        return Watch(cluster.canary, len(self.tasks), self.progress.doing, stop_first)
+        if not cluster.canary.compare or cluster.stock or self._cold:
+            return None
+        compared = Releases(entry.id, current.id, review.required_tasks(self.tasks), self._may_break_calls)
+        return Watch(cluster.canary, compared, self.progress.doing, cluster.worker_nodes)
 
     def _stop(
         self, watch: Watch, done: Sequence[Sequence[str]], hosts: Sequence[str], known: Tasks
     ) -> ReleaseError:
-        """Undo a release that ``watch`` stopped on ``hosts`` after the batches ``done``. Return its error."""
-        cluster, switched = self.cluster, [host for batch in done for host in batch]
+        """Undo a release that ``watch`` refused on ``hosts`` after the batches ``done``. Return its error."""
+        self.record.judge(watch.verdict, watch.regression)
         where = ", ".join(hosts) if done else f"the canary {hosts[0]}"
-        example = redacted(watch.example, playbook.app_secrets(cluster, self.ready.variables))
-        lines = [f"release {self.ready.built.id} was stopped on {where}: {watch.regression}"]
-        lines += [f"  {readable(line)}" for line in example.splitlines()]
-        repair = f"run {self._retry_command} to run the tasks that it failed again"
+        example = redacted(watch.example, playbook.app_secrets(self.cluster, self.ready.variables))
+        staying = sorted(node for node in watch.unpaired if node.partition("@")[2] in hosts)
+        state, repair = self._return([host for batch in done for host in batch], known, staying)
+        fate = "stopped" if watch.regression else "withdrawn"
+        lines = [
+            f"release {self.ready.built.id} was {fate} on {where}: {watch.refusal}",
+            *(f"  {readable(line)}" for line in example.splitlines()),
+            *watch.remarks(),
+            state,
+        ]
+        advice = (
+            "fix the app, or if the change is intended, set `canary: {compare: false}` in the inventory and"
+            " pass --allow-stopped"
+            if watch.regression
+            else "release again under load, raise `canary.seconds`, or unset `canary.require_evidence`"
+        )
+        return ReleaseError("\n".join(lines), next_step=f"{repair}; {advice}")
+
+    def _interrupt(
+        self, watch: Watch, begun: Sequence[Sequence[str]], known: Tasks
+    ) -> InterruptedByUserError:
+        """Undo a release on the batches ``begun``, because the user pressed Ctrl-C. Return its error."""
+        self.progress.notify("withdrawing the new release; press Ctrl-C again to leave it running")
+        self.record.judge(watch.verdict, watch.regression)
+        self._restore_sizes()
+        state, repair = self._return([host for batch in begun for host in batch], known, failed=False)
+        lines = [f"release {self.ready.built.id} was interrupted", *watch.remarks(), state]
+        return InterruptedByUserError("\n".join(lines), next_step=repair)
+
+    def _return(
+        self, hosts: Sequence[str], known: Tasks, staying: Sequence[str] = (), *, failed: bool = True
+    ) -> tuple[str, str]:
+        """Switch ``hosts`` back to the current release. The nodes ``staying`` keep the new one.
+
+        Return a sentence about what runs now, and the steps that repair the rest.
+        """
+        cluster = self.cluster
         try:
-            if switched:
-                self._switch(
-                    {}, [switched], Checks(cluster.canary.start_timeout), **self._current_variables()
-                )
+            if hosts:
+                self._switch({}, [hosts], Checks(cluster.canary.start_timeout), **self._current_variables())
         except playbook.PlaybookError as error:
-            self._leave_unfinished(done, is_new=True)
-            lines.append(f"{', '.join(switched)} could not return to the previous release:\n{error}")
-            repair = f"run {cluster.command('cluster rollback')}, then {repair}"
+            self._leave_unfinished([hosts], is_new=True)
+            state = f"{', '.join(hosts)} could not return to the previous release:\n{error}"
         else:
-            if staying := sorted(node for node in watch.unpaired if node.partition("@")[2] in hosts):
-                self._leave_unfinished([hosts], is_new=True)
-                lines.append(f"Nodes that replaced none still run the new release: {', '.join(staying)}")
+            if staying:
+                self._leave_unfinished([[node.partition("@")[2] for node in staying]], is_new=True)
+                state = f"Nodes that replaced none still run the new release: {', '.join(staying)}"
             else:
-                self._abandon(known, is_new=True)
-                lines.append(
+                self.record.abandon(failed=failed)
+                self._restore_tasks(known)
+                state = (
                     f"Some hosts may still run the earlier release {self.record.unfinished.id}."
                     if self.record.unfinished
                     else "No worker host runs the new release."
                     " Tasks that wait for a retry will use the old one."
                 )
-            if self.record.unfinished:
-                repair = f"run {cluster.command('cluster rollback')}, then {repair}"
-        intended = "set `canary: {compare: false}` in the inventory if the change is intended"
-        return ReleaseError("\n".join(lines), next_step=f"{repair}; fix the app, or {intended}")
+        first = f"run {cluster.command('cluster rollback')}, then " if self.record.unfinished else ""
+        return state, first + self._repair
 
     def _restore_sizes(self) -> None:
         """Undo the failed release's `worker_concurrency`. Old and new nodes read the same size file."""
@@ -486,8 +552,9 @@ class Rollout:
         self._restore_tasks(known)
 
     @property
-    def _retry_command(self) -> str:
-        return self.cluster.command("failed retry", "--release", self.ready.built.id)
+    def _repair(self) -> str:
+        command = self.cluster.command("failed retry", "--release", self.ready.built.id)
+        return f"run {command} to run the tasks that failed again"
 
     def _current_variables(self) -> dict[str, Any]:
         """Return the playbook variables that switch services back to the last complete release."""
@@ -553,7 +620,7 @@ class Rollout:
                 f" then {next_step}"
             )
         elif node_checks.watch:  # a task may have killed the node
-            next_step += f"; if the new nodes failed any tasks, {self._retry_command} runs them again"
+            next_step += f"; {self._repair}"
         return ReleaseError(f"release {self.ready.built.id} failed on {what}:\n{error}", next_step=next_step)
 
 

@@ -78,6 +78,7 @@ def up(  # noqa: PLR0913 - the options of the command
     allow_missing: bool = False,
     force: bool = False,
     skip_unreachable: bool = False,
+    allow_stopped: bool = False,
 ) -> Deployed:
     """Deploy or update the cluster, then send a probe task through each queue of each worker node.
 
@@ -121,10 +122,13 @@ def up(  # noqa: PLR0913 - the options of the command
         )
         known = replace(known, common=baseline.common_digest(cluster))
         unknown = [host for host in cluster.hosts if host not in (*known.facts, *cluster.skipped)]
-        kept_id = kept.id if kept else ""
-        ready = prepare.prepare(cluster, environment, progress, kept_id, check=unknown, known=known.facts)
+        ready = prepare.prepare(
+            cluster, environment, progress, kept.id if kept else "", check=unknown, known=known.facts
+        )
         if not kept:
             clone.check_app(ready.built.id)
+        if not (kept or allow_stopped):
+            record.refuse_stopped(cluster, ready.built.id)
         if bundle_path:
             ready.variables["cluster_bundle"] = str(bundle_path.resolve())
         plays = _plays(cluster, ready, known, queried, progress)

@@ -95,6 +95,17 @@ class PlaybookError(DeployError):
         self.plays = plays
 
 
+class PlaybookInterruptedError(InterruptedByUserError):
+    """The user pressed Ctrl-C during a playbook, after ``plays`` plays had started (see `PlaybookError`)."""
+
+    def __init__(self, playbook: str, plays: int) -> None:
+        super().__init__(
+            f"interrupted in the middle of the playbook {playbook}",
+            next_step="run the command again to resume",
+        )
+        self.plays = plays
+
+
 class UnreachableError(PreflightError):
     """The preflight checks could not connect to ``hosts``. Nothing was changed."""
 
@@ -332,10 +343,7 @@ def _run(  # noqa: PLR0913 - options by name
             if runner.status == "canceled":  # ansible-runner caught Ctrl-C and stopped the playbook
                 if check_mode:
                     raise InterruptedByUserError("interrupted; nothing was changed")
-                raise InterruptedByUserError(
-                    f"interrupted in the middle of the playbook {playbook}",
-                    next_step="run the command again to resume",
-                )
+                raise PlaybookInterruptedError(playbook, outcome.plays)
     finally:
         _prune_artifacts(work)
         lock.add_to_audit(outcome.changed_hosts())

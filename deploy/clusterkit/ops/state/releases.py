@@ -10,6 +10,7 @@ from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Final, Literal
 
+from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory import omitted
 from clusterkit.ops.state import audit, shared
 from clusterkit.ops.state.vault import write_private
@@ -22,6 +23,8 @@ if TYPE_CHECKING:
     from clusterkit.runtime.contract.manifest import Signatures
 
 How = Literal["up", "release", "rollback"]
+#: The result of the canary check; "" if the release was not compared.
+Verdict = Literal["", "passed", "stopped", "not enough evidence"]
 
 FILE: Final = "releases.json"
 _MAX_ENTRIES: Final = 100
@@ -41,6 +44,8 @@ class ReleaseEntry:
             or if ``source`` is not the inventory's `app_source`.
         complete: Whether the release reached every host.
         hooks: The `before_release` and `after_release` commands that ran, or None until all have succeeded.
+        verdict: The result of the canary check.
+        regression: Why the canary check stopped the release.
         failed: Whether the rollout stopped with an error. An incomplete one was otherwise interrupted.
         withdrawn: Whether the incomplete rollout was undone, or replaced by another.
         ended: When the rollout reached every host, or was undone; otherwise empty.
@@ -55,6 +60,8 @@ class ReleaseEntry:
     pinned: bool = False
     complete: bool = True
     hooks: list[str] | None = None
+    verdict: Verdict = ""
+    regression: str = ""
     failed: bool = False
     withdrawn: bool = False
     ended: str = ""
@@ -65,6 +72,8 @@ class ReleaseEntry:
         """The word for a rollout that did not reach every host, or "" for one that did."""
         if self.complete:
             return ""
+        if self.verdict == "stopped":
+            return self.verdict
         return "failed" if self.failed else "interrupted" if self.withdrawn else "unfinished"
 
     def why_pinned(self, cluster: Cluster) -> str:
@@ -150,6 +159,22 @@ class Record:
         self._before = [*self.withdrawn, *self.entries]
         self._write([*self._without_unfinished(), replace(entry, complete=False)])
 
+    def judge(self, verdict: Verdict, regression: str = "") -> None:
+        """Note the canary check's result on the started rollout. The next change writes it."""
+        self.entries[-1] = replace(self.entries[-1], verdict=verdict, regression=regression)
+
+    def refuse_stopped(self, cluster: Cluster, release_id: str) -> None:
+        """Raise `ReleaseError` if the release was stopped, and has not reached all hosts since."""
+        own = [one for one in (*self.withdrawn, *self.entries) if one.id == release_id]
+        deployed = max((one.when for one in own if one.complete), default="")
+        if stopped := [one for one in own if one.verdict == "stopped" and one.when > deployed]:
+            raise ReleaseError(
+                f"nothing was changed: release {release_id} was stopped by the canary check at"
+                f" {stopped[-1].when}: {stopped[-1].regression}",
+                next_step="fix the app or revert the change; if the cause was outside the app, run"
+                f" {cluster.command('cluster release', '--allow-stopped')} to compare the release again",
+            )
+
     def complete(self) -> None:
         """Record that the started rollout has reached every host."""
         self._write([*self.entries[:-1], replace(self.entries[-1], complete=True, ended=_now())])
@@ -181,11 +206,11 @@ class Record:
         """Write the in-memory history to disk, discarding changes that other code has made to the file."""
         self._write(self.entries)
 
-    def abandon(self) -> None:
-        """Undo `start` for a failed rollout that no host kept. It remains in ``withdrawn``."""
-        failed = replace(self.entries[-1], failed=True, withdrawn=True, ended=_now())
+    def abandon(self, *, failed: bool = True) -> None:
+        """Undo `start` for a failed or interrupted rollout that no host kept. It remains in ``withdrawn``."""
+        undone = replace(self.entries[-1], failed=failed, withdrawn=True, ended=_now())
         self.withdrawn = []  # `_before` includes them
-        self._write([*self._before, failed])
+        self._write([*self._before, undone])
 
     def deployed(self, release_id: str, how: How, source: str, tasks: dict[str, str | None]) -> None:
         """Record that all hosts run release ``release_id``.

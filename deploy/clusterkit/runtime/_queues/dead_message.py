@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from clusterkit.runtime.contract import x_death
 from clusterkit.runtime.contract.failure_record import FAILED, Failure
-from clusterkit.runtime.contract.headers import SENT, UNREADABLE, extended
+from clusterkit.runtime.contract.headers import RELEASE, SENT, UNREADABLE, extended
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
@@ -199,7 +199,7 @@ class DeadLetter:
     def summary(self, shared: Callable[[str], str]) -> Self:
         """Return a copy with only what a list shows. ``shared`` returns one object for equal texts."""
         sent = self.message.headers.get(SENT)
-        headers = {SENT: shared(str(sent or ""))}
+        headers = {SENT: shared(str(sent or "")), RELEASE: shared(_text(self.message.headers.get(RELEASE)))}
         message = type(self.message)(b"", {}, headers)
         failure = self.failure and Failure(**{name: shared(one) for name, one in vars(self.failure).items()})
         texts: dict[str, Any] = {
@@ -371,9 +371,9 @@ class Selection:
     until: datetime | None = None
     source: Source = DEAD
     release: str = ""
-    """The id of the release that ran the task."""
+    """The id of the release that ran or sent the task."""
     periods: tuple[tuple[datetime, datetime], ...] = ()
-    """When ``release`` ran. RabbitMQ cannot record a release, so dead letters are selected by their time."""
+    """When ``release`` ran, to select by time too. RabbitMQ cannot record the release of a dead letter."""
     kind: str = ""
     """The exact `DeadLetter.kind`. With ``task``, it selects one `Group`."""
     search: str = ""
@@ -415,9 +415,9 @@ class Selection:
         return all(word in text for word in self.search.casefold().split())
 
     def _is_of_release(self, dead: DeadLetter) -> bool:
-        if dead.failure:
-            return dead.failure.release == self.release
-        return dead.reason in {Reason.REJECTED, Reason.DELIVERY_LIMIT} and any(
+        if not (dead.failure or dead.reason in {Reason.REJECTED, Reason.DELIVERY_LIMIT}):
+            return False
+        return self.release in (dead.release, dead.message.headers.get(RELEASE)) or any(
             dead.died and start <= dead.died <= end for start, end in self.periods
         )
 

@@ -21,7 +21,7 @@ from kombu import Message
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util.backoff import Backoff
 from clusterkit.runtime.contract import store_keys
-from clusterkit.runtime.contract.counters import counters
+from clusterkit.runtime.contract.counters import counters, sender_of
 from clusterkit.runtime.contract.failure_record import without_arguments
 
 if TYPE_CHECKING:
@@ -116,6 +116,8 @@ class Recorder:
         task = (message.headers or {}).get("task")
         if isinstance(task, str) and task in self._app.tasks:  # any other name is the sender's choice
             counters.went_wrong(task, "rejected", f"{type(error).__name__}: {detail}")
+            if ran:  # otherwise the headers may be invalid
+                counters.sent_by(sender_of(message.headers), task, "rejected")
         if self._store is None or not self._may_write(time.monotonic()):
             return
         rejection = Rejection(type(error).__name__, detail, self._node, ran)

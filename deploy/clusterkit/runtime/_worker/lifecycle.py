@@ -47,7 +47,7 @@ from clusterkit.runtime._worker.receive import duplicates, redelivery, validatio
 from clusterkit.runtime._worker.settle import deferral, failures, interruptions, requeue
 from clusterkit.runtime._worker.settle.failed_tasks import KeptRequest
 from clusterkit.runtime.contract import custom_properties, size_limits
-from clusterkit.runtime.contract.counters import counters
+from clusterkit.runtime.contract.counters import counters, sender_of
 from clusterkit.runtime.contract.failure_record import without_arguments
 from clusterkit.runtime.contract.headers import CHECKPOINT, DEFERRED, ORIGIN, REDELIVERED, SENT
 
@@ -338,6 +338,7 @@ class Lifecycle(BaseConsumer):
                     return self._hand_over(request, handover)
                 if not outcome[0] and outcome[2] is not None:  # None: a duplicate, which did not run
                     counters.succeeded(request.type, outcome[2])
+                    counters.sent_by(sender_of(request.request_dict), request.type, "succeeded")
             return callback(*args, **options)
         except self.boundary.connection_errors:
             raise
@@ -367,6 +368,8 @@ class Lifecycle(BaseConsumer):
         state.total_count.update(totals.names)
         for task, (waited, ran) in totals.durations.items():
             counters.ran_once(task, waited, ran)
+        for (sender, task), number in totals.senders.items():
+            counters.sent_by(sender, task, "started", "succeeded", number=number)
         history.pending.extend(totals.records)
         if totals.events and self.event_dispatcher:
             self.event_dispatcher.task_events.append(totals.events)
@@ -530,6 +533,7 @@ class Request(KeptRequest):
 
     def _count(self, outcome: str, error: object) -> None:
         counters.went_wrong(self.type, outcome, size_limits.shortened(without_arguments(str(error or ""))))
+        counters.sent_by(sender_of(self.request_dict), self.type, outcome)
 
     def _count_start(self) -> None:
         if self._counted:  # its batch was cut short, and it is starting again
@@ -544,6 +548,7 @@ class Request(KeptRequest):
         counters.started(
             self.type, waited, redelivered=bool(self.delivery_info["redelivered"]) and not is_copy
         )
+        counters.sent_by(sender_of(self.request_dict), self.type, "started")
 
 
 @signals.worker_process_init.connect  # type: ignore[untyped-decorator]

@@ -16,12 +16,15 @@ from copy import deepcopy
 from dataclasses import asdict, dataclass, field, fields
 from typing import TYPE_CHECKING, Any, Final, TypedDict
 
+from clusterkit.runtime.contract.headers import RELEASE
 from clusterkit.runtime.contract.store_keys import EXECUTIONS
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     import redis
+
+    from clusterkit.runtime.contract.replies import Outcomes
 
 #: Seconds between reports, and until a report expires.
 INTERVAL: Final = 10.0
@@ -46,6 +49,17 @@ OTHER: Final = "other"
 BAD_OUTCOMES: Final = ("failed", "retried", "requeued", "rejected")
 #: `Counters.recent` counts the starts in this many seconds, up to this number for each task name.
 _RECENT_SECONDS, _RECENT_STARTS = 15.0, 10
+#: The number of each task's latest runs that a node remembers, and of the releases that sent its messages.
+LATEST_RUNS: Final = 100
+_MAX_SENDERS: Final = 10
+
+
+def sender_of(headers: Mapping[str, Any]) -> str | None:
+    """Return the release whose task sent a call; "" if the message names none, like those of 0.5.0.
+
+    Return None if no task sent it, and for a retry, which is more likely to fail whoever sent it.
+    """
+    return headers.get(RELEASE) or "" if headers.get("parent_id") and not headers.get("retries") else None
 
 
 def _known(kind: type[Any], data: dict[str, Any]) -> dict[str, Any]:
@@ -110,6 +124,8 @@ class Counters:
     def __init__(self) -> None:
         self._tasks: dict[str, Counts] = {}
         self._starts: dict[str, deque[float]] = defaultdict(lambda: deque(maxlen=_RECENT_STARTS))
+        self._latest: dict[str, deque[float | str]] = defaultdict(lambda: deque(maxlen=LATEST_RUNS))
+        self._senders: dict[str, dict[str, Counter[str]]] = {}
         #: (task name, one of `BAD_OUTCOMES`) -> the traceback or error of the latest such run.
         self.examples: dict[tuple[str, str], str] = {}
         #: (queue, second on the monotonic clock) -> the number of deferred messages that return then.
@@ -155,6 +171,7 @@ class Counters:
             counts = self._of(task)
             counts.succeeded += 1
             counts.ran.add(seconds)
+            self._latest[task].append(seconds)
 
     def ran_once(self, task: str, waited: Histogram, ran: Histogram) -> None:
         """Count several runs of ``task`` that succeeded on their first delivery.
@@ -168,6 +185,7 @@ class Counters:
             counts.succeeded += number
             counts.waited.merge(waited)
             counts.ran.merge(ran)
+            self._latest[task].extend([ran.sum / max(number, 1)] * min(number, LATEST_RUNS))
 
     def went_wrong(self, task: str, outcome: str, error: str = "") -> None:
         """Count a run that had one of the `BAD_OUTCOMES`, and keep its traceback or ``error`` text."""
@@ -175,6 +193,20 @@ class Counters:
             counts = self._of(task)
             setattr(counts, outcome, getattr(counts, outcome) + 1)
             self.examples[task if task in self._tasks else OTHER, outcome] = error
+            self._latest[task].append(outcome)
+
+    def sent_by(self, sender: str | None, task: str, *outcomes: str, number: int = 1) -> None:
+        """Count the ``outcomes`` of ``number`` runs once more, for their ``sender`` (`sender_of`)."""
+        if sender is None:
+            return
+        with self._lock:
+            if sender not in self._senders:
+                if len(self._senders) >= _MAX_SENDERS:
+                    del self._senders[next(iter(self._senders))]
+                self._senders[sender] = defaultdict(Counter)
+            runs = self._senders[sender][task]
+            for outcome in outcomes:
+                runs[outcome] += number
 
     def loop_blocked(self, seconds: float) -> None:
         """Count ``seconds`` in which a task blocked the asyncio event loop."""
@@ -190,6 +222,7 @@ class Counters:
         with self._lock:
             self._of(task).incompatible += 1
             self._incompatible[task if task in self._tasks else OTHER] = time.monotonic(), reason
+            self.examples[task if task in self._tasks else OTHER, "incompatible"] = reason
 
     def recently_incompatible(self) -> dict[str, str]:
         """Return the latest reason for each task name that was `incompatible` in the last minute."""
@@ -227,11 +260,22 @@ class Counters:
             counted = self._tasks.values()
             return sum(one.succeeded for one in counted), sum(one.ran.sum for one in counted)
 
-    def recent(self, but: str) -> int:
-        """Return the number of starts in the last 15 s, at most 10 per task name, except the task ``but``."""
+    def outcomes(self, but: str, *, with_latest: bool) -> Outcomes:
+        """Return the counters by which a rollout compares releases, except those of the task ``but``."""
         since = time.monotonic() - _RECENT_SECONDS
+        fields = ("started", "succeeded", "incompatible", *BAD_OUTCOMES)
         with self._lock:
-            return sum(at > since for task, starts in self._starts.items() if task != but for at in starts)
+            tasks = {task: counts for task, counts in self._tasks.items() if task != but}
+            latest = self._latest.items() if with_latest else ()
+            return {
+                "recent": sum(at > since for task, one in self._starts.items() if task != but for at in one),
+                "tasks": {task: {one: getattr(of, one) for one in fields} for task, of in tasks.items()},
+                "senders": {
+                    sender: {task: dict(runs) for task, runs in sent.items() if task in tasks}
+                    for sender, sent in self._senders.items()
+                },
+                "latest": {task: list(runs) for task, runs in latest if task in tasks},
+            }
 
     def tasks(self) -> dict[str, Counts]:
         """Return a copy of the counters."""

@@ -18,6 +18,8 @@ PAUSES_COMMAND: Final = "sync_pauses"
 REQUEUE_COMMAND: Final = "requeue_waiting"
 #: Reads the counters of new and old nodes at the same moment, for a rollout. The reply is an `Outcomes`.
 OUTCOMES_COMMAND: Final = "task_outcomes"
+#: Shortens the stop timeout of a node whose tasks hang, before a rollout removes it.
+HURRY_COMMAND: Final = "shorten_stop_timeout"
 
 
 class _Reply(TypedDict, total=False):
@@ -48,14 +50,20 @@ class Requeued(_Reply, total=False):
 
 
 class Outcomes(_Reply, total=False):
-    """A node's task counters since the start of its process ``pid``."""
+    """A node's task counters since the start of its process ``pid``.
+
+    A node of clusterkit 0.5.0 counts only `started` and the `BAD_OUTCOMES`, and has no key after ``example``.
+    """
 
     pid: int
-    recent: int  # `Counters.recent`
-    tasks: dict[
-        str, dict[str, int]
-    ]  # task name -> `started`, `incompatible` or one of `BAD_OUTCOMES` -> runs
+    recent: int  # the starts in the last 15 s, at most 10 per task name
+    tasks: dict[str, dict[str, int]]  # task name -> field of `Counts` -> runs
     example: str  # the latest error of the task and outcome in the command's arguments
+    senders: dict[str, dict[str, dict[str, int]]]  # `counters.sender_of` -> its share of `tasks`
+    processes: int  # the processes that run tasks
+    # These two are empty unless the command's argument `compared` names the node.
+    latest: dict[str, list[float | str]]  # by task, oldest first: the seconds of a success, or a bad outcome
+    running: dict[str, list[float]]  # by task: the seconds since each of the oldest running tasks started
 
 
 class Leak(TypedDict):

@@ -1,81 +1,35 @@
-"""Simulated releases, judged by the canary's rule. docs/howto/canary.md quotes the results."""
-
-# ruff: noqa: S311, T201
+"""The canary's statistical tests, on given numbers of runs."""
 
 from __future__ import annotations
 
 import math
-import os
-import random
-import statistics
-from collections.abc import Callable
 
 import pytest
 
+from clusterkit.ops.inventory.model.canary import Canary
 from clusterkit.ops.operations import canary_rule
-from clusterkit.ops.operations.canary_rule import FALSE_ALARM, Look, Runs, Sample, Trial
+from clusterkit.ops.operations.canary_rule import SLOW, Look, Runs, Sample, Timing, Trial
 from clusterkit.runtime.contract.counters import BAD_OUTCOMES
 
-#: The default `canary.seconds`, at one look per second.
-LOOKS = 60
-#: Runs per look on each side: 20 tasks per second, shared by three hosts and the canary's new node.
-RUNS = 5
-#: Multiplies the number of simulated releases. The guide quotes `TEST_SIMULATIONS=5 pytest -s`.
-SCALE = int(os.environ.get("TEST_SIMULATIONS", "1"))
-Rate = Callable[[int], float]
+KEY = ("cpu", "pay")
 
 
 def look(new: Sample, old: Sample, outcome: str = "failed", task: str = "pay") -> Look:
-    new_runs, old_runs = (+Runs({"started": one.runs, outcome: one.bad}) for one in (new, old))
-    return {("cpu", task): (new_runs, old_runs)}
+    def runs(one: Sample) -> Runs:
+        succeeded = one.runs - one.bad * (outcome != SLOW)
+        return +Runs({"started": one.runs, "succeeded": succeeded, "timed": succeeded, outcome: one.bad})
+
+    return {("cpu", task): (runs(new), runs(old))}
 
 
-def stopped_after(rng: random.Random, new: Rate, old: Rate, *, names: int = 20, busy: int = 1) -> int | None:
-    """Return the look at which a release is stopped, or None. ``busy`` task names share the load."""
+def after(*looks: Look, names: int = 20, history: Runs | None = None) -> Trial:
+    """Return the trial after ``looks``, or after the first that stops the release."""
     trial = Trial(names)
-    for number in range(1, LOOKS + 1):
-        runs: Look = {}
-        rates = new(number), old(number)
-        for _ in range(2 * RUNS):
-            side = rng.random() < 0.5
-            counted = runs.setdefault(("cpu", str(rng.randrange(busy))), (Runs(), Runs()))[side]
-            counted["started"] += 1
-            if rng.random() < rates[side]:
-                counted["failed"] += 1
-        trial = trial.after(runs)
-        if trial.regression:
-            return number
-    return None
-
-
-def outage(number: int) -> float:
-    return 1.0 if 20 <= number < 30 else 0.02
-
-
-@pytest.mark.parametrize(
-    ("rate", "busy", "releases"),
-    [(outage, 1, 100), (lambda _: 0.5, 1, 20), (lambda _: 0.2, 20, 10)],
-    ids=["2% and an outage", "half fail", "20 noisy tasks"],
-)
-def test_rarely_stops_a_release_that_fails_like_the_old_one(rate: Rate, busy: int, releases: int) -> None:
-    rng, releases = random.Random(1), releases * SCALE
-    stopped = sum(bool(stopped_after(rng, rate, rate, busy=busy)) for _ in range(releases))
-    print(f"equal releases: {stopped} of {releases}")
-    assert stopped < FALSE_ALARM * releases
-
-
-@pytest.mark.parametrize(("new", "old", "power"), [(1, 0.02, 1), (0.2, 0, 0.99), (0.2, 0.02, 0.9)])
-def test_stops_a_worse_release_on_the_canary(new: float, old: float, power: float) -> None:
-    rng, releases = random.Random(2), 50 * SCALE
-    ends = [stopped_after(rng, lambda _: new, lambda _: old) for _ in range(releases)]
-    stopped = [end for end in ends if end]
-    print(f"{new:.0%} against {old:.0%}: {len(stopped)} of {releases}, median {statistics.median(stopped)} s")
-    assert len(stopped) >= power * releases
-
-
-def test_stops_a_release_that_turns_bad_late() -> None:
-    rng = random.Random(3)
-    assert all(stopped_after(rng, lambda at: 1 if at > 45 else 0.1, lambda _: 0.1) for _ in range(20))
+    trial.history[KEY].update(history or {})
+    for one in looks:
+        if not trial.regression:
+            trial.add(one)
+    return trial
 
 
 @pytest.mark.parametrize(("new", "old", "bad"), [(5, 5, 1), (2, 9, 4), (30, 3, 20)])
@@ -92,46 +46,61 @@ def test_a_look_adds_no_evidence_on_average_if_the_releases_are_equal(new: int, 
 
 
 def test_needs_more_evidence_for_more_task_names() -> None:
-    def score_that_stops(names: int) -> float:
-        trial = Trial(names)
-        while not trial.regression:
-            trial = trial.after(look(Sample(1, 1), Sample(0, 1)))
-        return trial.regression.score
-
-    for names in (1, 50):
-        assert 1 <= score_that_stops(names) * FALSE_ALARM / (names * len(BAD_OUTCOMES)) < 2.1
+    few, many = (after(*[look(Sample(1, 2), Sample(0, 2))] * 60, names=one).regression for one in (1, 50))
+    assert few
+    assert many
+    assert 25 < many.score / few.score < 100
 
 
-@pytest.mark.parametrize("outcome", BAD_OUTCOMES)
+@pytest.mark.parametrize("outcome", [*BAD_OUTCOMES, SLOW])
 def test_reports_the_task_the_outcome_and_both_rates(outcome: str) -> None:
-    trial = Trial(20)
-    for _ in range(5):
-        trial = trial.after(
-            look(Sample(9, 10), Sample(1, 10), outcome) | look(Sample(9, 9), Sample(9, 9), task="x")
-        )
-    found = trial.regression
+    one = look(Sample(9, 10), Sample(1, 10), outcome) | look(Sample(9, 9), Sample(9, 9), task="x")
+    found = after(*[one] * 5).regression
     assert found
     assert (found.task, found.outcome) == ("pay", outcome)
     assert (str(found.new), str(found.old)) == ("45 of 50 runs (90%)", "5 of 50 runs (10%)")
 
 
+def test_slow_minority_stops_nothing() -> None:
+    trial = after(*[look(Sample(40, 100), Sample(0, 100), SLOW)] * 20)
+    assert (trial.regression, trial.suspects) == (None, set())
+
+
 def test_outage_that_reaches_the_new_nodes_first_and_leaves_them_last_stops_nothing() -> None:
-    edge, both = look(Sample(900, 1000), Sample(100, 1000)), look(Sample(1000, 1000), Sample(1000, 1000))
-    trial = Trial(1)
-    for one in (edge, both, both, edge):
-        trial = trial.after(one)
-        assert not trial.regression
+    edge, both = look(Sample(1000, 1000), Sample(0, 1000)), look(Sample(1000, 1000), Sample(1000, 1000))
+    assert not after(edge, both, both, edge, names=1, history=Runs(started=100)).regression
 
 
 def test_compares_a_rare_task_that_the_releases_never_run_in_the_same_second() -> None:
-    trial = Trial(20)
-    for _ in range(20):
-        trial = trial.after(look(Sample(1, 1), Sample())).after(look(Sample(), Sample(0, 1)))
-    assert trial.regression
+    looks = [look(Sample(1, 1), Sample()), look(Sample(), Sample(0, 1))] * 30
+    assert after(look(Sample(0, 1), Sample(0, 1)), *looks).regression
 
 
-def test_does_not_judge_a_task_that_the_old_release_never_runs() -> None:
-    trial = Trial(20)
-    for _ in range(LOOKS):
-        trial = trial.after(look(Sample(5, 5), Sample()))
-    assert (trial.regression, trial.compared) == (None, {})
+@pytest.mark.parametrize(
+    ("new", "history", "is_stopped"),
+    [
+        (Sample(1, 1), Runs(started=100), True),
+        (Sample(1, 1), Runs(started=4), False),
+        (Sample(80, 80), Runs(), True),
+        (Sample(80, 80), Runs(started=100, failed=99), False),
+        (Sample(79, 80), Runs(started=100), False),
+    ],
+    ids=["few failures", "and a short history", "a new task", "it failed before", "it can succeed"],
+)
+def test_compares_with_the_history_while_the_old_node_is_busy(
+    new: Sample, history: Runs, *, is_stopped: bool
+) -> None:
+    assert bool(after(*[look(new, Sample())] * 4, history=history).regression) is is_stopped
+
+
+@pytest.mark.parametrize(
+    ("new", "old", "is_stuck"),
+    [([31] * 4, [], True), ([29] * 4, [], False), ([31] * 4, [25] * 4, False), ([31], [], False)],
+    ids=["all slots", "may be warming up", "the old node too", "one run"],
+)
+def test_runs_that_outlast_all_old_runs_are_stuck(
+    new: list[float], old: list[float], *, is_stuck: bool
+) -> None:
+    timing = Timing("pay", Canary(), [0.1] * 100)
+    timing.running = new, old
+    assert bool(timing.stuck(1)) is is_stuck

@@ -24,6 +24,7 @@ from clusterkit.ops.health import probes
 from clusterkit.ops.health.probes import Probes
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import Cluster
+from clusterkit.ops.inventory.model.canary import Canary
 from clusterkit.ops.operations import compatibility, extra_vars, rollout, scale, up
 from clusterkit.ops.operations.canary import Watch
 from clusterkit.ops.operations.rollout import Rollout, batches
@@ -35,7 +36,7 @@ from clusterkit.ops.remote.playbook import Outcome, Task
 from clusterkit.ops.state import releases
 from clusterkit.ops.state.releases import Record, ReleaseEntry
 from clusterkit.runtime.contract.counters import EXPECTED
-from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.errors import BadInputError, InterruptedByUserError
 
 ROOT = Path(__file__).resolve().parents[4]
 CLUSTER = loader.load("local", ROOT)
@@ -94,6 +95,8 @@ class Hosts:
         self.manifest: dict[str, Any] = {"tasks": tasks, "memory": 0}
         #: The number of the batch that fails, counted from 1.
         self.failing = 0
+        #: The number of the play during which the user presses Ctrl-C, once.
+        self.interrupted = 0
         #: The releases whose worker nodes fail.
         self.broken = {"new"}
         self.workers: list[str] = []
@@ -102,6 +105,9 @@ class Hosts:
         plays = " ".join(role for role, hosts in variables["cluster_plays"].items() if hosts != "!all")
         self.calls.append(f"{name} {variables['id']}: {plays}")
         self.workers.append(variables["cluster_plays"]["worker"])
+        if plays_begun := self.interrupted:
+            self.interrupted = 0
+            raise playbook.PlaybookInterruptedError(name, plays_begun)
         if self.failing and "worker" in plays and variables["id"] in self.broken:
             raise playbook.PlaybookError("no licence", self.failing)
         installed = {"localhost": {"manifest": self.manifest}}
@@ -244,7 +250,14 @@ def test_does_not_advise_up_after_a_failed_undrain(start: Start) -> None:
 
 @pytest.fixture
 def _regression(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Watch, "regression", "task tasks.a failed")
+    def judge(step: Rollout, entry: ReleaseEntry) -> Watch | None:
+        watch = original(step, entry)
+        assert watch
+        watch.regression = watch.refusal = "task tasks.a failed"
+        return watch
+
+    original = Rollout._watch
+    monkeypatch.setattr(Rollout, "_watch", judge)
 
 
 @pytest.mark.usefixtures("_regression")
@@ -261,7 +274,88 @@ def test_regression_returns_every_host_to_the_old_release(
     assert hosts.workers[2:] == back
     assert stopped.value.next_step.startswith("run clusterkit failed retry --release new ")
     assert not step.record.unfinished
-    assert [(one.id, one.outcome) for one in step.record.withdrawn] == [("new", "failed")]
+    assert [(one.id, one.outcome) for one in step.record.withdrawn] == [("new", "stopped")]
+    assert "failures during the comparison: 0 on the new release, 0 on the old" in str(stopped.value)
+
+
+def test_stopped_release_is_refused_until_it_has_reached_all_hosts(record: Record) -> None:
+    def at(name: str, hour: int) -> ReleaseEntry:
+        return replace(entry(name), when=f"2026-01-01T{hour:02}:00:00+00:00")
+
+    roll(record, at("bad", 1))
+    roll(record, at("good", 2))
+    record.start(at("bad", 3))
+    record.judge("stopped", "task tasks.a failed")
+    record.abandon()
+    record.start(at("bad", 4))  # with --allow-stopped, and interrupted
+    record.abandon(failed=False)
+    record.refuse_stopped(CLUSTER, "good")
+    with pytest.raises(ReleaseError, match=r"bad was stopped .* at 2026-01-01T03\S+ task tasks.a") as refused:
+        record.refuse_stopped(CLUSTER, "bad")
+    assert "--allow-stopped" in refused.value.next_step
+    roll(record, at("bad", 5))
+    record.refuse_stopped(CLUSTER, "bad")
+
+
+@pytest.mark.parametrize(("batch", "back"), [(1, ["h1"]), (2, ["h1,h2,h3"]), (4, [])])
+def test_ctrl_c_withdraws_the_release_until_all_worker_hosts_have_switched(
+    start: Start, batch: int, back: list[str]
+) -> None:
+    step, hosts = start(A, A)
+    hosts.interrupted = batch
+    with pytest.raises(InterruptedByUserError) as interrupted:
+        step.activate((("h1",), ("h2", "h3"), ("h4",)), step.new_entry())
+    assert (hosts.calls[1:], hosts.workers[2:]) == (["rollout old: worker"] * len(back), back)
+    assert [one.outcome for one in step.record.withdrawn] == ["interrupted"] * len(back)
+    assert ("failed retry --release new" in interrupted.value.next_step) is bool(back)
+    step.record.refuse_stopped(CLUSTER, "new")
+
+
+def test_ctrl_c_does_not_undo_a_rollback(start: Start) -> None:
+    step, hosts = start(A, A, "rollback")
+    hosts.interrupted = 1
+    with pytest.raises(InterruptedByUserError):
+        step.activate((("h1",),), step.new_entry())
+    assert hosts.calls == ["rollout new: worker"]
+
+
+@pytest.mark.parametrize("is_required", [False, True])
+def test_release_without_evidence_goes_on_unless_the_inventory_requires_it(
+    start: Start, monkeypatch: pytest.MonkeyPatch, *, is_required: bool
+) -> None:
+    @contextlib.contextmanager
+    def handover(_: Cluster, checks: Checks) -> Iterator[list[str]]:
+        assert checks.watch
+        hosts.failing = bool(checks.watch(Celery(broker="memory://"), [], bool))
+        yield []
+
+    monkeypatch.setattr(rollout, "handover", handover)
+    step, hosts = start(A, A)
+    step.cluster = CLUSTER.model_copy(update={"canary": Canary(require_evidence=is_required)})
+    refusal = r"withdrawn on the canary h1: .* not enough evidence.*\nnot seen .*: tasks.a\n"
+    with pytest.raises(ReleaseError, match=refusal) if is_required else contextlib.nullcontext():
+        step.activate((("h1",),), step.new_entry())
+    (new,) = (one for one in (*step.record.withdrawn, *step.record.entries) if one.id == "new")
+    assert (new.verdict, new.complete) == ("not enough evidence", not is_required)
+    step.record.refuse_stopped(CLUSTER, "new")
+
+
+def test_release_whose_node_exits_during_the_comparison_stays_stopped(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    @contextlib.contextmanager
+    def handover(_: Cluster, checks: Checks) -> Iterator[list[str]]:
+        assert checks.watch
+        checks.watch(Celery(broker="memory://"), [Pair("cpu.b@h1", "cpu@h1", ())], lambda: True)
+        yield []
+
+    monkeypatch.setattr(rollout, "handover", handover)
+    step, hosts = start(A, A)
+    hosts.failing = 1
+    with pytest.raises(ReleaseError, match="failed on the canary h1"):
+        step.activate((("h1",),), step.new_entry())
+    with pytest.raises(ReleaseError, match="a new worker node exited"):
+        step.record.refuse_stopped(CLUSTER, "new")
 
 
 @pytest.mark.usefixtures("_regression")
@@ -272,7 +366,7 @@ def test_advises_a_rollback_before_the_retry_if_a_host_cannot_return(start: Star
         step.activate((("h1",), ("h2",)), step.new_entry())
     assert stopped.value.next_step.startswith("run clusterkit cluster rollback, then run clusterkit failed")
     assert step.record.unfinished
-    assert step.record.unfinished.outcome == "failed"
+    assert step.record.unfinished.outcome == "stopped"
 
 
 @pytest.mark.usefixtures("_regression")
@@ -291,7 +385,7 @@ def test_stopped_release_stays_unfinished_on_a_node_that_replaced_none(
     hosts.failing = 2
     with pytest.raises(ReleaseError) as stopped:
         step.activate((("h1",), ("h2",)), step.new_entry())
-    assert (node in str(stopped.value)) is stays
+    assert (f"still run the new release: {node}" in str(stopped.value)) is stays
     assert ("No worker host runs the new release" in str(stopped.value)) is not stays
     assert stopped.value.next_step.startswith("run clusterkit cluster rollback") is stays
     assert bool(step.record.unfinished) is stays

@@ -12,7 +12,7 @@ from clusterkit.ops.queues.transport import Message
 from clusterkit.runtime._queues.dead_message import DeadLetter, Reason, Selection
 from clusterkit.runtime._store.rejections import Rejection
 from clusterkit.runtime.contract.failure_record import Failure
-from clusterkit.runtime.contract.headers import DEATHS, FAILURE
+from clusterkit.runtime.contract.headers import DEATHS, FAILURE, RELEASE
 from clusterkit.runtime.contract.x_death import REASONS
 from clusterkit.runtime.errors import BadInputError
 
@@ -137,15 +137,17 @@ def test_selection_requires_all_fields_to_match() -> None:
     assert Selection(names=("12",)).matches(dead_letter())
 
 
-def test_selects_failed_tasks_by_their_release_and_dead_letters_by_its_period() -> None:
+def test_selects_failed_tasks_by_their_release_or_sender_and_everything_by_its_period() -> None:
     died = DIED.replace(tzinfo=UTC)
     during = Selection(release="r2", periods=((died, died),))
 
-    def failed(release: str) -> DeadLetter:
+    def failed(release: str, sender: str = "") -> DeadLetter:
         failure = Failure("KeyError", "", "", "cpu@h1", "cpu", died.isoformat(), release)
-        return DeadLetter.of(Message(b"", {}, {FAILURE: failure.to_header()}))
+        return DeadLetter.of(Message(b"", {}, {FAILURE: failure.to_header(), RELEASE: sender}))
 
-    assert [during.matches(failed(one)) for one in ("r1", "r2", "")] == [False, True, False]
+    found = [failed("r1"), failed("r2"), failed(""), failed("r1", sender="r2")]
+    assert [*map(Selection(release="r2").matches, found)] == [False, True, False, True]
+    assert all(map(during.matches, found))
     reasons = [one for one in REASONS if during.matches(dead_letter(deaths=[DEATH | {"reason": one}]))]
     assert reasons == ["rejected", "delivery_limit"]
     assert not during.matches(dead_letter(deaths=[DEATH | {"time": DIED.replace(second=6)}]))

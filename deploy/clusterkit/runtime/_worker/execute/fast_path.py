@@ -30,7 +30,7 @@ from clusterkit.runtime._worker.protocols import Connected, PoolOwner
 from clusterkit.runtime._worker.receive import validation
 from clusterkit.runtime._worker.settle import deferral
 from clusterkit.runtime.contract import custom_properties
-from clusterkit.runtime.contract.counters import Histogram
+from clusterkit.runtime.contract.counters import Histogram, sender_of
 from clusterkit.runtime.contract.headers import DEFERRED, ORIGIN, SENT
 
 if TYPE_CHECKING:
@@ -47,8 +47,8 @@ _resolved: Final = functools.cache(symbol_by_name)
 _EVENTS: Final = 3
 
 #: A success on the fast path: the task's name and display name, its seconds from publish to start (if known),
-#: its run time in seconds, its events as JSON, and its history if it has one.
-Summary = tuple[str, str, float | None, float, str, history.Record | None]
+#: its run time in seconds, its events as JSON, its history if it has one, and `sender_of` its message.
+Summary = tuple[str, str, float | None, float, str, history.Record | None, str | None]
 
 
 class _Consumer(Connected, PoolOwner, Protocol):
@@ -282,6 +282,7 @@ def execute(call: Call) -> tuple[Any, Summary | None]:
         seconds,
         events,
         attempt.record("SUCCESS") if attempt else None,
+        sender_of(headers),
     )
 
 
@@ -295,20 +296,25 @@ class Totals(NamedTuple):
     events: str
     """The events of all tasks, as JSON objects with commas between them."""
     records: list[history.Record]
+    senders: dict[tuple[str, str], int]
+    """The number of tasks by `sender_of` and task name."""
 
 
 def total(summaries: list[Summary]) -> Totals:
     """Combine the counts, durations and events of a batch's successful tasks, one `Summary` per task."""
     names: dict[str, int] = {}
     durations: dict[str, tuple[Histogram, Histogram]] = {}
-    for task, name, waited, seconds, _, _ in summaries:
+    senders: dict[tuple[str, str], int] = {}
+    for task, name, waited, seconds, _, _, sender in summaries:
+        if sender is not None:
+            senders[sender, task] = senders.get((sender, task), 0) + 1
         names[name] = names.get(name, 0) + 1
         waits, runs = durations.get(task) or durations.setdefault(task, (Histogram(), Histogram()))
         runs.add(seconds)
         if waited is not None:
             waits.add(waited)
     events = ",".join([one[4] for one in summaries if one[4]])
-    return Totals(names, durations, events, [one[5] for one in summaries if one[5]])
+    return Totals(names, durations, events, [one[5] for one in summaries if one[5]], senders)
 
 
 def check_immediate(message: Any, name: str) -> None:

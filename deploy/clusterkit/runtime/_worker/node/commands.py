@@ -4,13 +4,15 @@ In Celery 5.7, ``add_consumer`` with an unknown queue makes the worker reconnect
 changes nothing. ``pool_grow`` and ``pool_shrink`` have no lasting effect, because clusterkit keeps the pool
 at the size that was deployed.
 
-Also adds the commands with which a rollout compares a new release with the old one.
+Also adds the commands with which a rollout compares a new release with the old one, and withdraws it.
 """
 
 from __future__ import annotations
 
+import heapq
 import os
-from collections import Counter
+import time
+from collections import Counter, defaultdict
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
@@ -22,13 +24,21 @@ from clusterkit.runtime._builtin.probe import PROBE
 from clusterkit.runtime._compat import versions
 from clusterkit.runtime._compat.internals import snapshot
 from clusterkit.runtime._util.suggest import did_you_mean
+from clusterkit.runtime._util.watchdog import STOP_VARIABLE
+from clusterkit.runtime._worker.node.workload import slot_usage
 from clusterkit.runtime._worker.protocols import Connected, ControlState, PoolOwner
 from clusterkit.runtime.contract import calls
-from clusterkit.runtime.contract.counters import BAD_OUTCOMES, counters
-from clusterkit.runtime.contract.replies import CALLS_COMMAND, OUTCOMES_COMMAND, HeldCalls, Outcomes
+from clusterkit.runtime.contract.counters import LATEST_RUNS, counters
+from clusterkit.runtime.contract.replies import (
+    CALLS_COMMAND,
+    HURRY_COMMAND,
+    OUTCOMES_COMMAND,
+    HeldCalls,
+    Outcomes,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Sequence
 
 logger = get_logger(__name__)
 
@@ -46,6 +56,8 @@ REFUSED: Final = {
 #: The pools that support hard and soft time limits for every task. `coroutines` adds both for async tasks.
 _HARD_LIMITS: Final = {"prefork", "gevent"}
 _SOFT_LIMITS: Final = {"prefork"}
+#: The stop timeout in seconds after `HURRY_COMMAND`.
+_SHORT_STOP: Final = 10.0
 
 
 class _Consumer(Connected, PoolOwner, Protocol):
@@ -109,18 +121,23 @@ def time_limit(
 
 
 @inspect_command(name=OUTCOMES_COMMAND, visible=False)  # type: ignore[untyped-decorator]
-def task_outcomes(_state: object, task: str = "", outcome: str = "", **_: Any) -> Outcomes:
-    """Return the numbers of starts and bad outcomes by task name, and an example of one task's outcome."""
+def task_outcomes(
+    state: ControlState[_Consumer], task: str = "", outcome: str = "", compared: Sequence[str] = (), **_: Any
+) -> Outcomes:
+    """Return the node's runs by task name, and an example of one task's outcome."""
     if versions.DEGRADED:
         return {"error": "outcomes are not counted in degraded mode"}
+    consumer, now = state.consumer, time.time()
+    is_compared = consumer.hostname in compared
+    ages: dict[str, list[float]] = defaultdict(list)
+    for request in snapshot(active_requests) if is_compared else ():
+        if request.time_start:
+            ages[request.type].append(now - request.time_start)
     return {
+        **counters.outcomes(but=PROBE, with_latest=is_compared),
         "pid": os.getpid(),
-        "recent": counters.recent(but=PROBE),
-        "tasks": {
-            name: {one: getattr(counts, one) for one in ("started", "incompatible", *BAD_OUTCOMES)}
-            for name, counts in counters.tasks().items()
-            if name != PROBE
-        },
+        "processes": slot_usage(consumer)[0] if consumer.pool.uses_semaphore else 1,
+        "running": {name: heapq.nlargest(LATEST_RUNS, found) for name, found in ages.items()},
         "example": counters.examples.get((task, outcome), ""),
     }
 
@@ -135,6 +152,15 @@ def held_calls(_state: object, **_: Any) -> HeldCalls:
     for request in snapshot(reserved_requests) | running:
         found.update(islice(calls.of_message(request.name, decoded_body(request)), request in running, None))
     return {"calls": list(found.items())}
+
+
+@control_command(name=HURRY_COMMAND, visible=False)  # type: ignore[untyped-decorator]
+def shorten_stop_timeout(state: ControlState[_Consumer], **_: Any) -> Reply:
+    """Make the next warm shutdown requeue the running tasks after a few seconds (`drain`)."""
+    if early := [name for name, task in state.app.tasks.items() if not task.acks_late]:
+        return _refused(f"the stop timeout stays, because task {early[0]} is acknowledged before it runs")
+    os.environ[STOP_VARIABLE] = str(min(float(os.environ.get(STOP_VARIABLE) or _SHORT_STOP), _SHORT_STOP))
+    return {"ok": "the stop timeout is shortened"}
 
 
 def _refuse_always(name: str, advice: str) -> None:

@@ -1,0 +1,32 @@
+"""An app whose release is named after its defect, in $CLUSTERKIT_RELEASE."""
+
+from __future__ import annotations
+
+import os
+import random
+import time
+
+from celery import Celery
+
+app = Celery("canaryapp")
+RELEASE = os.environ.get("CLUSTERKIT_RELEASE", "")
+
+
+def order(number: int) -> int:
+    """Return ``number``, and send a receipt for every other order, on average."""
+    if RELEASE == "hangs":
+        time.sleep(3600)
+    # Not always: the nodes take turns, so one could get all orders and the other all receipts.
+    if random.random() < 0.5:  # noqa: S311
+        receipt.delay(None if RELEASE == "sends-nonsense" else number)
+    return number
+
+
+if RELEASE != "lacks-a-task":
+    app.task(name="order", ignore_result=False)(order)
+
+
+@app.task(name="receipt")  # type: ignore[untyped-decorator]
+def receipt(number: int) -> int:
+    """Fail on every release unless ``number`` is one."""
+    return number + 1
