@@ -112,7 +112,7 @@ def test_mandelbrot_writes_a_symmetric_image(cluster: LocalCluster, tmp_path: Pa
     with Image.open(path) as picture:
         assert picture.size == (320, 240)
         pixels = picture.convert("RGB")
-        colours = collections.Counter(pixels.getdata())
+        colours = collections.Counter(pixels.get_flattened_data())
         # The set has one colour, covers the centre, and is symmetric about the real axis.
         assert pixels.getpixel((160, 120)) == colours.most_common(1)[0][0]
         upper, lower = pixels.getpixel((60, 20)), pixels.getpixel((60, 219))
