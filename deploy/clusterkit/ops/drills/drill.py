@@ -229,7 +229,7 @@ def _problems(cluster: Cluster) -> tuple[str, ...]:
         status = checks.status_of(cluster)
     except AWAY as error:
         return (str(error),)
-    return (*status.problems, *map(str, status.paused))  # a paused queue's tasks would count as lost
+    return (*status.blockers, *map(str, status.paused))  # a paused queue's tasks would count as lost
 
 
 def _wait_for_health(cluster: Cluster, report: Callable[[str], None]) -> tuple[str, ...]:

@@ -53,6 +53,8 @@ def of_failures(cluster: Cluster, failures: dict[str, int]) -> list[Finding]:
     """Return a problem for each periodic task that keeps failing. ``failures`` is `timetable.failures`."""
     where = f"find the error with `{cluster.command('failed list')}` or in the scheduler's log"
     return [
-        Finding(one.what, f"{where}, fix it, then run `{cluster.command('schedule run', one.name)}`")
+        Finding(
+            one.what, f"{where}, fix it, then run `{cluster.command('schedule run', one.name)}`", blocks=False
+        )
         for one in of_schedule(failures)
     ]

@@ -67,6 +67,11 @@ class Status:
         return tuple(str(one) for one in self.findings if one.severity is Severity.PROBLEM)
 
     @property
+    def blockers(self) -> tuple[str, ...]:
+        """The `problems` that forbid maintenance. A bug in one task must not hold back a security update."""
+        return tuple(str(one) for one in self.findings if one.severity is Severity.PROBLEM and one.blocks)
+
+    @property
     def remarks(self) -> tuple[str, ...]:
         """Each finding that does not make the cluster unhealthy, followed by its fix."""
         return tuple(str(one) for one in self.findings if one.severity is Severity.REMARK)

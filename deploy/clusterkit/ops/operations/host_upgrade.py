@@ -272,9 +272,9 @@ def _in_progress(cluster: Cluster, release: str) -> tuple[str, ...]:
 
 def _check_health(cluster: Cluster) -> None:
     status = checks.status_of(cluster)
-    if status.problems:
+    if status.blockers:
         raise PreflightError(
-            "nothing was changed; the cluster is unhealthy:", status.problems, next_step=status.next_step
+            "nothing was changed; the cluster is unhealthy:", status.blockers, next_step=status.next_step
         )
 
 

@@ -172,7 +172,7 @@ def _plays(cluster: Cluster, ready: Prepared, known: Baseline, queried: Hosts, p
     plays = known.outdated(wanted)
     if not plays:
         ready.keys.write_operator_file(cluster)
-        if found := checks.status_of(cluster, lambda: queried).problems:
+        if found := checks.status_of(cluster, lambda: queried).blockers:
             progress.done(f"checking everything, because of a problem: {found[0]}")
             plays = Baseline().outdated(wanted)
     for host in set(plays.get("packages", ())) - known.facts.keys():

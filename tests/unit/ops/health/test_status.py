@@ -27,6 +27,7 @@ from clusterkit.ops.inventory import loader
 from clusterkit.ops.remote.management import Node, Queue
 from clusterkit.ops.state import audit, drain_marks, lock, releases
 from clusterkit.runtime._config.capabilities import fitted
+from clusterkit.runtime._store import timetable
 from clusterkit.runtime._util import quorum_members
 from clusterkit.runtime._util.durations import duration
 from clusterkit.runtime.contract import pauses
@@ -444,6 +445,14 @@ def test_reports_a_full_or_nearly_full_queue_of_failed_tasks(
     found = collect(queues={**QUEUES, queue.name: queue})
     assert len(found.findings) == bool(kind)
     assert not kind or setting in getattr(found, kind)[0]
+
+
+def test_a_failing_periodic_task_does_not_block_maintenance(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(timetable, "failures", lambda _: {"report": 3})
+    found = collect(nodes=(replace(NODE, memory_alarm=True),))
+    (failing,) = set(found.problems) - set(found.blockers)
+    assert failing.startswith("the last 3 runs of periodic task 'report' failed")
+    assert found.blockers
 
 
 def test_reports_dead_letters_blocked_in_their_queue(monkeypatch: pytest.MonkeyPatch) -> None:
