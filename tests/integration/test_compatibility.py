@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from celery import chain
-from harness import eventually
+from harness import PIDBOX, eventually
 from livecluster import LiveCluster
 from workers import Workers
 
@@ -88,6 +88,13 @@ def keep(live: LiveCluster, queue: str, task: str, body: list[Any]) -> None:
 
 
 def test_an_idle_cluster_takes_a_change_unless_a_kept_or_scheduled_call_breaks(live: LiveCluster) -> None:
+    # The control queue of a node that a release has replaced collects commands for a day.
+    retired, api = f"old@host{PIDBOX}", live.shared.api
+    api.request(
+        "PUT", f"queues/{live.name}/{retired}", {"durable": True, "arguments": {"x-queue-type": "quorum"}}
+    )
+    command = {"routing_key": retired, "payload": "{}", "payload_encoding": "string", "properties": {}}
+    assert api.request("POST", f"exchanges/{live.name}/amq.default/publish", command)["routed"]
     keep(live, FAILED, "send", [["positional"], {}, {}])
     wait_for(live, "no such call is waiting")
     assert check(live, EXTENDED, OLD).startswith("refused"), "a task is missing"

@@ -40,7 +40,7 @@ _BATCH: Final = 500
 #: Seconds without a delivery before checking whether the queue is empty.
 _IDLE_TIMEOUT: Final = 1.0
 #: Celery's internal queues, whose messages are meaningless in any other queue.
-_INTERNAL_QUEUES: Final = re.compile(r"celery_delayed_.*|celeryev.*|.*pidbox")
+INTERNAL_QUEUES: Final = re.compile(r"celery_delayed_.*|celeryev.*|.*pidbox")
 
 
 def dump(cluster: Cluster, queue: str, path: Path, report: Report) -> int:
@@ -54,7 +54,7 @@ def dump(cluster: Cluster, queue: str, path: Path, report: Report) -> int:
             is reading the failed tasks or dead letters.
         InterruptedByUserError: Ctrl-C was pressed; the file is valid and has the messages moved so far.
     """
-    if _INTERNAL_QUEUES.fullmatch(queue):
+    if INTERNAL_QUEUES.fullmatch(queue):
         raise BadInputError(
             f"cannot dump {queue!r}: it is an internal Celery queue whose messages are in transit",
             next_step=f"choose one of the app's queues: {cluster.command('cluster status')} lists them",

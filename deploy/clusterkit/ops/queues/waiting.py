@@ -15,6 +15,7 @@ from amqp.exceptions import AMQPError
 from kombu.exceptions import OperationalError
 
 from clusterkit.ops.queues import dead_letters
+from clusterkit.ops.queues.dump import INTERNAL_QUEUES
 from clusterkit.ops.queues.transport import check_queue, connected
 from clusterkit.ops.remote import replies, session
 from clusterkit.ops.remote.management import STATS_DELAY
@@ -61,7 +62,8 @@ def _in_queues(cluster: Cluster) -> list[str]:
     with connected(cluster) as connection:
         for name, queue in sorted(session.monitor(cluster).queues().items()):
             # A queue that has left the inventory can still be moved to another.
-            is_for_tasks = name in cluster.queues or queue.type == "quorum"
+            is_other = queue.type == "quorum" and not INTERNAL_QUEUES.fullmatch(name)
+            is_for_tasks = name in cluster.queues or name.startswith(DELAY_PREFIX) or is_other
             if not is_for_tasks or name in {FAILED, DEAD_LETTERS, NOTIFICATIONS}:
                 continue
             messages = max(queue.messages, check_queue(connection, name))
