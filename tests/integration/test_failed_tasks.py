@@ -172,6 +172,24 @@ def test_a_retry_resets_the_failures_of_a_chain_and_continues_it(
     assert value_after_retry(last) == "finished"
 
 
+def test_a_retry_names_the_chords_that_stay_failed(
+    cluster: LocalCluster, app: Celery, store: Any, gate: str
+) -> None:
+    def call(name: str, *args: Any) -> Any:
+        return app.signature(name, args, queue="default")
+
+    echo = "promises.app.echo"
+    headers = [[call(TASK, gate, [])], [call(TASK, gate, []) | call(echo), call(echo, 1)]]
+    bodies = [chord(header, call(echo))() for header in headers]
+    app.send_task(TASK, [gate, []], queue="default")
+    wait_for(cluster, gate, 3)
+    eventually(lambda: all(one.failed() for one in bodies), what="the chords have failed", cluster=cluster)
+    open_gate(store, gate)
+    done = cluster.make("failed-retry", f"ERROR={gate}", "JSON=1")
+    assert json.loads(done.stdout)["chords"] == sorted(one.id for one in bodies)
+    assert "2 chords had a retried member" in done.stderr
+
+
 def test_two_copies_of_a_compressed_call_are_retried_once(
     cluster: LocalCluster, app: Celery, store: Any, gate: str
 ) -> None:

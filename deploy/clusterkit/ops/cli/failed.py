@@ -211,6 +211,7 @@ def retry(
     """
     from clusterkit.ops.queues import dead_letters
     from clusterkit.ops.state.lock import audited
+    from clusterkit.runtime._queues.replay import CHORDS_STAY_FAILED
 
     ids = tuple(names or ())
     wanted = Selection(ids, task, queue, reason, error, release=release, kind=kind, search=search)
@@ -226,9 +227,12 @@ def retry(
         )
     for pause in dead_letters.pauses_of(loaded, done.queues):
         _warn(f"the tasks will wait, because {pause}")
+    if done.chords:
+        show = loaded.command("task show", min(done.chords))
+        _warn(f"{len(done.chords)} {CHORDS_STAY_FAILED} See {show}; --json lists all their callbacks")
     if as_json:
         counts = {"replayed": done.number, "queues": dict(done.queues), "left": dict(done.left)}
-        print_json(counts | {"succeeded": done.succeeded})
+        print_json(counts | {"succeeded": done.succeeded, "chords": sorted(done.chords)})
     else:
         _show_replayed(done, selection.source)
 

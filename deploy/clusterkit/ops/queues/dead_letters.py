@@ -232,7 +232,12 @@ def replay_each(  # noqa: PLR0913
             done = replay(cluster, selection, to=to, force=force, from_start=from_start, report=report)
         except _AllSkippedError as error:
             refusal, done = refusal or error, Replayed(left=error.reasons)
-        total = Replayed(total.queues + done.queues, total.left + done.left, total.succeeded + done.succeeded)
+        total = Replayed(
+            total.queues + done.queues,
+            total.left + done.left,
+            total.succeeded + done.succeeded,
+            total.chords | done.chords,
+        )
     if refusal and not (total.queues or total.succeeded):
         raise refusal
     return total

@@ -189,12 +189,21 @@ class DeadLetter:
     @property
     def followers(self) -> list[str]:
         """The ids of the tasks that come after this task in its Celery chain."""
+        return list(_followers(_field(self._workflow(), "chain")))
+
+    @property
+    def chord(self) -> str:
+        """The id of the callback of the chord that this task, or its chain, is a member of; else ""."""
+        workflow = self._workflow()
+        chain = _field(workflow, "chain")
+        later = [_field(link, "options") for link in chain] if isinstance(chain, list) else []
+        return next(_followers([_field(one, "chord") for one in (workflow, *later)]), "")
+
+    def _workflow(self) -> Any:
         from clusterkit.runtime._store import rejections  # noqa: PLC0415 - imports Celery
 
         payload = _payload(rejections.as_received(self.message).body)
-        if isinstance(payload, list) and len(payload) == _BODY_PARTS and isinstance(payload[-1], dict):
-            payload = payload[-1]
-        return list(_followers(payload.get("chain"))) if isinstance(payload, dict) else []
+        return payload[-1] if isinstance(payload, list) and len(payload) == _BODY_PARTS else payload
 
     def summary(self, shared: Callable[[str], str]) -> Self:
         """Return a copy with only what a list shows. ``shared`` returns one object for equal texts."""

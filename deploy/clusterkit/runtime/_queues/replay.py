@@ -46,6 +46,12 @@ _STORE_TIMEOUT: Final = 2.0  # seconds
 #: Headers that a replay removes. With its old `SINCE`, a unique task would reuse an earlier run's result.
 _NOT_REPLAYED: Final = frozenset({FAILURE, SINCE, DELIVERIES, DEFERRED})
 
+#: Follows the number of `Replayed.chords`.
+CHORDS_STAY_FAILED: Final = (
+    "chords had a retried member. A chord that has already failed stays failed, and its callback does not"
+    " run: send it again."
+)
+
 Report = Callable[[str], None]
 
 
@@ -128,6 +134,8 @@ class Replayed:
     left: Counter[str] = field(default_factory=Counter)
     succeeded: int = 0
     """The number of failed tasks that were removed instead of replayed, because they have since succeeded."""
+    chords: set[str] = field(default_factory=set)
+    """The `DeadLetter.chord` of the replayed tasks. A replay cannot repair a chord that has failed."""
 
     @property
     def number(self) -> int:
@@ -163,6 +171,7 @@ class Results:
             done.left[reason] += 1
         elif self.resend(dead, destination.queue(dead), publisher, reader):
             done.queues[destination.queue(dead)] += 1
+            done.chords.update(filter(None, [dead.chord]))
         else:
             done.succeeded += 1
         return not reason

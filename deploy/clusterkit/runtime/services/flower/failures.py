@@ -20,6 +20,7 @@ from clusterkit.runtime._queues.dead_message import (
     readable,
 )
 from clusterkit.runtime._queues.messages import check_delivery_limit
+from clusterkit.runtime._queues.replay import CHORDS_STAY_FAILED
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
 from clusterkit.runtime.services.flower.failure_index import INDEXES, KEEP, Job, Listing
 from clusterkit.runtime.services.flower.page import Action, Page, explained
@@ -164,6 +165,7 @@ def _progress(job: Job) -> dict[str, Any]:
     counts = {
         "removed without a retry: already succeeded after a redelivery.": done.succeeded,
         "had already left the queue.": gone,
+        CHORDS_STAY_FAILED: len(done.chords),
         **{f"skipped (use the command line): {why}.": number for why, number in dict(done.left).items()},
     }
     sent = sum(dict(done.queues).values())  # a copy, because the job's thread adds to it
