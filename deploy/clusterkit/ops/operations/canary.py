@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.operations.canary_rule import STUCK
 from clusterkit.ops.operations.canary_runs import Comparison, completed, listed, name_of
-from clusterkit.runtime.contract import counters
+from clusterkit.runtime.contract import counters, pauses
 from clusterkit.runtime.contract.replies import HURRY_COMMAND, OUTCOMES_COMMAND
 
 if TYPE_CHECKING:
@@ -88,6 +88,11 @@ class Watch:
         """The verdict on the runs so far."""
         return "stopped" if self.regression else "not enough evidence" if self._seen.lacks() else "passed"
 
+    @property
+    def blamed(self) -> str:
+        """The task of the `regression`; "" if there is none."""
+        return self._seen.regression.task if self._seen.regression else ""
+
     def summary(self) -> str:
         """Return the verdict on a release that was not stopped, with its reason."""
         if lacks := self._seen.lacks():
@@ -109,6 +114,7 @@ class Watch:
         """Watch the ready nodes of one host until enough is known. Return the `refusal`, or ""."""
         watched, start = [pair for pair in pairs if pair.has_old], time.monotonic()
         reports = _reports(app) if watched else {}
+        paused = _paused(app, {queue for pair in watched for queue in pair.queues})
         with self._lock:
             self._unjudged |= {one.new: "it replaces no running node" for one in pairs if not one.has_old}
             self._unjudged |= {
@@ -117,6 +123,7 @@ class Watch:
             self.unpaired += [one.new for one in pairs if not one.has_old]
             self._beside += watched
             self._reports |= reports
+            self._seen.paused |= paused
             for pair in watched:
                 self._since.setdefault(name_of(pair), start)
             first_look = self._looks
@@ -216,6 +223,14 @@ def _reports(app: Celery) -> dict[str, counters.Report]:
     except Exception:  # noqa: BLE001 - the pairs can be compared without them
         return {}
     return {node: report for node, report in found.items() if report.queues and not report.final}
+
+
+def _paused(app: Celery, queues: set[str]) -> set[str]:
+    """Return those ``queues`` that are paused; none if the result store is unreachable."""
+    try:
+        return set(pauses.read(app.backend.client, queues))
+    except Exception:  # noqa: BLE001 - as in `_reports`
+        return set()
 
 
 class _AllAnswered(Exception):  # noqa: N818 - not an error

@@ -35,6 +35,8 @@ _FEW_RUNS: Final = 100
 _USUAL_RUNS: Final = 5
 #: The new release should have sent a task that the old release's tasks have sent this often meanwhile.
 _USUAL_CALLS: Final = 30
+#: A task is in doubt after this many failures on the new release, if the old one is not known to have any.
+_NEW_FAILURES: Final = 2
 _MAX_LISTED: Final = 20
 _VERBS: Final = {
     "failed": "failed",
@@ -55,12 +57,14 @@ class Releases:
     """The ids of the ``new`` and the ``old`` release, and the names of the new release's own ``tasks``.
 
     ``may_break_calls`` says that the operator has accepted missing tasks and changed parameters.
+    ``blamed`` maps each task for which a release has been stopped since the ``old`` one to that release.
     """
 
     new: str
     old: str
     tasks: Collection[str]
     may_break_calls: bool = False
+    blamed: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass
@@ -92,6 +96,8 @@ class Comparison:
         self._unfinished: set[str] = set()
         #: The latest `Timing` of each task, for the message.
         self._timings: dict[str, Timing] = {}
+        #: The queues of the new nodes that were paused, so that their tasks could not be seen.
+        self.paused: set[str] = set()
         self.regression: Evidence | None = None
 
     def add(
@@ -218,11 +224,27 @@ class Comparison:
 
     def lacks(self) -> str:
         """Return why the evidence is not enough to pass the release, or "" if it is."""
-        trial, successes = self._trial, self.successes()
+        successes, releases = self.successes(), self._releases
+        for task, stopped in releases.blamed.items():
+            if task in releases.tasks and task not in successes:
+                return f"release {stopped} was stopped for task {task}, which has not succeeded on this one"
         if successes.total() < min(self._settings.tasks, _FEW_RUNS):
             return f"only {successes.total()} runs succeeded on the new release"
-        if doubts := trial.doubts | self._unfinished:
+        if self.paused:
+            return f"no task ran from the paused queues {listed(self.paused)}"
+        if doubts := self._trial.doubts | self._unfinished | self._newly_failing():
             return f"too few runs to rule out a regression in {listed(doubts)}"
+        return self._unseen(successes)
+
+    def _newly_failing(self) -> set[str]:
+        """Return the tasks that have failed only on the new release, whatever their other runs did."""
+        new, old = self._failures
+        history = (one for one in self._trial.history.items() if one[0][0] != BY_SENDER)
+        before = {task for (_, task), runs in history if runs["failed"] or runs["rejected"]}
+        return {task for task, number in new.items() if number >= _NEW_FAILURES and not old[task]} - before
+
+    def _unseen(self, successes: Counter[str]) -> str:
+        trial = self._trial
         missing, unsent = set(), set()
         for (node, task), (new, old) in trial.totals.items():
             theirs = old + trial.history[node, task]

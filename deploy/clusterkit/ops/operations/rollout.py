@@ -454,14 +454,15 @@ class Rollout:
             return None
         if not cluster.canary.compare or cluster.stock or self._cold:
             return None
-        compared = Releases(entry.id, current.id, review.required_tasks(self.tasks), self._may_break_calls)
+        tasks = review.required_tasks(self.tasks)
+        compared = Releases(entry.id, current.id, tasks, self._may_break_calls, self.record.blamed())
         return Watch(cluster.canary, compared, self.progress.doing, cluster.worker_nodes)
 
     def _stop(
         self, watch: Watch, done: Sequence[Sequence[str]], hosts: Sequence[str], known: Tasks
     ) -> ReleaseError:
         """Undo a release that ``watch`` refused on ``hosts`` after the batches ``done``. Return its error."""
-        self.record.judge(watch.verdict, watch.regression)
+        self.record.judge(watch.verdict, watch.regression, watch.blamed)
         where = ", ".join(hosts) if done else f"the canary {hosts[0]}"
         example = redacted(watch.example, playbook.app_secrets(self.cluster, self.ready.variables))
         staying = sorted(node for node in watch.unpaired if node.partition("@")[2] in hosts)
@@ -486,7 +487,7 @@ class Rollout:
     ) -> InterruptedByUserError:
         """Undo a release on the batches ``begun``, because the user pressed Ctrl-C. Return its error."""
         self.progress.notify("withdrawing the new release; press Ctrl-C again to leave it running")
-        self.record.judge(watch.verdict, watch.regression)
+        self.record.judge(watch.verdict, watch.regression, watch.blamed)
         self._restore_sizes()
         state, repair = self._return([host for batch in begun for host in batch], known, failed=False)
         lines = [f"release {self.ready.built.id} was interrupted", *watch.remarks(), state]

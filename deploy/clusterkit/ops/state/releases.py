@@ -46,6 +46,7 @@ class ReleaseEntry:
         hooks: The `before_release` and `after_release` commands that ran, or None until all have succeeded.
         verdict: The result of the canary check.
         regression: Why the canary check stopped the release.
+        blamed: The task of that regression, if it has one.
         failed: Whether the rollout stopped with an error. An incomplete one was otherwise interrupted.
         withdrawn: Whether the incomplete rollout was undone, or replaced by another.
         ended: When the rollout reached every host, or was undone; otherwise empty.
@@ -62,6 +63,7 @@ class ReleaseEntry:
     hooks: list[str] | None = None
     verdict: Verdict = ""
     regression: str = ""
+    blamed: str = ""
     failed: bool = False
     withdrawn: bool = False
     ended: str = ""
@@ -159,9 +161,16 @@ class Record:
         self._before = [*self.withdrawn, *self.entries]
         self._write([*self._without_unfinished(), replace(entry, complete=False)])
 
-    def judge(self, verdict: Verdict, regression: str = "") -> None:
+    def judge(self, verdict: Verdict, regression: str = "", blamed: str = "") -> None:
         """Note the canary check's result on the started rollout. The next change writes it."""
-        self.entries[-1] = replace(self.entries[-1], verdict=verdict, regression=regression)
+        self.entries[-1] = replace(self.entries[-1], verdict=verdict, regression=regression, blamed=blamed)
+
+    def blamed(self) -> dict[str, str]:
+        """Return task name -> release, for the releases that were stopped since the current one began."""
+        since = self.current.when if self.current else ""
+        return {
+            one.blamed: one.id for one in (*self.withdrawn, *self.entries) if one.blamed and one.when >= since
+        }
 
     def refuse_stopped(self, cluster: Cluster, release_id: str) -> None:
         """Raise `ReleaseError` if the release was stopped, and has not reached all hosts since."""

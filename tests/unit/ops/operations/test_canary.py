@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -123,12 +124,37 @@ def test_does_not_pass_while_only_the_old_node_finishes_a_task(nodes: Nodes) -> 
     assert nodes.watch.summary().endswith("not enough evidence: no run of mail succeeded on the new release")
 
 
+def test_does_not_pass_a_task_that_fails_only_on_the_new_release_for_some_arguments(nodes: Nodes) -> None:
+    for outcome in ("", "failed", "", "failed", ""):
+        nodes.run(NEW, "mail", outcome)
+    assert nodes.switch("h1")[0] == ""
+    assert nodes.watch.summary().endswith("too few runs to rule out a regression in mail")
+
+
+def test_does_not_pass_while_a_queue_is_paused(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = SimpleNamespace(mget=lambda keys: [b"{}"] * len(keys))
+    monkeypatch.setattr(APP, "backend", SimpleNamespace(client=store), raising=False)
+    nodes.switch("h1")
+    assert nodes.watch.summary().endswith("not enough evidence: no task ran from the paused queues cpu")
+
+
+@pytest.mark.parametrize(("task", "passes"), [("mail", False), ("pay", True), ("removed", True)])
+def test_does_not_pass_until_the_task_that_stopped_the_last_release_succeeds(
+    nodes: Nodes, task: str, *, passes: bool
+) -> None:
+    nodes.configure(replace(RELEASES, blamed={task: "bad"}))
+    nodes.switch("h1")
+    assert (nodes.watch.verdict == "passed") is passes
+    assert ("release bad was stopped for task mail" in nodes.watch.summary()) is not passes
+
+
 @pytest.mark.parametrize("failing", [NEW, "cpu.b@h2"])
 def test_stops_at_a_later_batch_if_any_new_node_begins_to_fail(nodes: Nodes, failing: str) -> None:
     assert not nodes.switch("h1")[0]
     nodes.outcomes = {failing: "failed"}
     assert nodes.switch("h2")[0].startswith("task pay failed in ")
     assert (nodes.watch.verdict, nodes.watch.example) == ("stopped", "Traceback")
+    assert nodes.watch.blamed == "pay"
 
 
 def test_task_that_fails_on_one_host_with_both_releases_stops_nothing(nodes: Nodes) -> None:

@@ -285,7 +285,7 @@ def test_stopped_release_is_refused_until_it_has_reached_all_hosts(record: Recor
     roll(record, at("bad", 1))
     roll(record, at("good", 2))
     record.start(at("bad", 3))
-    record.judge("stopped", "task tasks.a failed")
+    record.judge("stopped", "task tasks.a failed", "tasks.a")
     record.abandon()
     record.start(at("bad", 4))  # with --allow-stopped, and interrupted
     record.abandon(failed=False)
@@ -293,7 +293,9 @@ def test_stopped_release_is_refused_until_it_has_reached_all_hosts(record: Recor
     with pytest.raises(ReleaseError, match=r"bad was stopped .* at 2026-01-01T03\S+ task tasks.a") as refused:
         record.refuse_stopped(CLUSTER, "bad")
     assert "--allow-stopped" in refused.value.next_step
+    assert record.blamed() == {"tasks.a": "bad"}
     roll(record, at("bad", 5))
+    assert record.blamed() == {}
     record.refuse_stopped(CLUSTER, "bad")
 
 
