@@ -77,6 +77,19 @@ def check(
     )
 
 
+def stranded(cluster: Cluster, withdrawn: Interface, current: Interface) -> str:
+    """Return a warning about the calls that only the ``withdrawn`` release can run, or "" if it has none."""
+    changes = signatures.changes(withdrawn.tasks, withdrawn.signatures, current.tasks, current.signatures)
+    if not changes:
+        return ""
+    return _section(
+        "It may have sent calls that the old release cannot run. They are deferred, and fail after"
+        f" {cluster.unknown_task_timeout} s unless you release a fix;"
+        f" {cluster.command('cluster status')} names them:",
+        (line for change in changes for line in change.lines(advice=False)),
+    )
+
+
 def _check_schedule(old: Sequence[Interface], new: Interface, *, accept: bool) -> list[str]:
     certain, probable = signatures.of_schedule(new.signatures)
     known = {line for one in old for line in signatures.of_schedule(one.signatures)[0]}

@@ -520,6 +520,9 @@ class Rollout:
                     else "No worker host runs the new release."
                     " Tasks that wait for a retry will use the old one."
                 )
+        if current := self.record.current:
+            both = Interface(self.tasks, self.signatures), Interface(current.tasks, current.signatures)
+            state = f"{state}\n{compatibility.stranded(cluster, *both)}".rstrip()
         first = f"run {cluster.command('cluster rollback')}, then " if self.record.unfinished else ""
         return state, first + self._repair
 

@@ -313,6 +313,17 @@ def test_ctrl_c_withdraws_the_release_until_all_worker_hosts_have_switched(
     step.record.refuse_stopped(CLUSTER, "new")
 
 
+@pytest.mark.parametrize("new", [A, A | B])
+def test_withdrawal_names_the_tasks_that_only_the_new_release_has(start: Start, new: Tasks) -> None:
+    step, hosts = start(A, new)
+    step.record.update_tasks(A, None)
+    hosts.interrupted = 1
+    with pytest.raises(InterruptedByUserError) as interrupted:
+        step.activate((("h1",),), step.new_entry())
+    warning = str(interrupted.value).partition("calls that the old release cannot run")[2]
+    assert ("tasks.b" in warning, bool(warning)) == (new != A, new != A)
+
+
 def test_ctrl_c_does_not_undo_a_rollback(start: Start) -> None:
     step, hosts = start(A, A, "rollback")
     hosts.interrupted = 1
