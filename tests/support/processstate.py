@@ -9,6 +9,7 @@ import logging
 import os
 import signal
 import sys
+import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from pkgutil import resolve_name
@@ -24,6 +25,7 @@ import clusterkit.runtime._worker.consumer
 import clusterkit.runtime._worker.lifecycle  # noqa: F401
 from clusterkit.runtime._compat import registry
 from clusterkit.runtime._worker.execute import revokes
+from clusterkit.runtime._worker.node.reporter import Reporter
 
 Undo = Callable[[], object]
 
@@ -51,7 +53,7 @@ _MISSING: Final = object()
 @contextlib.contextmanager
 def restored() -> Iterator[None]:
     """Undo the block's changes to the process. Add further process-wide state here, not to a test file."""
-    steps = [*_interpreter(), *_logging(), *_celery(), *_runtime()]
+    steps = [*_interpreter(), *_logging(), *_celery(), *_runtime(), _reporters()]
     yield
     for undo in steps:
         undo()
@@ -122,6 +124,18 @@ def _runtime() -> Iterator[Undo]:
             yield value.cache_clear
         elif fields := getattr(value, "__dict__", None):
             yield from (_contents(one) for one in (fields, *fields.values()) if isinstance(one, _CONTAINERS))
+
+
+def _reporters() -> Undo:
+    """Silence the thread of each new solo node. It never ends, and would drain later tests' histories."""
+    before = set(threading.enumerate())
+
+    def undo() -> None:
+        for thread in set(threading.enumerate()) - before:
+            if isinstance(reporter := getattr(vars(thread).get("_target"), "__self__", None), Reporter):
+                vars(reporter).update(report=list, _write_history=list)
+
+    return undo
 
 
 @functools.lru_cache(maxsize=1)

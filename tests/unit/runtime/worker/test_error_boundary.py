@@ -44,6 +44,7 @@ def node(request: pytest.FixtureRequest) -> Iterator[Node]:
         yield made
 
 
+@pytest.mark.filterwarnings("ignore:Exception raised outside body")  # Celery's, for an unfit callback
 def test_every_fuzzed_message_is_settled_without_crashing_the_worker(node: Node) -> None:
     outcomes = set()
 
