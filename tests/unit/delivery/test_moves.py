@@ -12,9 +12,11 @@ import math
 import time
 import zlib
 from collections.abc import Iterator
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from amqp import ChannelError
@@ -30,9 +32,9 @@ from clusterkit.runtime._publish import producer
 from clusterkit.runtime._queues import messages
 from clusterkit.runtime._queues.dead_message import FAILURES, Selection
 from clusterkit.runtime._util import backoff
-from clusterkit.runtime._worker.settle import failed_tasks, republish
+from clusterkit.runtime._worker.settle import deferral, failed_tasks, republish
 from clusterkit.runtime.contract.failure_record import FAILED, Failure
-from clusterkit.runtime.contract.headers import CHECKPOINT, FAILURE, REDELIVERED, SENT
+from clusterkit.runtime.contract.headers import CHECKPOINT, DEFERRED, FAILURE, REDELIVERED, SENT
 from clusterkit.runtime.contract.queues import EXCHANGE
 from clusterkit.runtime.contract.x_death import BROKER_HEADERS, DEAD_LETTERS
 from clusterkit.runtime.errors import ClusterkitError, PublishTimeoutError
@@ -193,6 +195,27 @@ def test_a_copy_is_persistent_and_has_no_time_to_live(way: str, mover: Any) -> N
 
 
 # The worker.
+
+
+def test_a_deferral_publishes_one_copy_unless_its_time_is_over(worker: Worker, faults: Faults) -> None:
+    def defer(timeout: int) -> tuple[bool, list[str]]:
+        conf = worker.app.conf
+        conf.clusterkit_cluster_file = replace(conf.clusterkit_cluster_file, unknown_task_timeout=timeout)
+        faults.tap.events.clear()
+        with mock.patch.object(deferral, "_LONGEST_DELAY", DELAY):
+            is_deferred = deferral.defer(worker.held, "a test")
+        worker.settle()
+        return is_deferred, faults.tap.settled
+
+    worker.run("hold", **{DEFERRED: 4 * DELAY})
+    worker.held.delivery_info["redelivered"] = True
+    assert defer(4 * DELAY) == (False, []), "the caller must settle the message"
+    assert defer(10 * DELAY) == (True, MOVED)
+    assert worker.take(DELAYED).headers[REDELIVERED]
+    assert defer(10 * DELAY) == (True, []), "the message is already settled"
+    worker.held.is_orphan = True  # its message was deleted with its queue
+    assert defer(10 * DELAY) == (True, ["confirm"])
+    worker.take(DELAYED)
 
 
 def test_an_unknown_task_stays_in_the_node_while_the_broker_takes_no_copy(
