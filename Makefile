@@ -1,6 +1,6 @@
 # `make` lists the everyday targets, `make help` all targets with their variables.
 #
-# `make cluster-drain HOST=h4 FORCE=yes` runs `clusterkit cluster drain h4 --force` (deploy/clusterkit/ops/cli/make.py).
+# `make host-drain HOST=h4 FORCE=yes` runs `clusterkit host drain h4 --force` (deploy/clusterkit/ops/cli/make.py).
 # Values are passed without shell expansion. Only CLUSTER, LAB and YES are also read from the environment.
 
 .DEFAULT_GOAL := targets
@@ -14,15 +14,15 @@ unexport PYTHONDONTWRITEBYTECODE
 
 COMMANDS := \
   cluster-preflight cluster-plan cluster-up cluster-status cluster-doctor cluster-metrics cluster-logs \
-  cluster-restart cluster-release cluster-rollback cluster-releases cluster-scale cluster-discover cluster-tune \
-  cluster-drain cluster-undrain cluster-upgrade cluster-backup cluster-restore cluster-audit \
-  cluster-import cluster-autoscale cluster-rotate cluster-takeover cluster-down cluster-destroy \
+  cluster-restart cluster-release cluster-rollback cluster-releases cluster-backup cluster-restore cluster-audit \
+  cluster-import cluster-takeover cluster-down cluster-destroy \
+  host-drain host-undrain host-upgrade host-discover host-autoscale worker-scale worker-tune tls-renew \
   broker-restart broker-upgrade broker-remove broker-replace \
   task-show failed-list failed-show failed-retry failed-drop \
   queue-dump queue-load queue-remove secrets-list \
   queue-list queue-pause queue-resume schedule-list schedule-run \
   producer-list producer-export producer-rotate worker-export worker-rotate \
-  lab-up lab-status lab-ssh lab-down compose-up compose-status compose-down \
+  lab-up lab-status lab-ssh lab-destroy compose-up compose-status compose-down \
   init check schema drill dev submit flower compare bundle
 .PHONY: targets help $(COMMANDS) test test-integration test-hosts test-long mutants newest bench bench-deploy lint format docs reference requirements
 

@@ -80,12 +80,12 @@ def measure(count: int) -> dict[str, Cost]:
     Raises:
         MeasureError: A command failed.
     """
-    _run("lab", "down")
+    _run("lab", "destroy")
     try:
         with tempfile.TemporaryDirectory() as folder:
             return _steps(count, Path(folder))
     finally:
-        _run("lab", "down")
+        _run("lab", "destroy")
 
 
 def _steps(count: int, source: Path) -> dict[str, Cost]:
@@ -105,7 +105,7 @@ def _steps(count: int, source: Path) -> dict[str, Cost]:
     before = hosts.read_text()
     _add_worker_host(count + 1)
     found["`cluster up`, one more worker host"] = _run("cluster", "up")
-    _run("lab", "down", "--host", f"h{count + 1}")
+    _run("lab", "destroy", "--host", f"h{count + 1}")
     hosts.write_text(before)
     with (source / "tasks" / "text.py").open("a") as file:
         file.write("# changed\n")

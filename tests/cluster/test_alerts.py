@@ -48,12 +48,12 @@ def lab() -> Iterator[LabCluster]:
     """Two blank hosts, both monitors: one for the broker and one for the worker nodes."""
     needs_docker()
     lab = LabCluster(NAME, ROOT / "deploy" / "clusters" / NAME)
-    lab.lab("lab-down")
+    lab.lab("lab-destroy")
     lab.lab("lab-up", "HOSTS=2")
     file = lab.directory / "hosts.yml"
     file.write_text(file.read_text().replace("monitors: {hosts: {", "monitors: {hosts: {h1: {}, "))
     yield lab
-    lab.lab("lab-down")
+    lab.lab("lab-destroy")
 
 
 @pytest.fixture(scope="module")

@@ -36,7 +36,7 @@ if [ "$1" = out ]; then
     [ ! -e "$here/trouble" ] || . "$here/trouble"
     grep "h{number}: " "$hosts" | grep -Eo '([0-9]+[.]){{3}}[0-9]+'
 elif [ -e "$here/machine" ]; then
-    .venv/bin/clusterkit lab down --lab "$CLUSTERKIT_CLUSTER" --host h{number}
+    .venv/bin/clusterkit lab destroy --lab "$CLUSTERKIT_CLUSTER" --host h{number}
     rm "$here/machine"
 fi
 """
@@ -53,7 +53,7 @@ class Cloud:
     machine: str
 
     def autoscale(self, *variables: str) -> dict[str, Any]:
-        done: dict[str, Any] = json.loads(self.cluster.make("cluster-autoscale", "JSON=1", *variables).stdout)
+        done: dict[str, Any] = json.loads(self.cluster.make("host-autoscale", "JSON=1", *variables).stdout)
         return done
 
     def calls(self) -> list[str]:
@@ -135,7 +135,7 @@ def test_adds_host_for_a_backlog_and_removes_it_without_interrupting_tasks(
 
 
 def test_dry_run_adds_no_host_and_an_idle_host_is_removed(cloud: Cloud, backlog: Backlog) -> None:
-    assert "would add     auto1" in cloud.cluster.make("cluster-autoscale", "DRY_RUN=yes").stdout
+    assert "would add     auto1" in cloud.cluster.make("host-autoscale", "DRY_RUN=yes").stdout
     assert cloud.calls() == []
     assert cloud.autoscale()["added"] == ["auto1"]
     backlog.purge()
@@ -190,9 +190,8 @@ def test_cleans_up_the_machine_of_a_host_that_cannot_join(cloud: Cloud, trouble:
     command = trouble.format(lab=cloud.cluster.name, machine=cloud.machine)
     (cloud.folder / "trouble").write_text(f'rm "$here/trouble"; {command}')
     assert (
-        expected
-        in cloud.cluster.make("cluster-autoscale", "FORCE=yes", code=5).stderr.rpartition("error:")[2]
+        expected in cloud.cluster.make("host-autoscale", "FORCE=yes", code=5).stderr.rpartition("error:")[2]
     )
-    assert "failed to join" in cloud.cluster.make("cluster-autoscale", code=4).stderr
+    assert "failed to join" in cloud.cluster.make("host-autoscale", code=4).stderr
     assert cloud.calls() == ["out auto1", "in auto1"]
     assert cloud.is_cleaned_up()

@@ -113,7 +113,7 @@ def nothing_is_lost(cluster: LabCluster, way: str) -> Iterator[None]:
 
 def test_in_place_upgrade_loses_no_task(trixie: LabCluster) -> None:
     with nothing_is_lost(trixie, "in place"):
-        trixie.make("cluster-upgrade", *TO_FORKY, timeout=3 * MAKE_TIMEOUT)
+        trixie.make("host-upgrade", *TO_FORKY, timeout=3 * MAKE_TIMEOUT)
 
 
 def test_interrupted_upgrade_resumes_after_each_step(trixie: LabCluster) -> None:
@@ -127,8 +127,8 @@ def test_interrupted_upgrade_resumes_after_each_step(trixie: LabCluster) -> None
         assert json.loads(trixie.make("broker-upgrade", "JSON=yes").stdout)["messages"] >= DELAYED
         trixie.healthy()
         for step in HOST_STEPS:
-            assert "to resume with h" in interrupt_after(trixie, "cluster-upgrade", step)
-        trixie.make("cluster-upgrade", *TO_FORKY, timeout=3 * MAKE_TIMEOUT)
+            assert "to resume with h" in interrupt_after(trixie, "host-upgrade", step)
+        trixie.make("host-upgrade", *TO_FORKY, timeout=3 * MAKE_TIMEOUT)
 
 
 def test_with_fresh_hosts_the_upgrade_loses_no_task(trixie: LabCluster) -> None:
@@ -138,8 +138,8 @@ def test_with_fresh_hosts_the_upgrade_loses_no_task(trixie: LabCluster) -> None:
         trixie.healthy()
         master = session.store_master(trixie.model)
         for host in sorted(trixie.model.hosts, key=lambda host: host == master):
-            trixie.make("cluster-drain", f"HOST={host}")
+            trixie.make("host-drain", f"HOST={host}")
             trixie.make("broker-remove", f"HOST={host}")
-            trixie.lab("lab-down", f"HOST={host}")
+            trixie.lab("lab-destroy", f"HOST={host}")
             trixie.lab("lab-up", "HOSTS=3", "DEBIAN=forky")
-            trixie.make("cluster-undrain", f"HOST={host}")
+            trixie.make("host-undrain", f"HOST={host}")

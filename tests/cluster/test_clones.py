@@ -106,14 +106,14 @@ def test_a_fresh_clone_operates_a_moved_cluster(tmp_path: Path) -> None:
 
 
 def check_rotations(lab: LabCluster, first: Clone, second: Clone) -> None:
-    second.run("cluster rotate")
+    second.run("tls renew")
     assert not second.shell("git status --porcelain")
     renewed = running(lab)
     shutil.rmtree(first.root / ".cluster")
     first.run("producer rotate web")  # also deploys the certificates
     assert running(lab) == renewed
 
-    first.run("cluster rotate --new-ca --revoke")
+    first.run("tls renew --new-ca --revoke")
     assert "git pull" in second.run("cluster up", code=4)
     first.shell(COMMIT)
     second.shell("git pull --quiet")

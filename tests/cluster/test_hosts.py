@@ -190,7 +190,7 @@ def _lock_acquired(cluster: LabCluster, host: str) -> float:
 def test_certificates_are_replaced_without_a_restart(cluster: LabCluster, app: Celery) -> None:
     before = cluster.pids_without_sentinel()
     old = cluster.broker_certificate("h1")
-    cluster.make("cluster-rotate")
+    cluster.make("tls-renew")
     assert cluster.broker_certificate("h1") != old
     assert cluster.pids_without_sentinel() == before
     assert client.wait(app.send_task("tasks.compute.fibonacci", [10]), timeout=WAIT_TIMEOUT) == 55
@@ -214,7 +214,7 @@ def fourth_host(cluster: LabCluster, ben: Operator) -> Iterator[Callable[[], obj
     file.write_text(added.replace("workers: {hosts: {", "workers: {hosts: {h4: {}, "))
     yield lambda: file.write_text(before)
     is_deployed = file.read_text() != before
-    cluster.lab("lab-down", "HOST=h4")
+    cluster.lab("lab-destroy", "HOST=h4")
     file.write_text(before)
     if is_deployed:
         cluster.up()

@@ -73,10 +73,10 @@ def bench() -> Iterator[Bench]:
     """A lab of two blank hosts. Tests must leave both running."""
     made = Bench(Lab(NAME, ROOT))
     if not images.engine_problem():
-        made.make("lab-down")
+        made.make("lab-destroy")
     made.up("HOSTS=2")
     yield made
-    made.make("lab-down")
+    made.make("lab-destroy")
 
 
 def test_each_host_boots_systemd_with_its_own_hostname(bench: Bench) -> None:
@@ -266,7 +266,7 @@ def test_adds_and_removes_a_host_without_restarting_the_others(bench: Bench) -> 
     assert grown["added"] == ["h3"]
     assert bench.on("h3", "hostname") == "h3"
     assert bench.up("HOSTS=2")["excess"] == ["h3"]
-    bench.make("lab-down", "HOST=h3")
+    bench.make("lab-destroy", "HOST=h3")
     assert list(bench.up("HOSTS=2")["addresses"]) == ["h1", "h2"]
     after = bench.hosts()
     assert list(after) == ["h1", "h2"]
@@ -277,7 +277,7 @@ def test_adds_and_removes_a_host_without_restarting_the_others(bench: Bench) -> 
 def test_a_removed_host_is_replaced_by_a_blank_one_at_its_address(bench: Bench, host: str) -> None:
     bench.on(host, "touch mine")
     address = bench.hosts()[host]["address"]
-    bench.make("lab-down", f"HOST={host}")
+    bench.make("lab-destroy", f"HOST={host}")
     assert bench.hosts(code=2)[host]["state"] == "missing"
     assert bench.up()["added"] == [host]
     assert bench.hosts()[host]["address"] == address
@@ -302,7 +302,7 @@ def test_a_second_lab_has_other_addresses_and_leaves_nothing_behind(
     assert second.on("h1", "cat /etc/debian_version").startswith(f"{version}.")
     assert up["addresses"]["h1"].rpartition(".")[0] != bench.hosts()["h1"]["address"].rpartition(".")[0]
     assert (second.lab.key.stat().st_mode, second.lab.directory.stat().st_mode) == (0o100600, 0o40700)
-    second.make("lab-down")
+    second.make("lab-destroy")
     label = f"label=clusterkit.lab={second.lab.name}"
     assert second.docker("ps", "--all", "--quiet", "--filter", label) == ""
     assert second.docker("network", "ls", "--quiet", "--filter", label) == ""

@@ -81,7 +81,7 @@ def test_restores_the_release_pauses_and_last_runs_but_no_revoked_password(tmp_p
         lab.make("cluster-release")
         lab.make("cluster-rollback")
         lab.make("queue-pause", "QUEUE=held", "REASON=a test")
-        lab.make("cluster-drain", "HOST=h2", "REASON=a test")
+        lab.make("host-drain", "HOST=h2", "REASON=a test")
         lab.make("producer-export", "NAME=web", f"OUT={tmp_path / 'revoked'}")
         for host in lab.model.group("schedulers"):  # the outage begins, and an entry becomes overdue
             lab.on(host, "systemctl stop clusterkit-scheduler")
@@ -99,7 +99,7 @@ def test_restores_the_release_pauses_and_last_runs_but_no_revoked_password(tmp_p
 
         # Only the vault file survives, in an inventory that differs from the backup's.
         vault = (lab.directory / "vault.yml").read_bytes()
-        lab.lab("lab-down")
+        lab.lab("lab-destroy")
         assert not lab.home.exists()
         lab.create_hosts(2)
         (lab.directory / "vault.yml").write_bytes(vault)

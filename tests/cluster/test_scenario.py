@@ -220,7 +220,7 @@ def test_draining_a_host_under_load_runs_every_task_exactly_once(cluster: LabClu
     long = [app.send_task("tasks.probes.sleep", [10], queue="cpu") for _ in range(8)]
     short = [app.send_task("tasks.probes.sleep", [0.2], queue="default") for _ in range(100)]
     started = time.monotonic()
-    done = cluster.make("cluster-drain", f"HOST={host}", "REASON=a test")
+    done = cluster.make("host-drain", f"HOST={host}", "REASON=a test")
     MEASUREMENTS.append(f"{host} drained under load: {time.monotonic() - started:.0f} s")
     assert f"cpu@{host}" in done.stdout
     try:
@@ -236,7 +236,7 @@ def test_draining_a_host_under_load_runs_every_task_exactly_once(cluster: LabClu
         assert [mark["host"] for mark in status["drained"]] == [host]
         assert f"{host} is drained since" in cluster.make("cluster-status").stdout
     finally:
-        cluster.make("cluster-undrain", f"HOST={host}")
+        cluster.make("host-undrain", f"HOST={host}")
     status = cluster.healthy()
     assert f"cpu@{host}" in {node["name"] for node in status["nodes"]}
     assert status["drained"] == []
@@ -271,15 +271,15 @@ def test_expiring_certificate_fails_the_status_and_is_renewed_when_due(
 
     # A status waits only 3 s for each handshake, which a busy server can miss.
     shown = eventually(days_left, what="the brokers present their certificates")
-    assert "in 30 days: clusterkit cluster rotate --cluster" in eventually(printed, what="h1 is reported")
+    assert "in 30 days: clusterkit tls renew --cluster" in eventually(printed, what="h1 is reported")
     assert shown["h1", "amqp"] == 30
     assert shown["h2", "amqp"] > 90
-    assert "due: the certificate of h1\n" in cluster.make("cluster-rotate", "DUE=1").stdout
+    assert "due: the certificate of h1\n" in cluster.make("tls-renew", "DUE=1").stdout
     cluster.healthy()
     assert cluster.broker_certificate("h2") == other
     assert cluster.pids_without_sentinel() == before
     assert client.wait(app.send_task("tasks.compute.fibonacci", [10]), timeout=WAIT_TIMEOUT) == 55
-    again = cluster.make("cluster-rotate", "DUE=1")
+    again = cluster.make("tls-renew", "DUE=1")
     assert again.stdout.startswith("nothing is due; first to expire: the certificate of ")
     assert (len(again.stdout.splitlines()), again.stderr) == (1, "")
 
@@ -291,7 +291,7 @@ def test_restores_a_backup_to_blank_hosts(cluster: LabCluster, ledger: Ledger, t
     shutil.copy(state / "client.json", old_client)
     cluster.make("cluster-backup", f"FILE={file}", f"PASSWORD_FILE={password}")
     with ledger.paused():  # a backup has no messages or results; afterwards the same producer continues
-        cluster.lab("lab-down")
+        cluster.lab("lab-destroy")
         shutil.rmtree(state, ignore_errors=True)
         cluster.create_hosts(3)
         # The new hosts have new SSH keys, so keep the new lab's inventory.

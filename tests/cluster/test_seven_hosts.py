@@ -41,7 +41,7 @@ def test_adding_a_worker_host_changes_only_that_host_and_the_brokers(lab: LabClu
     )
     assert {"h8"} <= set(result["changed_hosts"]) <= {"h8", *lab.model.group("brokers")}
     assert "h8" in {answer.partition("@")[2] for answer in result["probes_ms"]["cpu"]}
-    lab.lab("lab-down", "HOST=h8")
+    lab.lab("lab-destroy", "HOST=h8")
     assert "cpu@h8" not in lab.up()["probes_ms"]["cpu"]
 
 
@@ -86,7 +86,7 @@ def test_a_broker_host_is_replaced_by_a_blank_one(lab: LabCluster) -> None:
     lab.healthy()
     app = lab.producer()
     waiting = [app.send_task("tasks.compute.fibonacci", [20]) for _ in range(20)]
-    lab.lab("lab-down", "HOST=h3")
+    lab.lab("lab-destroy", "HOST=h3")
     lab.lab("lab-up")
     lab.make("broker-replace", "HOST=h3")
     lab.make("cluster-up")

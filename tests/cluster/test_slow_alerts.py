@@ -64,7 +64,7 @@ def test_each_fault_fires_an_alert_that_resolves_after_the_repair(tmp_path: Path
             lab.on(master, f"{STORE} config set maxmemory 1gb")
             lab.on("h1", f"systemctl stop chatty && {AS_THE_NODE} umount /var/log")
             lab.make("queue-dump", "QUEUE=cpu", f"FILE={tmp_path / 'waiting'}")
-            lab.make("cluster-rotate")
+            lab.make("tls-renew")
 
         hook.assert_notifies(cause, repair, within=ALERT_TIMEOUT)
         hook.server.shutdown()

@@ -78,8 +78,8 @@ def test_two_operators_release_in_turn_and_lose_no_task(ann: Operator, tmp_path:
 
 def test_a_fresh_clone_has_the_state_while_a_host_is_lost(ann: Operator, tmp_path: Path) -> None:
     cat = ann.clone(tmp_path / "cat")
-    ann.run("scale", "cpu", "4")
-    ann.run("drain", "h3")
+    ann.run("scale", "cpu", "4", group="worker")
+    ann.run("drain", "h3", group="host")
     history = ann.history()
     with ann.stopped("h1"):
         assert cat.history() == history
@@ -90,7 +90,7 @@ def test_a_fresh_clone_has_the_state_while_a_host_is_lost(ann: Operator, tmp_pat
             pass
         shared.disconnect()
     eventually(lambda: "running" in ann.on("h1", "systemctl is-system-running", code=None), what="h1 boots")
-    cat.run("undrain", "h3")
+    cat.run("undrain", "h3", group="host")
     assert ann.status()["drained"] == []
 
 

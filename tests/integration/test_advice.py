@@ -30,6 +30,6 @@ def test_up_restores_stopped_services_and_deleted_definitions(cluster: LocalClus
 
 
 def test_suggested_command_restores_a_drained_host(cluster: LocalCluster) -> None:
-    cluster.make("cluster-drain", "HOST=localhost", "FORCE=1")
+    cluster.make("host-drain", "HOST=localhost", "FORCE=1")
     cluster.apply_advice("queue default has no consumer")
     cluster.healthy()

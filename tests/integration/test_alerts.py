@@ -41,7 +41,7 @@ SETTINGS: dict[str, Any] = {
 #: Routine operations on a healthy cluster.
 ROUTINE_OPERATIONS = (
     ("cluster-release",),
-    ("cluster-scale", "NODE=cpu", "N=3"),
+    ("worker-scale", "NODE=cpu", "N=3"),
     ("broker-restart",),
     ("cluster-restart", "SERVICE=worker-cpu"),
 )

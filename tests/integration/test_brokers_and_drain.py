@@ -25,7 +25,7 @@ def _drained(cluster: LocalCluster) -> Iterator[None]:
     if (cluster.home / "drained.json").exists() and "localhost" in (
         cluster.home / "drained.json"
     ).read_text():
-        cluster.make("cluster-undrain", HOST)
+        cluster.make("host-undrain", HOST)
 
 
 @pytest.mark.long
@@ -83,7 +83,7 @@ def test_recovers_a_broker_left_in_maintenance_mode(
 
 
 def test_refuses_to_drain_the_last_host_of_a_queue(cluster: LocalCluster) -> None:
-    refused = cluster.make("cluster-drain", HOST, code=4)
+    refused = cluster.make("host-drain", HOST, code=4)
     expected = "draining localhost would leave no consumer for queues: cpu, default, io; nothing was changed"
     assert expected in refused.stderr
     cluster.healthy()
@@ -101,14 +101,14 @@ def test_drain_finishes_running_tasks_and_leaves_new_ones_queued(cluster: LocalC
     running = app.send_task("tasks.probes.sleep", [20], queue="cpu")
     eventually(lambda: running.id in _active(cluster), what="it runs", cluster=cluster)
     with suspended(pool):
-        timed_out = cluster.make("cluster-drain", HOST, "FORCE=1", "TIMEOUT=0", "REASON=new disk", code=11)
+        timed_out = cluster.make("host-drain", HOST, "FORCE=1", "TIMEOUT=0", "REASON=new disk", code=11)
         assert f"tasks.probes.sleep ({running.id}) on cpu@localhost for" in timed_out.stderr
         before = cluster.pid_of("worker-cpu")
         cluster.make("cluster-restart", "SERVICE=worker-cpu")
         assert cluster.pid_of("worker-cpu") == before, "it would consume again"
         later = app.send_task("tasks.probes.echo", ["later"])
         threading.Timer(10, resume).start()  # resume the tasks during the next drain
-        done = cluster.make("cluster-drain", HOST, "FORCE=1")
+        done = cluster.make("host-drain", HOST, "FORCE=1")
     assert running.ready(), "the drain waits for what runs"
     assert "scheduler" in done.stdout, "the services that keep running are listed"
     assert not [
@@ -120,7 +120,7 @@ def test_drain_finishes_running_tasks_and_leaves_new_ones_queued(cluster: LocalC
     cluster.make("cluster-up")
     assert not [s for s in cluster.status()["services"] if s["name"].startswith("worker-")], "up keeps it so"
     assert not later.ready()
-    cluster.make("cluster-undrain", HOST)
+    cluster.make("host-undrain", HOST)
     assert later.get(timeout=WAIT_TIMEOUT) == "later"
     assert cluster.status()["drained"] == []
 
@@ -129,9 +129,9 @@ def test_drain_finishes_running_tasks_and_leaves_new_ones_queued(cluster: LocalC
 def test_undrain_restores_the_consumers_after_an_unfinished_drain(cluster: LocalCluster, app: Celery) -> None:
     before = cluster.pids()
     with suspended([psutil.Process(before["worker-cpu"])]):  # the drain waits for a node that does not reply
-        cluster.make("cluster-drain", HOST, "FORCE=1", "TIMEOUT=0", code=11)
+        cluster.make("host-drain", HOST, "FORCE=1", "TIMEOUT=0", code=11)
     later = app.send_task("tasks.probes.echo", ["later"], queue="io")
-    cluster.make("cluster-undrain", HOST)
+    cluster.make("host-undrain", HOST)
     assert later.get(timeout=WAIT_TIMEOUT) == "later"
     assert cluster.pids() == before
     assert cluster.healthy()["drained"] == []
@@ -141,7 +141,7 @@ def test_audit_log_records_commands_and_their_outcomes(cluster: LocalCluster) ->
     output = cluster.make("cluster-audit", "LINES=200", "JSON=1").stdout
     entries = [(e["command"].partition(" --cluster")[0], e["outcome"], e["code"]) for e in json.loads(output)]
     assert ("broker restart --timeout 1", "failed", 5) in entries
-    assert ("cluster undrain localhost", "ok", 0) in entries
+    assert ("host undrain localhost", "ok", 0) in entries
     assert "Changes to cluster itest" in cluster.make("cluster-audit").stdout
 
 

@@ -127,5 +127,5 @@ def test_watchdog_spares_a_reconnected_node_and_replaces_a_hung_one(cluster: Loc
 
 @pytest.mark.long
 def test_scaling_restarts_the_node_with_the_new_size(cluster: LocalCluster) -> None:
-    cluster.make("cluster-scale", "NODE=work", "N=3")
+    cluster.make("worker-scale", "NODE=work", "N=3")
     assert [node["processes"] for node in cluster.healthy()["nodes"]] == [3]

@@ -98,9 +98,9 @@ def test_auto_concurrency_respects_cpu_affinity(
 def test_scaling_starts_and_stops_pool_processes_at_runtime(
     cluster: LocalCluster, table: list[tuple[str, str, str]]
 ) -> None:
-    cluster.make("cluster-scale", "NODE=cpu", "N=4")
+    cluster.make("worker-scale", "NODE=cpu", "N=4")
     eventually(lambda: len(cluster.pool("cpu")) == 4, what="four processes", cluster=cluster)
-    cluster.make("cluster-scale", "NODE=cpu", "N=1")
+    cluster.make("worker-scale", "NODE=cpu", "N=1")
     eventually(lambda: len(cluster.pool("cpu")) == 1, what="one process", cluster=cluster)
     seen = parallelpython.observe("fewer", DEADLINE)
     ppft_outcome = f"{seen.get('before')}, then {seen.get('after')} (it reports {seen.get('reported')})"

@@ -81,8 +81,8 @@ def test_a_pause_outlives_restarts_releases_and_new_nodes(cluster: LocalCluster,
         cluster.make("cluster-release")
         cluster.settings(**settings(source, {"name": "new", "queues": ["work"], "pool": "gevent"}))
         cluster.up()
-        cluster.make("cluster-drain", "HOST=localhost", "FORCE=1")
-        cluster.make("cluster-undrain", "HOST=localhost")
+        cluster.make("host-drain", "HOST=localhost", "FORCE=1")
+        cluster.make("host-undrain", "HOST=localhost")
         assert "paused" in cluster.make("cluster-status", "PROBE=1").stdout
         assert "queue work was paused by" in cluster.make("cluster-status").stdout
     assert len(load.count("start")) == started

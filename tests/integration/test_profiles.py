@@ -122,10 +122,10 @@ def test_warm_shutdown_requeues_unstarted_tasks_and_runs_none_twice(cluster: Loc
 
 
 def test_resizing_during_batches_runs_no_task_twice(cluster: LocalCluster, run: Run) -> None:
-    cluster.make("cluster-scale", "NODE=batches", "N=1")
+    cluster.make("worker-scale", "NODE=batches", "N=1")
     assert run.duplicate_runs() == 0
     assert len(worker(cluster).children()) == 1
-    cluster.make("cluster-scale", "NODE=batches", f"N={PROCESSES}")
+    cluster.make("worker-scale", "NODE=batches", f"N={PROCESSES}")
 
 
 def test_task_that_kills_its_process_reruns_no_other_task(cluster: LocalCluster, app: Celery) -> None:

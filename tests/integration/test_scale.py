@@ -142,7 +142,7 @@ def wait_until_started(load: Load, number: int) -> None:
 
 
 def scale(cluster: LocalCluster, node: str, size: int) -> dict[str, Any]:
-    report = json.loads(cluster.make("cluster-scale", f"NODE={node}", f"N={size}", "JSON=1").stdout)
+    report = json.loads(cluster.make("worker-scale", f"NODE={node}", f"N={size}", "JSON=1").stdout)
     (found,) = report["nodes"]
     assert report["complete"]
     result: dict[str, Any] = found
@@ -185,8 +185,8 @@ def test_scales_greenlets_and_their_prefetch(cluster: LocalCluster, load: Load) 
 
 
 def test_scale_rejects_an_unknown_node_or_an_invalid_size(cluster: LocalCluster) -> None:
-    assert "Did you mean 'default'?" in cluster.make("cluster-scale", "NODE=defaultt", "N=2", code=2).stderr
-    assert "Invalid value" in cluster.make("cluster-scale", "NODE=default", "N=0", code=2).stderr
+    assert "Did you mean 'default'?" in cluster.make("worker-scale", "NODE=defaultt", "N=2", code=2).stderr
+    assert "Invalid value" in cluster.make("worker-scale", "NODE=default", "N=0", code=2).stderr
 
 
 def test_requeues_prefetched_messages_at_the_start_of_shutdown(

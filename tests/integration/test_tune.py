@@ -1,4 +1,4 @@
-"""`cluster-tune` on the default cluster. `test_tune_proposals.py` has the long tests of what it proposes."""
+"""`worker-tune` on the default cluster. `test_tune_proposals.py` has the long tests of what it proposes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def test_measures_sample_tasks_and_writes_the_proposal_to_the_inventory(cluster:
 
     def proposals() -> list[dict[str, Any]]:
         """Return no proposal if a busy machine finished too few tasks in the measured interval."""
-        done = cluster.make("cluster-tune", *sample, "APPLY=1", "JSON=1")
+        done = cluster.make("worker-tune", *sample, "APPLY=1", "JSON=1")
         found: list[dict[str, Any]] = json.loads(done.stdout)["proposals"]
         return found
 
@@ -35,12 +35,12 @@ def test_measures_sample_tasks_and_writes_the_proposal_to_the_inventory(cluster:
 
 
 def test_proposes_nothing_without_tasks(cluster: LocalCluster) -> None:
-    idle = cluster.make("cluster-tune", "SECONDS=1").stdout
+    idle = cluster.make("worker-tune", "SECONDS=1").stdout
     assert "are too few" in idle
 
 
 def test_refuses_an_unknown_task_and_invalid_arguments(cluster: LocalCluster) -> None:
-    refused = cluster.make("cluster-tune", "TASK=tasks.probes.slep", "ARGS=[1]", code=10)
+    refused = cluster.make("worker-tune", "TASK=tasks.probes.slep", "ARGS=[1]", code=10)
     assert "did you mean tasks.probes.sleep" in refused.stderr
-    refused = cluster.make("cluster-tune", "TASK=tasks.probes.sleep", "ARGS=1", code=2)
+    refused = cluster.make("worker-tune", "TASK=tasks.probes.sleep", "ARGS=1", code=2)
     assert "neither a list nor an object" in refused.stderr

@@ -1,4 +1,4 @@
-"""`cluster-discover` reports host resources, and `cluster-tune` proposes and applies node settings."""
+"""`host-discover` reports host resources, and `worker-tune` proposes and applies node settings."""
 
 from __future__ import annotations
 
@@ -27,19 +27,19 @@ def make_json(cluster: LocalCluster, target: str, *variables: str) -> dict[str, 
 
 
 def test_discover_reports_host_resources_and_node_usage(cluster: LocalCluster) -> None:
-    (host,) = make_json(cluster, "cluster-discover")["hosts"]
+    (host,) = make_json(cluster, "host-discover")["hosts"]
     assert host["cores"] == len(psutil.Process().cpu_affinity())
     assert 0 < host["memory_available"] <= host["memory"] <= psutil.virtual_memory().total // 2**20
     nodes = {node["name"]: node for node in host["nodes"]}
     assert (nodes["work"]["slots"], nodes["work"]["processes"]) == (1, 2)
     assert nodes["io"]["slots"] == 4
     assert all(node["memory"] > 10 for node in nodes.values())
-    assert "Worker nodes" in cluster.make("cluster-discover").stdout
+    assert "Worker nodes" in cluster.make("host-discover").stdout
 
 
 def test_tune_detects_cpu_bound_tasks(cluster: LocalCluster) -> None:
     sample = ("TASK=tasks.compute.monte_carlo_pi", "ARGS=[100000]", "N=20", "SECONDS=8")
-    (found,) = make_json(cluster, "cluster-tune", *sample)["proposals"]
+    (found,) = make_json(cluster, "worker-tune", *sample)["proposals"]
     assert found["node"] == "work"
     # On an otherwise idle machine, the tasks use a whole core.
     assert found["share"] > 0.5 or "all busy" in found["why"], found
@@ -48,7 +48,7 @@ def test_tune_detects_cpu_bound_tasks(cluster: LocalCluster) -> None:
 
 def test_tune_adds_processes_for_io_bound_tasks(cluster: LocalCluster) -> None:
     sample = ("TASK=tasks.probes.sleep", 'ARGS={"seconds": 0.02}', "N=50", "SECONDS=8")
-    tuned = make_json(cluster, "cluster-tune", *sample, "APPLY=1")
+    tuned = make_json(cluster, "worker-tune", *sample, "APPLY=1")
     assert set(tuned["unknown"]) == {"io"}, tuned
     (found,) = tuned["proposals"]
     assert found["node"] == "work"

@@ -187,12 +187,12 @@ def new_lab(
     """Create a lab as `LabCluster.create_hosts` does, and remove it afterwards."""
     needs_docker()
     lab = LabCluster(name, ROOT / "deploy" / "clusters" / name)
-    lab.lab("lab-down")  # remove the leftovers of an interrupted run
+    lab.lab("lab-destroy")  # remove the leftovers of an interrupted run
     try:
         lab.create_hosts(hosts, debian, blank=blank)
         yield lab
     finally:
-        lab.lab("lab-down")
+        lab.lab("lab-destroy")
 
 
 def needs_docker() -> None:

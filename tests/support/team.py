@@ -45,10 +45,10 @@ class Operator(LabCluster):
         return Operator(self.name, directory, person=root.name, environment=password)
 
     @contextlib.contextmanager
-    def started(self, *arguments: str) -> Iterator[subprocess.Popen[str]]:
-        """Start `clusterkit cluster ...`, and kill it after the block."""
+    def started(self, *arguments: str, group: str = "cluster") -> Iterator[subprocess.Popen[str]]:
+        """Start `clusterkit GROUP ...`, and kill it after the block."""
         with subprocess.Popen(
-            [BIN / "clusterkit", "cluster", *arguments, "--cluster", self.name],
+            [BIN / "clusterkit", group, *arguments, "--cluster", self.name],
             cwd=self.root,
             env={**ENVIRONMENT, "CLUSTERKIT_OPERATOR": self.person, **self.environment},
             stdout=subprocess.PIPE,
@@ -62,8 +62,8 @@ class Operator(LabCluster):
                 if process.poll() is None:
                     os.killpg(process.pid, signal.SIGKILL)
 
-    def run(self, *arguments: str, code: int = 0) -> tuple[str, str]:
-        with self.started(*arguments) as process:
+    def run(self, *arguments: str, code: int = 0, group: str = "cluster") -> tuple[str, str]:
+        with self.started(*arguments, group=group) as process:
             output, log = process.communicate(timeout=MAKE_TIMEOUT)
         assert process.returncode == code, f"{arguments}\n{output}\n{log}"
         return output, log

@@ -1,4 +1,4 @@
-"""The commands ``clusterkit cluster drain`` and ``undrain``, which stop and resume a host's workers."""
+"""The commands ``clusterkit host drain`` and ``undrain``, which stop and resume a host's workers."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ def drain(
     """Finish a host's running tasks and stop its worker nodes.
 
     The host stops taking tasks and requeues prefetched messages. No task is killed, and the host's other
-    services keep running. Only `cluster undrain` starts the workers again; `cluster up` does not.
+    services keep running. Only `host undrain` starts the workers again; `cluster up` does not.
 
     \b
     Examples:
-      clusterkit cluster drain h4 --cluster lab --reason 'new disk'
-      clusterkit cluster drain h4 --cluster lab --timeout 600   # then lists unfinished tasks
+      clusterkit host drain h4 --cluster lab --reason 'new disk'
+      clusterkit host drain h4 --cluster lab --timeout 600   # then lists unfinished tasks
     """
     from clusterkit.ops.operations import drain as draining
 
@@ -52,7 +52,7 @@ def undrain(host: WorkerHost, cluster: ClusterName = DEFAULT_CLUSTER, as_json: J
 
     \b
     Examples:
-      clusterkit cluster undrain h4 --cluster lab
+      clusterkit host undrain h4 --cluster lab
     """
     from clusterkit.ops.cli import views
     from clusterkit.ops.operations import drain as draining

@@ -108,8 +108,8 @@ def lab_ssh(
     os.execvp(login[0], [*login, *([command] if command else [])])  # noqa: S606 - becomes ssh
 
 
-@commands.command("down")
-def lab_down(
+@commands.command("destroy")
+def lab_destroy(
     lab: LabName = DEFAULT_LAB,
     host: Annotated[str, typer.Option(help="Delete only this host; `lab up` recreates it.")] = "",
 ) -> None:
@@ -119,8 +119,8 @@ def lab_down(
 
     \b
     Examples:
-      clusterkit lab down
-      clusterkit lab down --host h8
+      clusterkit lab destroy
+      clusterkit lab destroy --host h8
     """
     target = labs.Lab(lab, ROOT)
     if not host:
@@ -146,7 +146,7 @@ def _show_up(lab: str, done: labs.Up) -> None:
     for host in reversed(done.excess):
         print_line(
             f"{host} exceeds the requested number of hosts. To delete it:"
-            f" clusterkit lab down --lab {lab} --host {host}"
+            f" clusterkit lab destroy --lab {lab} --host {host}"
         )
     print_line(f"next: clusterkit cluster up --cluster {lab}   (inventory: deploy/clusters/{lab})")
 

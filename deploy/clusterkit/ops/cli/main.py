@@ -12,7 +12,6 @@ from shlex import quote
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import typer
-from typer.core import TyperGroup
 
 from clusterkit.ops.build.images import RELEASES, Release
 from clusterkit.ops.cli import (
@@ -27,6 +26,7 @@ from clusterkit.ops.cli import (
     drills,
     failed,
     fixture,
+    headings,
     importing,
     init,
     lab,
@@ -98,16 +98,8 @@ Exit codes: 0 success; 2 usage error; 3 invalid inventory; 4 preflight failed (n
 """
 
 
-class _GroupsFirst(TyperGroup):
-    """Lists command groups before plain commands in the help."""
-
-    def list_commands(self, ctx: Any) -> list[str]:
-        names = super().list_commands(ctx)
-        return sorted(names, key=lambda name: not isinstance(self.commands[name], TyperGroup))
-
-
 app = typer.Typer(
-    cls=_GroupsFirst,
+    cls=headings.Root,
     no_args_is_help=True,
     add_completion=True,
     pretty_exceptions_enable=False,
@@ -133,8 +125,11 @@ def _main(
     pass
 
 
-cluster_commands = command_group("Deploy, inspect, scale and stop a cluster.")
+cluster_commands = command_group("Deploy, release, inspect, back up and stop a cluster.", headings.Cluster)
+host_commands = command_group("Drain, upgrade, measure, add and remove hosts.")
+tls_commands = command_group("Renew the hosts' certificates and their CA.")
 app.add_typer(cluster_commands, name="cluster")
+app.add_typer(host_commands, name="host")
 app.add_typer(broker.commands, name="broker")
 app.add_typer(task.commands, name="task")
 app.add_typer(failed.commands, name="failed")
@@ -143,6 +138,7 @@ app.add_typer(schedule.commands, name="schedule")
 app.add_typer(secrets.commands, name="secrets")
 app.add_typer(producer.commands, name="producer")
 app.add_typer(worker.commands, name="worker")
+app.add_typer(tls_commands, name="tls")
 app.add_typer(lab.commands, name="lab")
 app.add_typer(compose.commands, name="compose")
 app.command()(init.init)
@@ -150,7 +146,7 @@ app.command()(check.check)
 app.command()(init.schema)
 
 
-# The help lists commands in order of registration, each with the first sentence of its docstring.
+# The help shows the first sentence of each docstring. For the order of commands, see `headings`.
 @cluster_commands.command()
 def preflight(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:
     """Check that all hosts meet the cluster's requirements.
@@ -376,13 +372,11 @@ def restart(
 cluster_commands.command()(release.release)
 cluster_commands.command()(release.rollback)
 cluster_commands.command()(release.releases)
-cluster_commands.command()(scale.scale)
-cluster_commands.command()(scale.autoscale)
-cluster_commands.command()(scale.discover)
-cluster_commands.command()(scale.tune)
-cluster_commands.command()(drain.drain)
-cluster_commands.command()(drain.undrain)
-cluster_commands.command()(upgrade.upgrade)
+host_commands.command()(drain.drain)
+host_commands.command()(drain.undrain)
+host_commands.command()(upgrade.upgrade)
+host_commands.command()(scale.discover)
+host_commands.command()(scale.autoscale)
 cluster_commands.command("import")(importing.import_tasks)
 cluster_commands.command()(takeover.takeover)
 cluster_commands.command()(backup.backup)
@@ -390,9 +384,9 @@ cluster_commands.command()(backup.restore)
 cluster_commands.command()(diagnostics.audit)
 
 
-@cluster_commands.command()
+@tls_commands.command()
 @locking
-def rotate(
+def renew(
     cluster: ClusterName = DEFAULT_CLUSTER,
     new_ca: Annotated[
         bool, typer.Option("--new-ca", help="Add a new CA, and new passwords for all exports.")
@@ -411,10 +405,10 @@ def rotate(
 
     \b
     Examples:
-      clusterkit cluster rotate --cluster lab
-      clusterkit cluster rotate --cluster lab --new-ca
-      clusterkit cluster rotate --cluster lab --finish
-      clusterkit cluster rotate --cluster lab --due   # for a timer
+      clusterkit tls renew --cluster lab
+      clusterkit tls renew --cluster lab --new-ca
+      clusterkit tls renew --cluster lab --finish
+      clusterkit tls renew --cluster lab --due   # for a timer
     """
     from clusterkit.ops.health import certificates
 
@@ -444,7 +438,7 @@ def rotate(
     if new_ca or finish:
         print_rotation(
             "export each producer and external node again",
-            loaded.command("cluster rotate --finish") if certs.step == "trust" else "",
+            loaded.command("tls renew --finish") if certs.step == "trust" else "",
             finish=finish,
         )
 
@@ -618,10 +612,17 @@ def parser() -> Any:
     return typer.main.get_command(app)
 
 
-#: The commands of 0.5.0 that others have replaced. Their options and output differ, so they are no aliases.
+#: The commands of 0.5.0 that others have replaced. Each fails with the name of its successor.
 _REPLACED = {
     "dlq": "clusterkit failed list --dead; `failed show`, `retry` and `drop` take --dead too",
     "cluster move": "clusterkit cluster import --from OLD --cluster NEW",
+    "cluster rotate": "clusterkit tls renew",
+    "lab down": "clusterkit lab destroy",
+    **{f"cluster {verb}": f"clusterkit worker {verb}" for verb in ("scale", "tune")},
+    **{
+        f"cluster {verb}": f"clusterkit host {verb}"
+        for verb in ("drain", "undrain", "upgrade", "discover", "autoscale")
+    },
 }
 
 

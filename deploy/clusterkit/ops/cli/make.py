@@ -1,4 +1,4 @@
-"""Translate ``make cluster-drain HOST=h4 FORCE=yes`` into ``clusterkit cluster drain h4 --force``.
+"""Translate ``make host-drain HOST=h4 FORCE=yes`` into ``clusterkit host drain h4 --force``.
 
 The Makefile runs ``python -m clusterkit.ops.cli.make TARGET GOAL...``. Each make variable is named after a
 CLI option or argument. Values are read from ``MAKEFLAGS``, because it holds only the variables from make's

@@ -18,6 +18,8 @@ from clusterkit.runtime.errors import (
 )
 
 if TYPE_CHECKING:
+    from typer.core import TyperGroup
+
     from clusterkit.ops.inventory.model import Cluster
 
 #: The project root, which holds the inventories and the clusters' state.
@@ -26,7 +28,7 @@ ROOT = project_root.find()
 
 #: The most recently loaded cluster. `main` passes it to `advice` for errors.
 loaded: list[Cluster] = []
-_GROUPS_WITH_CLUSTER = ("cluster", "broker", "queue", "failed", "producer", "worker")
+_GROUPS_WITH_CLUSTER = ("cluster", "host", "broker", "queue", "failed", "producer", "worker", "tls")
 
 
 def _complete(incomplete: str) -> list[str]:
@@ -78,7 +80,7 @@ Yes = Annotated[bool, typer.Option("--yes", "-y", envvar="YES", help="Skip the c
 
 
 def load(name: str, *, containers: bool = False, secrets: bool = True) -> Cluster:
-    """Load a cluster's inventory, omitting the worker nodes of hosts that `cluster drain` has stopped.
+    """Load a cluster's inventory, omitting the worker nodes of hosts that `host drain` has stopped.
 
     Raise `BadInputError` for a cluster that runs in Docker Compose, unless ``containers`` is true.
 
@@ -119,9 +121,9 @@ def advice(cluster: Cluster, next_step: str) -> str:
     return next_step
 
 
-def command_group(summary: str) -> typer.Typer:
+def command_group(summary: str, cls: type[TyperGroup] | None = None) -> typer.Typer:
     """Return a Typer command group that has ``summary`` as its help text, without Rich formatting."""
-    return typer.Typer(no_args_is_help=True, rich_markup_mode=None, help=summary)
+    return typer.Typer(cls=cls, no_args_is_help=True, rich_markup_mode=None, help=summary)
 
 
 def load_deployed(name: str, *, containers: bool = False, connects: bool = True) -> Cluster:

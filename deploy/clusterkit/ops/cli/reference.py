@@ -83,6 +83,7 @@ CLUSTER= names the cluster (default: local), and can also be set in the environm
 _UNLISTED = {"CLUSTER", "JSON"}
 _TITLES = {
     "cluster": "Clusters",
+    "host": "Hosts",
     "broker": "Brokers",
     "task": "Task details",
     "failed": "Failed tasks and dead letters",
@@ -90,7 +91,8 @@ _TITLES = {
     "schedule": "Periodic tasks",
     "secrets": "Secrets",
     "producer": "Producers",
-    "worker": "External nodes",
+    "worker": "Worker nodes",
+    "tls": "Certificates",
     "lab": "Lab",
     "compose": "Compose",
     "": "Tasks and tools",

@@ -1,4 +1,4 @@
-"""Capacity commands: ``clusterkit cluster scale``, ``autoscale``, ``discover`` and ``tune``."""
+"""Capacity commands: ``clusterkit worker scale`` and ``tune``; ``host autoscale`` and ``discover``."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ def scale(
 
     \b
     Examples:
-      clusterkit cluster scale cpu 8
-      clusterkit cluster scale cpu 1 --cluster lab --timeout 3600
+      clusterkit worker scale cpu 8
+      clusterkit worker scale cpu 1 --cluster lab --timeout 3600
     """
     from clusterkit.ops.operations import scale as scaling
 
@@ -76,8 +76,8 @@ def autoscale(
 
     \b
     Examples:
-      clusterkit cluster autoscale --cluster prod --dry-run
-      clusterkit cluster autoscale --cluster prod --remove auto2   # before a spot instance is reclaimed
+      clusterkit host autoscale --cluster prod --dry-run
+      clusterkit host autoscale --cluster prod --remove auto2   # before a spot instance is reclaimed
     """
     from clusterkit.ops.operations.autoscale import Autoscaler
 
@@ -122,8 +122,8 @@ def discover(
 
     \b
     Examples:
-      clusterkit cluster discover --cluster lab
-      clusterkit cluster discover --seconds 60 --json | jq '.hosts[] | {name, unused}'
+      clusterkit host discover --cluster lab
+      clusterkit host discover --seconds 60 --json | jq '.hosts[] | {name, unused}'
     """
     from clusterkit.ops.health import discover as discovery
 
@@ -151,9 +151,9 @@ def tune(
 
     \b
     Examples:
-      clusterkit cluster tune --cluster lab --seconds 300
-      clusterkit cluster tune --task tasks.compute.monte_carlo_pi --args '[200000]'
-      clusterkit cluster tune --apply && clusterkit cluster up
+      clusterkit worker tune --cluster lab --seconds 300
+      clusterkit worker tune --task tasks.compute.monte_carlo_pi --args '[200000]'
+      clusterkit worker tune --apply && clusterkit cluster up
     """
     from clusterkit.ops.operations import tune as tuning
     from clusterkit.ops.remote.session import operator_app

@@ -1,4 +1,4 @@
-"""``clusterkit cluster upgrade``: change the Debian release in place."""
+"""``clusterkit host upgrade``: change the Debian release in place."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def upgrade(
 
     \b
     Examples:
-      clusterkit cluster upgrade --cluster lab --to forky
+      clusterkit host upgrade --cluster lab --to forky
     """
     from clusterkit.ops.operations import host_upgrade
 

@@ -130,7 +130,7 @@ def sizing_lines(found: Iterable[NodeStatus]) -> Iterator[str]:
 
 
 def show_drained(marks: Iterable[DrainMark], console: Console) -> None:
-    """Print each host that `cluster drain` took out of service, and the user who ran the command."""
+    """Print each host that `host drain` took out of service, and the user who ran the command."""
     for mark in marks:
         _print(console, "drained", str(mark), "yellow")
 

@@ -1,4 +1,4 @@
-"""The ``clusterkit worker`` commands, for nodes that run outside the inventory's hosts."""
+"""The ``clusterkit worker`` commands, which size worker nodes and set up external ones."""
 
 from __future__ import annotations
 
@@ -7,12 +7,15 @@ from typing import Annotated
 
 import typer
 
+from clusterkit.ops.cli import scale
 from clusterkit.ops.cli.console import print_export, print_rotation, print_warnings, stderr
 from clusterkit.ops.cli.options import ClusterName, Finish, Json, Revoke, command_group, load_deployed
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 
-commands = command_group("Manage nodes that Docker or Kubernetes starts.")
+commands = command_group("Scale and tune worker nodes, and export external ones.")
+commands.command()(scale.scale)
+commands.command()(scale.tune)
 
 Name = Annotated[str, typer.Argument(metavar="NODE", help="Name of an external node, or `scheduler`.")]
 

@@ -62,7 +62,7 @@ class Certificates:
     served: tuple[ServedCertificate, ...]
     now: datetime
     command: str
-    """The command that renews certificates, such as `clusterkit cluster rotate --cluster lab`."""
+    """The command that renews certificates, such as `clusterkit tls renew --cluster lab`."""
 
     def expiries(self) -> dict[str, datetime]:
         """Map each host that replied to the earliest expiry time of the host's certificates."""
@@ -216,7 +216,7 @@ def _query_all(cluster: Cluster, timeout: float) -> Certificates:
     with ThreadPoolExecutor(_MAX_THREADS) as pool:
         served = tuple(pool.map(lambda server: _query(cluster, server, cas, timeout), servers(cluster)))
     expiry = cas[0].not_valid_after_utc if cas else None
-    return Certificates(expiry, served, datetime.now(UTC), cluster.command("cluster rotate"))
+    return Certificates(expiry, served, datetime.now(UTC), cluster.command("tls renew"))
 
 
 def servers(cluster: Cluster) -> list[Server]:

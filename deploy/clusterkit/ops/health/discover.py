@@ -21,7 +21,7 @@ SECONDS: Final = 3.0
 #: Pools that run each task in a process; the others use a single core.
 _PROCESSES: Final[frozenset[Pool]] = frozenset({"prefork"})
 #: Assumed MiB per additional pool process. The example app's have 25 to 40 MiB of private memory after
-#: running tasks. Other apps may need more, which `cluster tune` measures.
+#: running tasks. Other apps may need more, which `worker tune` measures.
 PROCESS_MEMORY: Final = 64
 
 
@@ -136,7 +136,7 @@ def advice(cluster: Cluster, found: Found) -> Iterator[str]:
         if host.unused > 0:
             yield (
                 f"{host.name}: the worker nodes have too few processes for {host.unused} of its cores"
-                f" ({cluster.command('cluster scale', 'NODE', 'N')})"
+                f" ({cluster.command('worker scale', 'NODE', 'N')})"
             )
         if host.unused < 0:
             yield (

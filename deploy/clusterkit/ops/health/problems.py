@@ -167,7 +167,7 @@ def stop_stray(cluster: Cluster, name: str) -> str:
     """Return advice for the worker ``name``, which consumes tasks although the inventory does not list it."""
     node, _, host = name.partition("@")
     if host in {mark.host for mark in drain_marks.marks(cluster)}:
-        return f"its host is drained; run `{cluster.command('cluster drain', host)}` again"
+        return f"its host is drained; run `{cluster.command('host drain', host)}` again"
     if not cluster.on_hosts:
         return f"stop it; if a deployment started it, `{up(cluster)}` does that"
     if host in cluster.hosts or host in deployed.load(cluster).hosts:

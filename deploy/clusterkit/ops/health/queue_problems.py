@@ -143,7 +143,7 @@ def _without_hosts(cluster: Cluster, queue: str) -> str:
     undrained = loader.load(str(cluster.directory), cluster.root)
     nodes = [node for node in undrained.worker_nodes if queue in node.queues]
     if hosts := [host for node in nodes for host in node.hosts]:
-        return cluster.command("cluster undrain", hosts[0])
+        return cluster.command("host undrain", hosts[0])
     return restart(cluster, f"worker-{nodes[0].name}")
 
 

@@ -52,7 +52,7 @@ def remarks(cluster: Cluster, broker: Broker | None) -> list[Finding]:
     """Return a remark for each unfinished rotation and outdated client. Without ``broker``, omit clients."""
     roles, owner = secrets.of(cluster).unfinished, owners(cluster)
     if len(certificates.trusted_cas(cluster)) > 1:
-        steps = {"the CA": cluster.command("cluster rotate --finish")}
+        steps = {"the CA": cluster.command("tls renew --finish")}
     else:
         steps = {
             f"{noun} {name}": cluster.command(f"{noun} rotate", name, "--finish")

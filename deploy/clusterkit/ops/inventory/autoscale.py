@@ -9,7 +9,7 @@ from clusterkit.ops.inventory.strict import Model
 
 
 class Autoscale(Model):
-    """Settings for `clusterkit cluster autoscale`. The commands run in the project on the control machine."""
+    """Settings for `clusterkit host autoscale`. The commands run in the project on the control machine."""
 
     scale_out: Command
     """Shell command that provisions a machine for the host `$CLUSTERKIT_HOST`, waits until it accepts SSH

@@ -39,7 +39,7 @@ SCALED_FILE: Final = "scaled-hosts.yml"
 SECRETS_FILE: Final = "secrets.yml"
 #: The encrypted passwords and CA of a cluster. Ansible ignores this file too.
 VAULT_FILE: Final = "vault.yml"
-#: In the state directory: the changes made by `cluster scale` (`state.scale_marks`).
+#: In the state directory: the changes made by `worker scale` (`state.scale_marks`).
 SCALE_FILE: Final = "scale.json"
 _CLUSTER_NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,39}")
 _VARIABLE_FILE_SUFFIXES = ("", ".yml", ".yaml", ".json")
@@ -75,7 +75,7 @@ def clusters(root: Path) -> list[str]:
 
 
 def scale_marks(state_dir: Path) -> dict[str, Any]:
-    """Return the concurrency changes that `clusterkit cluster scale` has saved, keyed by worker node name."""
+    """Return the concurrency changes that `clusterkit worker scale` has saved, keyed by worker node name."""
     path = state_dir / SCALE_FILE
     return dict(json.loads(path.read_bytes())) if path.exists() else {}
 
@@ -309,7 +309,7 @@ class _Loader:
         return settings
 
     def _keep_scaled(self, written: rules.RawSettings) -> None:
-        """Apply the changes made by `clusterkit cluster scale` to the raw inventory settings ``written``.
+        """Apply the changes made by `clusterkit worker scale` to the raw inventory settings ``written``.
 
         If a worker node still has a `concurrency` from before it was scaled, use the newer value and warn.
         """
@@ -321,7 +321,7 @@ class _Loader:
                 self._warn(
                     (*path, "concurrency"),
                     f"is overridden: {mark['who']} scaled this node to {size}. Write {size} here, or"
-                    " change it with clusterkit cluster scale",
+                    " change it with clusterkit worker scale",
                 )
 
     def _with_home(self, raw: dict[str, Any]) -> dict[str, Any]:

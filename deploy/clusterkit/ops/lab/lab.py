@@ -249,7 +249,7 @@ def _check_key_exists(lab: Lab, existing: dict[str, Container]) -> None:
     if existing and not lab.key.exists():
         raise PreflightError(
             f"lab {lab.name!r} has hosts, but their SSH key {lab.key} is missing",
-            next_step=f"recreate the lab: clusterkit lab down --lab {lab.name},"
+            next_step=f"recreate the lab: clusterkit lab destroy --lab {lab.name},"
             f" then clusterkit lab up --lab {lab.name}",
         )
 
@@ -259,7 +259,7 @@ def _release(lab: Lab, existing: dict[str, Container], requested: str | None, *,
     if requested and not adds and installed != {requested}:
         raise PreflightError(
             f"the hosts of lab {lab.name!r} run Debian {', '.join(sorted(installed))}, not {requested}",
-            next_step=f"run clusterkit lab down --lab {lab.name} first (--host for one host),"
+            next_step=f"run clusterkit lab destroy --lab {lab.name} first (--host for one host),"
             f" or create a second lab with --lab NAME --debian {requested}",
         )
     return requested or (existing[max(existing, key=plan.number)].release if existing else images.RELEASES[0])

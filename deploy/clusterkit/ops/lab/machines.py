@@ -136,7 +136,7 @@ def containers(lab: Lab) -> dict[str, Container]:
         if each.checkout != str(lab.root) and Path(each.checkout).exists():
             raise PreflightError(
                 f"the lab {lab.name!r} belongs to the checkout {each.checkout}",
-                next_step="choose another name with --lab, or run clusterkit lab down in that checkout",
+                next_step="choose another name with --lab, or run clusterkit lab destroy in that checkout",
             )
     return {each.host: each for each in sorted(found, key=lambda each: plan.number(each.host))}
 

@@ -27,7 +27,7 @@ _MAJORITY: Final = 3
 #: A lab overwrites only a hosts.yml that starts with this text.
 GENERATED: Final = "# Written by `clusterkit lab up`"
 _HOSTS_FILE: Final = """\
-{generated}, which overwrites any edits. `clusterkit lab down --lab {lab}` deletes it.
+{generated}, which overwrites any edits. `clusterkit lab destroy --lab {lab}` deletes it.
 all:
   vars:
     ansible_user: admin
@@ -44,7 +44,7 @@ all:
 
 _SETTINGS_FILE: Final = """\
 # Settings of the lab `{lab}`. Created by the first `clusterkit lab up`; your edits are kept until
-# `clusterkit lab down --lab {lab}` deletes the file. All keys: docs/reference/inventory.md.
+# `clusterkit lab destroy --lab {lab}` deletes the file. All keys: docs/reference/inventory.md.
 {app}
 service_backend: systemd
 # Allow `clusterkit drill` to kill, stop and disconnect services.
@@ -137,7 +137,7 @@ def free_networks(name: str, taken: Iterable[ipaddress.IPv4Network]) -> list[ipa
         using = ", ".join(str(net) for net in others if net.overlaps(LAB_NETWORKS))
         raise PreflightError(
             f"no free subnet for a lab: {LAB_NETWORKS} is taken by {using}",
-            next_step="delete a lab (clusterkit lab down --lab ...),"
+            next_step="delete a lab (clusterkit lab destroy --lab ...),"
             " or remove the network that uses these addresses",
         )
     return free

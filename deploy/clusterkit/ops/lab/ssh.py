@@ -139,5 +139,5 @@ def _failed(lab: Lab, host: str, what: str) -> DeployError:
     return DeployError(
         "\n  ".join([f"{host} {what}", *filter(str.strip, details)]),
         next_step=f"retry with clusterkit lab up --lab {lab.name}, or delete the lab:"
-        f" clusterkit lab down --lab {lab.name}",
+        f" clusterkit lab destroy --lab {lab.name}",
     )

@@ -103,7 +103,7 @@ def decide(
 
 
 class Autoscaler:
-    """A single run of `cluster autoscale`. With ``dry_run``, it changes nothing.
+    """A single run of `host autoscale`. With ``dry_run``, it changes nothing.
 
     Raises:
         BadInputError: the inventory has no `autoscale` section.
@@ -148,7 +148,7 @@ class Autoscaler:
             raise PreflightError(
                 f"{decision.why}, but a new host failed to join, so scale-out is paused for {wait:.0f} s",
                 next_step=f"run {self._cluster.command('cluster audit')} to see the failure, or"
-                f" {self._cluster.command('cluster autoscale', '--force')} to retry now",
+                f" {self._cluster.command('host autoscale', '--force')} to retry now",
             )
         self._add(decision.add)
         return self._outcome()
@@ -164,7 +164,7 @@ class Autoscaler:
         if host not in known:
             raise BadInputError(
                 f"{host!r} is not an autoscaled host; autoscaled hosts: {', '.join(known) or 'none'}",
-                next_step=f"for a host in hosts.yml, use {self._cluster.command('cluster drain', host)}",
+                next_step=f"for a host in hosts.yml, use {self._cluster.command('host drain', host)}",
             )
         # A deployment cannot succeed while a lost host is in the inventory.
         self._remove([host, *self._lost()])
@@ -322,7 +322,7 @@ class Autoscaler:
             return True
         try:
             drain.drain(
-                self._cluster, host, drain.DrainOptions("cluster autoscale", _DRAIN_TIMEOUT), self._console
+                self._cluster, host, drain.DrainOptions("host autoscale", _DRAIN_TIMEOUT), self._console
             )
         except WaitTimeoutError:
             return False
@@ -343,7 +343,7 @@ class Autoscaler:
                 tail = "".join(f"\n  {line}" for line in end_of(output, _TAIL_LINES))
                 raise DeployError(
                     f"{hook} for {host}: `{command}` failed with exit code {code}{tail}",
-                    next_step=f"fix the command; run {self._cluster.command('cluster autoscale')} to resume",
+                    next_step=f"fix the command; run {self._cluster.command('host autoscale')} to resume",
                 )
             progress.show(command, output)
             progress.done(host, changed=True)

@@ -227,7 +227,7 @@ def _resume_consuming(cluster: Cluster, host: str) -> None:
     wanted = {name: queues.get(logical(name).partition("@")[0], ()) for name in running}
     if not wanted:
         return
-    drain_again = cluster.command("cluster drain", host)
+    drain_again = cluster.command("host drain", host)
     # The deployment starts a stopped broker, and reports a node that still does not consume.
     with contextlib.suppress(ClusterUnreachableError):
         control = session.operator_app(cluster).control
@@ -329,7 +329,7 @@ def _describe_pending(unresponsive: list[str], running: list[RunningTask]) -> st
 
 
 def _resume_advice(cluster: Cluster, host: str) -> str:
-    again, work = cluster.command("cluster drain", host), cluster.command("cluster undrain", host)
+    again, work = cluster.command("host drain", host), cluster.command("host undrain", host)
     return f"run {again} to continue the drain, or {work} to cancel it"
 
 
@@ -347,5 +347,5 @@ def show(cluster: Cluster, result: Drained, console: Console) -> None:
         lines.append(f"running   {', '.join(result.stays)}")
     if result.broker:
         lines.append(f"broker    {_broker_advice(cluster, result.mark.host)}")
-    lines.append(f"next      {cluster.command('cluster undrain', result.mark.host)} returns it to service")
+    lines.append(f"next      {cluster.command('host undrain', result.mark.host)} returns it to service")
     console.print(*lines, sep="\n", highlight=False, soft_wrap=True)

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 _AWAIT, _OFFERS, _UPGRADE = "host_await", "host_offers", "host_upgrade"
 #: The drain reason by which a rerun recognises a partly upgraded host.
-_REASON: Final = "upgrading to Debian {}; if interrupted, run `cluster upgrade` again"
+_REASON: Final = "upgrading to Debian {}; if interrupted, run `host upgrade` again"
 #: One release at a time: https://www.debian.org/releases/trixie/release-notes/upgrading.en.html
 _NEXT: Final = {"bookworm": "trixie", "trixie": "forky"}
 
@@ -215,7 +215,7 @@ def upgrade(cluster: Cluster, planned: Plan, console: Console, *, force: bool = 
         InterruptedByUserError: Ctrl-C was pressed; a rerun resumes.
         ClusterkitError: a step failed. The host being upgraded stays drained; later hosts are unchanged.
     """
-    command = cluster.command("cluster upgrade", "--to", planned.release)
+    command = cluster.command("host upgrade", "--to", planned.release)
     with cluster_lock(cluster):
         if planned.full_stop:
             broker_full_stop.upgrade(cluster, planned.full_stop, console, gate_timeout=brokers.GATE_TIMEOUT)
@@ -259,12 +259,13 @@ def _in_progress(cluster: Cluster, release: str) -> tuple[str, ...]:
         PreflightError: a host was drained for another reason, and the upgrade would return it to service.
     """
     marks = drain_marks.marks(cluster)
-    in_progress = tuple(mark.host for mark in marks if mark.reason == _REASON.format(release))
+    ours = _REASON.format(release).partition(";")[0]  # 0.5.0 named another command after it
+    in_progress = tuple(mark.host for mark in marks if mark.reason.startswith(f"{ours};"))
     if others := [mark for mark in marks if mark.host not in in_progress]:
         raise PreflightError(
             "nothing was changed; cannot upgrade while these hosts are drained:",
             others,
-            next_step=f"run {cluster.command('cluster undrain', others[0].host)}, or remove the host from"
+            next_step=f"run {cluster.command('host undrain', others[0].host)}, or remove the host from"
             " hosts.yml",
         )
     return in_progress

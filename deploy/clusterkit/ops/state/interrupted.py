@@ -39,6 +39,6 @@ def _leftovers(cluster: Cluster, command: AuditEntry) -> Iterator[str]:
             if mark.who == command.who and datetime.fromisoformat(mark.since) >= datetime.fromisoformat(
                 command.since
             ):
-                yield f"{mark.host} takes no tasks until {cluster.command('cluster undrain', mark.host)}"
+                yield f"{mark.host} takes no tasks until {cluster.command('host undrain', mark.host)}"
     if cluster.on_hosts:
         yield f"if its process {command.pid} was only suspended or cut off, its playbook may still be running"

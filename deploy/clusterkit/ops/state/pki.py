@@ -298,7 +298,7 @@ def _issued(
     if state.ca.end <= now:
         raise PreflightError(
             f"the certificate authority of cluster {cluster.name!r} expired on {state.ca.end:%Y-%m-%d}",
-            next_step="clusterkit cluster rotate --new-ca",
+            next_step="clusterkit tls renew --new-ca",
         )
     return {
         name: existing

@@ -1,4 +1,4 @@
-"""Record the concurrency that `cluster scale` set, so that deploying an older inventory does not undo it.
+"""Record the concurrency that `worker scale` set, so that deploying an older inventory does not undo it.
 
 For example, after a worker node is scaled from 4 to 8, `scale.json` records that 8 replaces 4. An inventory
 that still says 4 is then loaded as if it said 8. Callers must hold the cluster lock.
@@ -42,7 +42,7 @@ def set_concurrency(cluster: Cluster, node: str, size: int) -> Cluster:
 
 
 def forget_replaced(cluster: Cluster) -> None:
-    """Delete `cluster scale`'s overrides for worker nodes since resized or removed in the inventory."""
+    """Delete `worker scale`'s overrides for worker nodes since resized or removed in the inventory."""
     sizes = {node.name: node.concurrency for node in cluster.worker_nodes}
     marks = loader.scale_marks(cluster.state_dir)
     kept = {node: mark for node, mark in marks.items() if sizes.get(node) == mark["concurrency"]}

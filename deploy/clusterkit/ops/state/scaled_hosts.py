@@ -1,4 +1,4 @@
-"""The worker hosts that `cluster autoscale` added, and the state that it keeps between runs.
+"""The worker hosts that `host autoscale` added, and the state that it keeps between runs.
 
 The hosts are listed in an inventory file, so that Ansible sees them. Other state is in the cluster's state
 directory. All functions that write, except `record_spare`, require the cluster lock.
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 #: Seconds after which the observation of the previous run is discarded.
 _STALE_AFTER: Final = 2 * 3_600
 _UNFINISHED, _SPARE, _FAILED = "autoscale.unfinished", "autoscale.spare", "autoscale.failed"
-_HEADER: Final = "# Written by `clusterkit cluster autoscale`. To take a host out, pass --remove HOST.\n"
+_HEADER: Final = "# Written by `clusterkit host autoscale`. To take a host out, pass --remove HOST.\n"
 
 
 def addresses(cluster: Cluster) -> dict[str, str]:

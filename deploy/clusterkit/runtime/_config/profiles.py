@@ -19,7 +19,7 @@ FIXED_VARIABLE: Final = "CLUSTERKIT_PREFETCH_FIXED"
 NO_EVENTS_VARIABLE: Final = "CLUSTERKIT_NO_TASK_EVENTS"
 #: The number of GPUs that the processes of a prefork node share.
 GPUS_VARIABLE: Final = "CLUSTERKIT_GPUS"
-#: Utilization of slots or CPU cores from which autosizing and `cluster tune` count a worker as saturated.
+#: Utilization of slots or CPU cores from which autosizing and `worker tune` count a worker as saturated.
 FULL: Final = 0.9
 #: Fraction of the available memory that additional processes may use.
 MEMORY_SHARE: Final = 0.8

@@ -85,7 +85,7 @@ class SupervisionStep(bootsteps.StartStopStep):
     """Bootstep that supervises a worker on an untested Celery version.
 
     It periodically sends watchdog keep-alives, reports metrics, and keeps the process that reports
-    dead-lettered tasks running. It restarts the worker when `cluster scale` has changed the concurrency.
+    dead-lettered tasks running. It restarts the worker when `worker scale` has changed the concurrency.
     """
 
     requires = ("celery.worker.consumer.tasks:Tasks",)

@@ -40,7 +40,9 @@ def as_text(node: ast.AST) -> str:
             return text
         case ast.JoinedStr(values=parts):
             return "".join(map(as_text, parts))
-        case ast.Call(func=ast.Attribute(value=ast.Name(id="app" | "commands" | "cluster_commands"))):
+        case ast.Call(func=ast.Attribute(value=ast.Name(id=name))) if name == "app" or name.endswith(
+            "commands"
+        ):
             return ""  # Typer's decorator
         case ast.Call(
             func=ast.Attribute(value=ast.Name(id="DEAD") | ast.Attribute(attr="source"), attr="command"),
@@ -86,7 +88,7 @@ def mistakes(text: str) -> Iterator[str]:
 @pytest.mark.parametrize(
     ("text", "is_wrong"),
     [
-        ("run clusterkit cluster drain h4 --force, then pass --other", False),
+        ("run clusterkit host drain h4 --force, then pass --other", False),
         ("clusterkit deploys clusters", False),
         ("run clusterkit cluster drian h4", True),
         ("run `clusterkit clustre up`", True),

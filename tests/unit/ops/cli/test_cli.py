@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 
 import forkserver
 import pytest
 from harness import BIN, ENVIRONMENT, ROOT
+from typer.testing import CliRunner
+
+from clusterkit.ops.cli.main import app, parser
 
 
 def clusterkit(*arguments: str) -> subprocess.CompletedProcess[str]:
@@ -28,6 +32,7 @@ def clusterkit(*arguments: str) -> subprocess.CompletedProcess[str]:
         (("cluster", "upp"), 2, "upp"),
         (("dlq", "list"), 2, "failed list --dead"),
         (("cluster", "move", "--to", "green"), 2, "cluster import --from"),
+        (("cluster", "drain", "h4"), 2, "run clusterkit host drain"),
         (("cluster", "up", "--colour"), 2, "--colour"),
         (("cluster", "status", "--cluster", "nowhere"), 13, "nowhere"),
         (("drill", "--table", "a", "b"), 2, "repeat --table"),
@@ -98,16 +103,29 @@ def test_every_command_has_help_with_examples(command: str) -> None:
     assert f"\n    clusterkit cluster {command}" in output
 
 
+def listed_in_help(*group: str) -> dict[str, list[str]]:
+    """Return the commands under each heading of a group's help."""
+    output = CliRunner().invoke(app, [*group, "--help"]).output
+    assert not re.search(r"^  .*\.\.\.$", output, re.MULTILINE), "a summary is truncated"
+    sections = dict(re.findall(r"^(\w[\w ]+):\n((?:  .+\n)+)", output, re.MULTILINE))
+    del sections["Options"]
+    return {title: re.findall(r"^  (\w+(?: \w+)?)  ", rows, re.MULTILINE) for title, rows in sections.items()}
+
+
 @pytest.mark.parametrize(
-    ("group", "first"),
-    [("", "cluster broker"), ("cluster", "preflight up status"), ("broker", "restart")]
-    + [(group, "") for group in ("failed", "queue", "schedule", "secrets", "producer", "lab", "compose")],
+    "group", ["", *(name for name, one in parser().commands.items() if hasattr(one, "commands"))]
 )
-def test_help_lists_common_commands_first_and_truncates_no_summary(group: str, first: str) -> None:
-    output = clusterkit(*group.split(), "--help").stdout
-    listed = output.partition("Commands:\n")[2].partition("\n\n")[0].splitlines()
-    assert " ".join(line.split()[0] for line in listed).startswith(first)
-    assert [line for line in listed if line.endswith("...")] == []
+def test_help_lists_every_command_once(group: str) -> None:
+    commands = (parser().commands[group] if group else parser()).commands
+    listed = [name for names in listed_in_help(*group.split()).values() for name in names if " " not in name]
+    assert sorted(listed) == sorted(name for name, one in commands.items() if not one.hidden)
+
+
+def test_help_starts_with_the_first_steps_and_the_everyday_commands() -> None:
+    first, second, *_ = listed_in_help().items()
+    assert first == ("Get started", ["init", "check", "cluster up", "dev", "submit"])
+    assert (second[0], second[1][0]) == ("Every day", "cluster status")
+    assert next(iter(listed_in_help("cluster").values()))[:2] == ["up", "status"]
 
 
 def test_help_lists_exit_codes() -> None:

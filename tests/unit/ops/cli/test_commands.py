@@ -67,11 +67,11 @@ def refused(done: Result, kind: type[ClusterkitError]) -> ClusterkitError:
         "cluster release",
         "cluster rollback",
         "cluster releases",
-        "cluster scale cpu 2",
-        "cluster drain h1",
-        "cluster undrain h1",
+        "worker scale cpu 2",
+        "host drain h1",
+        "host undrain h1",
         "cluster status --probe",
-        "cluster tune",
+        "worker tune",
         "cluster backup",
         "broker restart",
         "broker upgrade",
@@ -142,7 +142,7 @@ def test_drill_requires_drills_enabled(call: Call) -> None:
 
 def test_tune_rejects_args_without_task(call: Call, inventory: Inventory) -> None:
     secrets.of(vaults.writable(inventory.load()))
-    error = refused(call("cluster", "tune", "--args", "[30]"), BadInputError)
+    error = refused(call("worker", "tune", "--args", "[30]"), BadInputError)
     assert "--args needs --task" in str(error)
 
 
@@ -200,7 +200,7 @@ def test_audit_shows_commands_verbatim_including_the_running_one(
 ) -> None:
     monkeypatch.setattr(console.stdout, "width", 200)  # a narrow table breaks the command's line
     assert call("cluster", "audit").output == "no changes to cluster test are recorded\n"
-    for typed in (["cluster", "release", "--source", "shop[redis]"], ["cluster", "drain", "h1"]):
+    for typed in (["cluster", "release", "--source", "shop[redis]"], ["host", "drain", "h1"]):
         monkeypatch.setattr("sys.argv", ["clusterkit", *typed])
         with lock.cluster_lock(inventory.load()):
             running = call("cluster", "audit")
@@ -209,8 +209,8 @@ def test_audit_shows_commands_verbatim_including_the_running_one(
     with lock.cluster_lock(inventory.load()):
         found = json.loads(call("cluster", "audit", "--json", "--lines", "1").output)
     assert [(one["command"], one["outcome"]) for one in found] == [
-        ("cluster drain h1", "ok"),
-        ("cluster drain h1", "running"),
+        ("host drain h1", "ok"),
+        ("host drain h1", "running"),
     ]
 
 

@@ -95,8 +95,8 @@ def refused(typed: Typed, capsys: pytest.CaptureFixture[str], *words: str) -> st
     ],
 )
 def test_passes_values_verbatim(typed: Typed, value: str) -> None:
-    [drain] = typed("cluster-drain", "HOST=h4", f"REASON={value}")
-    assert drain == ["cluster", "drain", "--reason", value, "h4"]
+    [drain] = typed("host-drain", "HOST=h4", f"REASON={value}")
+    assert drain == ["host", "drain", "--reason", value, "h4"]
     [restore] = typed("cluster-restore", f"FILE={value}")
     assert restore == ["cluster", "restore", *(["--"] if value.startswith("-") else []), value]
 
@@ -104,10 +104,10 @@ def test_passes_values_verbatim(typed: Typed, value: str) -> None:
 @pytest.mark.parametrize(
     ("words", "arguments"),
     [
-        (["cluster-drain", "HOST=h4", "FORCE=yes"], ["cluster", "drain", "--force", "h4"]),
-        (["cluster-drain", "HOST=h4", "FORCE=1", "JSON=true"], ["cluster", "drain", "--force", "--json"]),
-        (["cluster-drain", "HOST=h4", "FORCE=0", "REASON="], ["cluster", "drain", "h4"]),
-        (["cluster-scale", "N=8", "NODE=cpu"], ["cluster", "scale", "cpu", "8"]),
+        (["host-drain", "HOST=h4", "FORCE=yes"], ["host", "drain", "--force", "h4"]),
+        (["host-drain", "HOST=h4", "FORCE=1", "JSON=true"], ["host", "drain", "--force", "--json"]),
+        (["host-drain", "HOST=h4", "FORCE=0", "REASON="], ["host", "drain", "h4"]),
+        (["worker-scale", "N=8", "NODE=cpu"], ["worker", "scale", "cpu", "8"]),
         (["failed-retry", "ID=a1 b2"], ["failed", "retry", "a1", "b2"]),
         (["compare", "N=4", "TASK=m:f"], ["compare", "-n", "4", "m:f"]),
         (["submit", "TASK=t", "WAIT=0"], ["submit", "--no-wait", "t"]),
@@ -123,7 +123,7 @@ def test_variables_are_options_and_arguments(typed: Typed, words: list[str], arg
 
 def test_ignores_environment_variables(typed: Typed) -> None:
     environment = {"HOST": "laptop", "FORCE": "1", "TASK": "x", "N": "4", "ALL": "1", "REASON": "full"}
-    assert typed("lab-down", environment=environment) == [["lab", "down"]]
+    assert typed("lab-destroy", environment=environment) == [["lab", "destroy"]]
     assert typed("failed-retry", environment=environment) == [["failed", "retry"]]
     assert typed("compare", environment=environment) == [["compare"]]
 
@@ -131,7 +131,7 @@ def test_ignores_environment_variables(typed: Typed) -> None:
 def test_make_e_passes_variables_or_fails(typed: Typed, capsys: pytest.CaptureFixture[str]) -> None:
     # make 4.4 (Debian 14) passes the variables; make 4.3 hides them.
     try:
-        assert typed("-e", "cluster-drain", "HOST=h4") == [["cluster", "drain", "h4"]]
+        assert typed("-e", "host-drain", "HOST=h4") == [["host", "drain", "h4"]]
     except SystemExit:
         assert "cannot read command-line variables under make -e" in capsys.readouterr().err
 
@@ -141,10 +141,10 @@ def test_make_e_passes_variables_or_fails(typed: Typed, capsys: pytest.CaptureFi
     [
         (["cluster-up", "BUNDEL=x"], "make cluster-up does not accept BUNDEL\nnext:  Did you mean 'BUNDLE'?"),
         (["cluster-status", "FORCE=1"], "it accepts: CLUSTER, WATCH, PROBE, DEADLINE, JSON"),
-        (["cluster-scale", "N=8"], "NODE is missing (Worker node name from the inventory)"),
-        (["cluster-scale"], "next:  make cluster-scale NODE=... N=..."),
+        (["worker-scale", "N=8"], "NODE is missing (Worker node name from the inventory)"),
+        (["worker-scale"], "next:  make worker-scale NODE=... N=..."),
         (["queue-dump", "FILE=x.q"], "QUEUE is missing"),
-        (["cluster-drain", "HOST=h4", "FORCE=perhaps"], "FORCE=perhaps is neither yes nor no"),
+        (["host-drain", "HOST=h4", "FORCE=perhaps"], "FORCE=perhaps is neither yes nor no"),
         (["submit", "ARGS=[30]"], "ARGS needs TASK"),
         (["failed-retry", "ID=it's"], "No closing quotation"),
     ],

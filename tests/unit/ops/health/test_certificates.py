@@ -27,7 +27,7 @@ NOW: Final = datetime(2026, 5, 1, 12, tzinfo=UTC)
 DAY: Final = timedelta(days=1)
 WEEK: Final = timedelta(days=7)
 IDENTITIES: Final = {name: Identity((name,), ("127.0.0.1",)) for name in ("h1", "h2", "h3")}
-ROTATE: Final = "clusterkit cluster rotate --cluster lab"
+ROTATE: Final = "clusterkit tls renew --cluster lab"
 
 
 @pytest.fixture(autouse=True)

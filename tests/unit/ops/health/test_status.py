@@ -428,7 +428,7 @@ def test_advises_undraining_a_host_that_consumes_the_queue(inventory: Inventory)
     )
     found = queue_problems.check(known, ())
     (command,) = (one.fix for one in found if one.what == "queue io has no consumer")
-    assert command == "clusterkit cluster undrain h2 --cluster test"
+    assert command == "clusterkit host undrain h2 --cluster test"
 
 
 def test_reports_full_queue() -> None:
@@ -637,9 +637,7 @@ def test_lists_expired_certificate_first_and_shows_the_expiry(monkeypatch: pytes
         ServedCertificate("h1", "amqp", now - timedelta(days=3)),
         ServedCertificate("h2", "flower", now + timedelta(days=300)),
     )
-    certificates = Certificates(
-        now + timedelta(days=3000), shown, now, "clusterkit cluster rotate --cluster x"
-    )
+    certificates = Certificates(now + timedelta(days=3000), shown, now, "clusterkit tls renew --cluster x")
     monkeypatch.setattr("clusterkit.ops.health.certificates.check", lambda _: certificates)
     found = collect(nodes=())
     assert "the certificate of h1 expired on 2026-04-28 00:00 UTC" in found.problems[0]

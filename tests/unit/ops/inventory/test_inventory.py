@@ -1354,7 +1354,7 @@ def test_commands_name_the_cluster_unless_it_is_the_default(
     monkeypatch.delenv("CLUSTER")
     assert load("local", ROOT).command("cluster up") == "clusterkit cluster up"
     lab = load("example", ROOT)
-    assert lab.command("cluster drain", "h4") == "clusterkit cluster drain h4 --cluster example"
+    assert lab.command("host drain", "h4") == "clusterkit host drain h4 --cluster example"
     assert lab.command("submit", "t", "[1, 2]") == "clusterkit submit t '[1, 2]' --cluster example"
     elsewhere = inventory.load()
     assert elsewhere.command("cluster up") == f"clusterkit cluster up --cluster {elsewhere.typed}"

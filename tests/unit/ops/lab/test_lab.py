@@ -406,7 +406,7 @@ def call(*arguments: str) -> Result:
     return CliRunner().invoke(cli.commands, arguments)
 
 
-@pytest.mark.parametrize("name", ["up", "status", "ssh", "down"])
+@pytest.mark.parametrize("name", ["up", "status", "ssh", "destroy"])
 def test_every_lab_command_has_help_with_examples(name: str) -> None:
     assert f"\n    clusterkit lab {name}" in call(name, "--help").stdout
 
@@ -432,8 +432,8 @@ def test_lab_up_suggests_deleting_excess_hosts(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(lab, "up", lambda *_: done)
     output = call("up", "--lab", "x").stdout
     assert "lab x: 8 host(s) reachable by SSH after 2.3 s (1 new)" in output
-    assert output.index("clusterkit lab down --lab x --host h8") < output.index(
-        "clusterkit lab down --lab x --host h7"
+    assert output.index("clusterkit lab destroy --lab x --host h8") < output.index(
+        "clusterkit lab destroy --lab x --host h7"
     )
     assert "changed groups: h6" in output
     assert json.loads(call("up", "--json").stdout)["added"] == ["h8"]

@@ -154,7 +154,7 @@ def test_rejects_a_host_drained_for_another_reason(five: Cluster, found: dict[st
     drain_marks.mark(five, "h4", "new disk")
     with pytest.raises(PreflightError, match=r"h4 is drained since .*: new disk") as refused:
         host_upgrade.plan(five, "forky", QUIET)
-    assert "cluster undrain" in refused.value.next_step
+    assert "host undrain" in refused.value.next_step
 
 
 def test_partly_upgraded_host_counts_as_a_consumer_for_later_hosts(

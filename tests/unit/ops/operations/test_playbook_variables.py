@@ -227,7 +227,7 @@ def test_ca_rotation_is_unfinished_until_flower_has_restarted(
     deployed(cluster)
     with pytest.raises(playbook.PlaybookError):
         rotate.rotate(cluster, QUIET, ca=True, revoke=True)
-    assert pki.stored(cluster).step == "drop", "so `rotate --due` resumes it"
+    assert pki.stored(cluster).step == "drop", "so `tls renew --due` resumes it"
 
 
 def test_rotates_only_the_named_hosts(cluster: Cluster, handed: Handed) -> None:

@@ -264,7 +264,7 @@ def test_expired_ca_is_reported_and_can_be_rotated(cluster: Cluster) -> None:
     later = NOW + CA_LIFETIME + DAY
     with pytest.raises(PreflightError, match=r"expired on \d{4}-\d\d-\d\d") as caught:
         ensure(cluster, IDENTITIES, now=later)
-    assert "clusterkit cluster rotate" in caught.value.next_step
+    assert "clusterkit tls renew" in caught.value.next_step
     replaced = rotate(cluster, IDENTITIES, ca=True, now=later)
     assert replaced.step == "issue"
     assert min(replaced.expires().values()) == later + CERTIFICATE_LIFETIME

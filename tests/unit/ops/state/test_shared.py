@@ -33,7 +33,7 @@ COMMAND = """
 from clusterkit.ops.cli import options, waiting
 from clusterkit.ops.state import drain_marks, host_link, lock, quorum
 os.environ["CLUSTERKIT_OPERATOR"] = "ben"
-sys.argv = ["clusterkit", "cluster", "drain"]
+sys.argv = ["clusterkit", "host", "drain"]
 quorum._HEARTBEAT = 0.1
 {setup}
 
@@ -121,7 +121,7 @@ def test_refuses_another_checkout_until_the_holder_is_killed(ann: Inventory, ben
     with started(ben) as process:
         assert line_of(process) == "held h1 h2"
         run_in(process, "drain_marks.mark(cluster, 'h2', '')")
-        with pytest.raises(lock.LockedError, match=r"ben since 20.*: clusterkit cluster drain"):
+        with pytest.raises(lock.LockedError, match=r"ben since 20.*: clusterkit host drain"):
             drain(ann, "h1")
         assert drained(ann) == ["h2"], "reading needs no lock"
     eventually(lambda: not lock.holder(ann.load()), what="the lock ends")
@@ -244,7 +244,7 @@ def test_the_next_holder_learns_what_a_killed_command_left(
     eventually(lambda: not lock.holder(ann.load()), what="the lock ends")
     drain(ann, "h1")
     warning = capsys.readouterr().err
-    for part in ("ben since 20", "clusterkit cluster drain", "release r2", "auto1", "h2 takes no tasks"):
+    for part in ("ben since 20", "clusterkit host drain", "release r2", "auto1", "h2 takes no tasks"):
         assert part in warning
     drain(ann, "h1")
     assert not capsys.readouterr().err

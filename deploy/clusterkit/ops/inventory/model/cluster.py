@@ -82,7 +82,7 @@ class Cluster(Settings):
     hosts: dict[str, Host]
     """Every host by name."""
     scaled_hosts: tuple[str, ...] = ()
-    """Hosts added by `cluster autoscale`, oldest first."""
+    """Hosts added by `host autoscale`, oldest first."""
     skipped: tuple[str, ...] = ()
     """Unreachable hosts that this deployment leaves out. They stay in their groups and in the firewalls."""
     nodes_everywhere: tuple[str, ...] = ()
@@ -165,7 +165,7 @@ class Cluster(Settings):
         return "" if is_default else f"--cluster {shlex.quote(self.typed)}"
 
     def command(self, words: str, *arguments: object) -> str:
-        """Return a shell command for this cluster, such as `clusterkit cluster drain h4 --cluster lab`.
+        """Return a shell command for this cluster, such as `clusterkit host drain h4 --cluster lab`.
 
         ``words`` is the subcommand, and is not quoted.
         """

@@ -113,7 +113,7 @@ class Settings(Model):
     """How a rollout [checks a new release](../howto/canary.md) before it stops the old worker nodes."""
 
     autoscale: Autoscale | None = None
-    """Settings for `clusterkit cluster autoscale`, which adds and removes worker hosts. Requires systemd."""
+    """Settings for `clusterkit host autoscale`, which adds and removes worker hosts. Requires systemd."""
 
     service_backend: Backend = "systemd"
     """Process manager: `systemd` for servers, `supervisor` for a single-user cluster on one machine,

@@ -174,7 +174,7 @@ class WorkerNode(Model):
     than `time_limit`. Only prefork enforces it for every task; other pools cancel `async def` tasks."""
 
     task_events: bool = True
-    """Send task events, which Flower and `clusterkit cluster tune` need. Turning them off speeds up short
+    """Send task events, which Flower and `clusterkit worker tune` need. Turning them off speeds up short
     tasks; Flower still lists the node, and metrics still count every task."""
 
     max_tasks_per_child: int | None = Field(default=None, ge=1)

@@ -44,14 +44,14 @@ logger = get_logger(__name__)
 
 Reply = dict[str, str]
 
-_SIZE: Final = "change the node's concurrency with clusterkit cluster scale, or in the inventory"
+_SIZE: Final = "change the node's concurrency with clusterkit worker scale, or in the inventory"
 #: Unsupported commands, and the clusterkit command to use instead. The caller may not have the Makefile.
 REFUSED: Final = {
     "pool_grow": _SIZE,
     "pool_shrink": _SIZE,
     "autoscale": _SIZE,
     "pool_restart": "restart the node with clusterkit cluster restart, which loses no task",
-    "shutdown": "the node would be restarted; use clusterkit cluster drain or clusterkit cluster down",
+    "shutdown": "the node would be restarted; use clusterkit host drain or clusterkit cluster down",
 }
 #: The pools that support hard and soft time limits for every task. `coroutines` adds both for async tasks.
 _HARD_LIMITS: Final = {"prefork", "gevent"}

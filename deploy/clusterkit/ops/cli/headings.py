@@ -1,0 +1,50 @@
+"""The headings under which `--help` lists commands."""
+
+from __future__ import annotations
+
+from typing import Any, ClassVar
+
+from typer.core import TyperGroup
+
+
+class _Headed(TyperGroup):
+    #: Heading -> its commands, which may be subcommands. The last heading also gets all unlisted commands.
+    headings: ClassVar[dict[str, str]]
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:  # noqa: ARG002 - typer's signature
+        sections = {heading: names.split(", ") for heading, names in self.headings.items()}
+        listed = {name for names in sections.values() for name in names}
+        unlisted = [name for name, one in self.commands.items() if name not in listed and not one.hidden]
+        sections[list(sections)[-1]] += unlisted
+        for heading, names in sections.items():
+            with formatter.section(heading):
+                formatter.write_dl([(name, self._summary(name)) for name in names])
+
+    def _summary(self, name: str) -> str:
+        command: Any = self
+        for word in name.split():
+            command = command.commands[word]
+        return str(command.get_short_help_str(200))
+
+
+class Root(_Headed):
+    """The group of `clusterkit`."""
+
+    headings: ClassVar[dict[str, str]] = {
+        "Get started": "init, check, cluster up, dev, submit",
+        "Every day": "cluster status, cluster logs, cluster release, task show, failed list, flower",
+        "Operate": "cluster, task, failed, queue, schedule, worker, host, broker",
+        "Credentials": "secrets, producer, tls",
+        "Test clusters and tools": "lab, compose, drill, compare, bundle, schema",
+    }
+
+
+class Cluster(_Headed):
+    """The group of `clusterkit cluster`."""
+
+    headings: ClassVar[dict[str, str]] = {
+        "Every day": "up, status, logs, release, rollback, releases",
+        "Inspect": "plan, preflight, doctor, metrics, audit",
+        "Restart and stop": "restart, down, destroy",
+        "Recover and migrate": "backup, restore, takeover, import",
+    }
