@@ -93,6 +93,8 @@ def _provide_packages() -> None:
         _install("postgresql", "the tests of a Django project")
     if not shutil.which("nft"):
         _install("nftables", "the test of the firewall rules")
+    if not Path("/usr/sbin/haproxy").exists():
+        _install("haproxy", "the tests of a provider's servers")
     if not PROMETHEUS.exists():
         _unpack("prometheus", PROMETHEUS, "the tests of alerts")
     sys.path.insert(0, str(ROOT / "tests" / "support"))
