@@ -6,7 +6,7 @@ use_directory_urls: false # links also work when site/ is opened from disk
 theme:
   name: material
   font: false # no requests to a font service
-  features: [content.code.copy, navigation.footer, navigation.indexes, navigation.tabs, search.highlight]
+  features: [content.code.copy, navigation.footer, navigation.indexes, search.highlight]
   palette:
     - {media: "(prefers-color-scheme: light)", scheme: default, primary: teal}
     - {media: "(prefers-color-scheme: dark)", scheme: slate, primary: teal}
@@ -46,83 +46,76 @@ validation:
 
 not_in_nav: decisions/0*.md
 
+# The index, docs/README.md, has the same groups in the same order.
 nav:
   - Home: README.md
-  - Tutorial: quickstart.md
-  - How-to:
-      - Write and submit tasks:
-          - howto/init.md
-          - howto/bring-your-own-app.md
-          - howto/python.md
-          - howto/dev.md
-          - howto/testing.md
-          - howto/django.md
-          - howto/fastapi.md
-          - howto/async.md
-          - howto/check.md
-          - howto/app-settings.md
-          - howto/secrets.md
-          - howto/producers.md
-          - howto/routing.md
-          - howto/schedule.md
-          - howto/rates.md
-          - howto/pause.md
-          - howto/keys.md
-          - howto/unique.md
-          - howto/checkpoints.md
-          - howto/revoke.md
-          - howto/outbox.md
-          - howto/bulk.md
-          - howto/executor.md
-      - Deploy:
-          - howto/install.md
-          - howto/local-servers.md
-          - howto/hosts.md
-          - howto/migrate.md
-          - howto/gpus.md
-          - howto/compose.md
-          - howto/external-workers.md
-          - howto/plan.md
-          - howto/release.md
-          - howto/signatures.md
-          - howto/canary.md
-          - howto/mixed-releases.md
-      - Operate:
-          - howto/operate.md
-          - howto/team.md
-          - howto/scale.md
-          - howto/autoscale.md
-          - howto/brokers.md
-          - howto/advisories.md
-          - howto/backup.md
-          - howto/rotate.md
-          - howto/takeover.md
-          - howto/move.md
-          - howto/upgrade.md
-      - Monitor and repair:
-          - troubleshooting.md
-          - howto/pages.md
-          - howto/failed-tasks.md
-          - howto/dead-letters.md
-          - howto/doctor.md
-          - howto/metrics.md
-          - howto/alerts.md
-          - howto/logs.md
-          - howto/traces.md
-          - howto/drills.md
-      - Tune:
-          - howto/speed.md
-          - howto/compare.md
+  - Get started:
+      - howto/install.md
+      - quickstart.md
+      - howto/bring-your-own-app.md
+      - howto/check.md
+      - howto/dev.md
+      - troubleshooting.md
+  - Configure the app:
+      - howto/django.md
+      - howto/fastapi.md
+      - howto/python.md
+      - howto/secrets.md
+      - howto/app-settings.md
+      - howto/routing.md
+  - Write tasks:
+      - howto/async.md
+      - howto/schedule.md
+      - howto/keys.md
+      - howto/checkpoints.md
+      - howto/testing.md
+  - Submit tasks:
+      - howto/producers.md
+      - howto/outbox.md
+      - howto/bulk.md
+      - howto/executor.md
+      - howto/revoke.md
+  - Deploy:
+      - howto/hosts.md
+      - howto/external-workers.md
+      - howto/gpus.md
+      - howto/compose.md
+      - howto/migrate.md
+      - howto/release.md
+      - howto/signatures.md
+      - howto/canary.md
+  - Operate:
+      - howto/operate.md
+      - howto/pages.md
+      - howto/failed-tasks.md
+      - howto/pause.md
+      - howto/scale.md
+      - howto/autoscale.md
+      - howto/speed.md
+      - howto/team.md
+  - Monitor and measure:
+      - howto/metrics.md
+      - howto/alerts.md
+      - howto/logs.md
+      - howto/drills.md
+      - howto/compare.md
+  - Maintain:
+      - howto/brokers.md
+      - howto/advisories.md
+      - howto/backup.md
+      - howto/rotate.md
+      - howto/move.md
+      - howto/upgrade.md
   - Reference:
-      - reference/api.md
       - reference/cli.md
-      - reference/clusterkit-worker.md
       - reference/inventory.md
+      - reference/api.md
+      - reference/clusterkit-worker.md
       - reference/celery-settings.md
-      - reference/exit-codes.md
-      - reference/metrics.md
       - reference/findings.md
       - reference/doctor.md
+      - reference/exit-codes.md
+      - reference/metrics.md
       - reference/ports.md
       - reference/permissions.md
       - reference/roles.md

@@ -246,7 +246,7 @@ def _exit_codes() -> str:
 _DOCTOR = """\
 # Doctor rules
 
-[`clusterkit cluster doctor`](../howto/doctor.md) runs these checks, called rules, to find risks.
+[`clusterkit cluster doctor`](../howto/operate.md#check-for-risks) runs these rules to find risks.
 The severity `danger` means that tasks or results can be lost, or that a task can never finish. `warning`
 means that tasks can be delayed, run twice or stop. `note` marks a risk that may be intentional. The source
 column names the documentation or test that each rule is based on.

@@ -12,7 +12,7 @@ from clusterkit.ops.state.vault import write_private
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
 
-GUIDE: Final = "docs/howto/takeover.md"
+GUIDE: Final = "docs/howto/rotate.md#take-over-a-cluster"
 _FILE: Final = "takeover.json"
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import subprocess
 import tomllib
 from collections import Counter
 from collections.abc import Iterator
@@ -126,6 +127,26 @@ def test_the_index_links_every_page_once() -> None:
     index_of_decisions = DOCS / "decisions" / "README.md"
     assert linked == Counter((pages - decisions) | {index_of_decisions})
     assert {path for path, _ in _links(index_of_decisions)} == decisions - {index_of_decisions}
+
+
+def test_the_index_and_the_sidebar_are_one_navigation_that_starts_with_installing() -> None:
+    nav = (ROOT / "mkdocs.yml").read_text(encoding="utf-8").partition("  - Home: README.md\n")[2]
+    sidebar = re.findall(r"- (.+?):?$", nav, re.MULTILINE)
+    entries = re.findall(r"^## (.+)|^- \[.+?\]\((.+?)\)", INDEX.read_text(encoding="utf-8"), re.MULTILINE)
+    assert [group or page for group, page in entries] == sidebar
+    assert sidebar[1] == "howto/install.md"
+
+
+def test_every_guide_that_the_product_names_exists() -> None:
+    pattern = r"docs/[a-z0-9/-]+\.md(#[a-z0-9_-]+)?"
+    command = ["git", "grep", "-hoE", pattern, "--", "ansible", "clients", "compose", "deploy", "tasks"]
+    named = {line.partition("#") for line in subprocess.check_output(command, cwd=ROOT, text=True).split()}
+    assert named
+    assert [
+        path + mark + anchor
+        for path, mark, anchor in named
+        if not (ROOT / path).exists() or (anchor and anchor not in _anchors(ROOT / path))
+    ] == []
 
 
 @pytest.mark.parametrize("package", ["clusterkit.ops", "clusterkit.runtime"])

@@ -117,7 +117,7 @@ def preflight_fails(facts: Facts) -> Iterator[Finding]:
         )
 
 
-@rule(Severity.WARNING, "docs/howto/doctor.md")
+@rule(Severity.WARNING, "docs/howto/operate.md")
 def started_with_edited_file(facts: Facts) -> Iterator[Finding]:
     """Report services that were started with an edited file, even if the file has since been restored."""
     for finding in problems.of_edited(facts.cluster, facts.hosts.edited):

@@ -189,7 +189,7 @@ class Settings(Model):
     """Seconds to keep a task result. If the app sets `result_expires`, that is the default."""
 
     unknown_task_timeout: int = Field(default=600, ge=0, le=86_400)
-    """Seconds for which a message [waits for another release](../howto/mixed-releases.md) if a worker node
+    """Seconds for which a message [waits for another release](../howto/signatures.md) if a worker node
     does not have its task, or the task does not take its arguments. With 0, the message fails at once."""
 
     priority_order: Literal["amqp", "redis"] = "amqp"

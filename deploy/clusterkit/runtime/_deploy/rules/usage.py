@@ -84,7 +84,7 @@ def producer_permission(cluster: Cluster, manifest: Manifest) -> Iterator[str | 
 @rule(
     "warning",
     "these calls raise an error, because a task may not inspect the workers",
-    fix="ask from a producer with `inspect: true`; to avoid duplicate runs, see docs/howto/unique.md",
+    fix="ask from a producer with `inspect: true`; to avoid duplicate runs, see docs/howto/keys.md",
 )
 def inspect_in_task(_: Cluster, manifest: Manifest) -> Iterator[str]:
     """Workers answer control commands, but cannot send them. Only calls in a task's own body are found."""
@@ -177,7 +177,7 @@ def result_store_access(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
 def rejected_tasks(_: Cluster, manifest: Manifest) -> Iterator[str]:
     """Stock Celery ignores the request, unless the task has `acks_late`. Then it requeues without a limit.
 
-    A cluster acknowledges tasks late, and keeps the message as a [dead letter](../howto/dead-letters.md) in
+    A cluster acknowledges tasks late, and keeps the message as a [dead letter](../howto/failed-tasks.md) in
     the end.
     """
     yield from _calls(manifest, "requeue")
