@@ -238,13 +238,16 @@ def _broker_url(cluster: ClusterFile) -> str:
 
 
 def _broker_tls(cluster: ClusterFile) -> dict[str, Any] | bool:
-    if not (cluster.ca_file or cluster.broker_url.startswith("amqps:")):
+    if not cluster.broker_tls:
         return False
+    dead_peers.own_certificates.difference_update(cluster.broker_hosts)
+    if not cluster.broker_name:
+        dead_peers.own_certificates.update(cluster.broker_hosts)
     pem = cluster.client_certificate
     return {
         **{name: MemoryFile(name, pem) for name in ("certfile", "keyfile") if pem},
         "ca_certs": cluster.ca_file or None,
         "cert_reqs": ssl.CERT_REQUIRED,
-        # Makes py-amqp verify the name in the certificate. kombu replaces None with the URL's host.
-        "server_hostname": cluster.broker_name or None,
+        # Makes py-amqp verify the name in the certificate.
+        "server_hostname": cluster.broker_name or cluster.broker_hosts[0],
     }

@@ -11,8 +11,11 @@ from clusterkit.ops.state.secrets import NUMBERED
 from clusterkit.runtime.contract.cluster_file import NODE, OWN_PRODUCERS, PRODUCER, SCALER
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.inventory.model.cluster import Group
+    from clusterkit.ops.inventory.model.existing import Url
     from clusterkit.ops.state.secrets import Secrets
 
 #: Roles whose cluster file is copied to hosts. Producer and operator files stay on the control machine.
@@ -33,7 +36,7 @@ class Endpoint:
     user: str
     password: str = field(repr=False)
     ca_file: str
-    """The path of the CA certificate where the role runs, or "" if the cluster has no CA."""
+    """The path of the CA certificate where the role runs, or "" for the system's CAs or no TLS."""
     path: str = ""
 
     @property
@@ -67,14 +70,38 @@ class Servers:
         rotated = f"({'|'.join(OWN_PRODUCERS.values())})({NUMBERED}[0-9]+)?"
         return f"{re.escape(prefix)}.+" if prefix else f"({PRODUCER}|{NODE}|{SCALER})[^.]+|{rotated}"
 
+    @property
+    def shared_login(self) -> bool:
+        """Whether every role uses the login of `broker_url`, because that login cannot create users."""
+        return bool(self.secrets.existing.broker_url) and not self.secrets.existing.administrator
+
+    @property
+    def authorities(self) -> dict[str, str]:
+        """File name -> PEM text of the existing servers' CAs."""
+        names = filter(None, (self.secrets.existing.broker_ca, self.secrets.existing.store_ca))
+        return {name: (self.cluster.state_dir / name).read_text(encoding="ascii") for name in names}
+
+    def lost_separation(self) -> list[str]:
+        """Return what the roles can do to each other because they share a login."""
+        broker = (
+            "the login of broker_url is no administrator, so workers, Flower and every producer share it:"
+            " each can read, delete and send any task and change policies, whatever `producers` grants, and"
+            " no export can be revoked by itself"
+        )
+        store = (
+            "workers, Flower and every producer share the login of result_url: each can read and write any"
+            " result, revoke tasks and change the schedule, whatever `producers` grants"
+        )
+        return [*([broker] if self.shared_login else []), *([] if self.cluster.own_store else [store])]
+
     def user(self, role: str) -> str:
         """Return the name of the broker user of ``role``."""
-        return self.secrets.scope.user_prefix + self.secrets.user(role)
+        return self._login(role)[0]
 
     def users(self, role: str) -> dict[str, str]:
-        """Return name -> password for the broker users of ``role``. A rotation adds one for a while."""
-        prefix = self.secrets.scope.user_prefix
-        return {prefix + user: one for user, one in self.secrets.accepted("broker", role).items()}
+        """Return name -> password for the broker users to create for ``role``. A rotation adds one."""
+        accepted = {} if self._uses_given_login(role) else self.secrets.accepted("broker", role)
+        return {self.secrets.scope.user_prefix + user: one for user, one in accepted.items()}
 
     def broker(self, role: str) -> Endpoint:
         """Return the brokers' AMQP endpoint.
@@ -83,21 +110,27 @@ class Servers:
         milliseconds, whereas a Celery worker given a list of URLs stalls on a dead broker. Other machines
         cannot resolve that name, so they get a list, which an external node resolves the name from (`join`).
         """
-        cluster, ca_file = self.cluster, self._ca_file(role)
+        cluster, ca_file, login = self.cluster, self._ca_file(role), self._login(role)
+        if (given := self.secrets.existing).broker_url:
+            return self._existing(role, given.broker, login, given.broker_ca, quote(self.vhost))
         addresses = self._addresses("brokers", cluster.ports.amqp)
         if cluster.on_hosts and role in ROLES_ON_HOSTS:
             addresses = (f"{cluster.internal_name('brokers')}:{cluster.ports.amqp}",)
-        login = self.user(role), self.secrets.broker[role]
         return Endpoint("amqps" if ca_file else "amqp", addresses, *login, ca_file, quote(self.vhost))
 
     def api(self, role: str) -> Endpoint:
         """Return the brokers' HTTP API."""
+        login = self._login(role)
+        if (given := self.secrets.existing).broker_url:
+            return self._existing(role, given.api, login, given.broker_ca, "api/")
         addresses, ca_file = self._addresses("brokers", self.cluster.ports.management), self._ca_file(role)
-        login = self.user(role), self.secrets.broker[role]
         return Endpoint("https" if ca_file else "http", addresses, *login, ca_file, "api/")
 
     def store(self, role: str) -> Endpoint:
         """Return the result store's server, or its Sentinels."""
+        if (given := self.secrets.existing).result_url:
+            url = given.store
+            return self._existing(role, url, (url.user, url.password), given.store_ca, url.path)
         ports, ca_file = self.cluster.ports, self._ca_file(role)
         scheme, port = ("rediss" if ca_file else "redis"), ports.results
         if self.cluster.sentinel:
@@ -106,9 +139,27 @@ class Servers:
         login = self.secrets.user(role), self.secrets.results[role]
         return Endpoint(scheme, addresses, *login, ca_file, database)
 
+    def _uses_given_login(self, role: str) -> bool:
+        # A second administrator would have power over the other tenants.
+        return self.shared_login or (role == "operator" and bool(self.secrets.existing.broker_url))
+
+    def _login(self, role: str) -> tuple[str, str]:
+        if self._uses_given_login(role):
+            return self.secrets.existing.broker.user, self.secrets.existing.broker.password
+        return self.secrets.scope.user_prefix + self.secrets.user(role), self.secrets.broker[role]
+
+    def _existing(self, role: str, url: Url, login: tuple[str, str], ca: str, path: str) -> Endpoint:
+        ca_file = str(self._directory(role) / ca) if ca and url.tls else ""
+        return Endpoint(url.scheme, url.addresses, *login, ca_file, path)
+
     def _addresses(self, group: Group, port: int) -> tuple[str, ...]:
-        return tuple(f"{self.cluster.listen_address(host)}:{port}" for host in self.cluster.group(group))
+        # `secrets.generate` knows no existing server. Its files serve to import the app, not to connect.
+        hosts = [self.cluster.listen_address(host) for host in self.cluster.group(group)] or ["none.invalid"]
+        return tuple(f"{host}:{port}" for host in hosts)
 
     def _ca_file(self, role: str) -> str:
-        directory = self.cluster.home if role in ROLES_ON_HOSTS else self.cluster.state_dir
-        return str(directory / CA_FILE) if self.cluster.has_ca else ""
+        return str(self._directory(role) / CA_FILE) if self.cluster.has_ca else ""
+
+    def _directory(self, role: str) -> Path:
+        cluster = self.cluster
+        return cluster.home if cluster.on_hosts and role in ROLES_ON_HOSTS else cluster.state_dir

@@ -19,6 +19,7 @@ from clusterkit.ops.inventory import host_groups, omitted, paths, rules
 from clusterkit.ops.inventory.app_variables import APP_VARIABLES
 from clusterkit.ops.inventory.messages import describe, is_consequence
 from clusterkit.ops.inventory.model import Cluster, Settings
+from clusterkit.ops.inventory.model.existing import DEPENDENT_KEYS, URL_KEYS
 from clusterkit.ops.inventory.model.fields import KIT_VERSION, SHARED_FILE
 from clusterkit.ops.inventory.model.settings import UNTEMPLATED_KEYS
 from clusterkit.ops.inventory.yaml_source import Document, KeyPath, Position, Problem, format_path, read
@@ -47,7 +48,9 @@ _VARIABLE_FILE_SUFFIXES = ("", ".yml", ".yaml", ".json")
 _NOT_INVENTORY = (
     *(".pyc", ".pyo", ".swp", ".bak", "~", ".rpm", ".md", ".txt", ".rst"),
     *(".orig", ".cfg", ".retry"),
+    *(".pem", ".crt"),  # as set in `ansible.cfg`
 )
+_OF_EXISTING_SERVERS: Final = {(key,) for key in (*URL_KEYS.values(), *DEPENDENT_KEYS)}
 _INVENTORY_FOLDERS = ("group_vars", "host_vars")
 _KNOWN_ENTRIES = (HOSTS_FILE, SCALED_FILE, SECRETS_FILE, VAULT_FILE, *_INVENTORY_FOLDERS)
 
@@ -352,7 +355,7 @@ class _Loader:
                 "secret_places": {
                     format_path(path): self._place(place)
                     for path, place in self.positions.items()
-                    if path[-2:-1] in {("secrets",), ("alerts",)}
+                    if path[-2:-1] in {("secrets",), ("alerts",)} or path in _OF_EXISTING_SERVERS
                 },
                 "warnings": tuple(self._line(warning) for warning in self.warnings),
             }

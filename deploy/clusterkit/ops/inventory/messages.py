@@ -72,7 +72,7 @@ def _model_at(path: KeyPath) -> type[BaseModel]:
     match path:
         case ("secrets", _) | ("worker_nodes", _, "secrets", _):
             model = AppSecret
-        case ("alerts", _):
+        case ("alerts", _) | ("broker_url" | "broker_api_url" | "result_url",):
             model = SecretSource
         case ("worker_nodes", _, "concurrency"):
             model = Sizes

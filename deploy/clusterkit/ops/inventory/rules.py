@@ -6,12 +6,14 @@ be built. They skip values of the wrong type, which Pydantic reports.
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, get_args
 
 from clusterkit.ops.inventory.app_variables import APP_VARIABLES
 from clusterkit.ops.inventory.model.app import app_source, joined, locations, version_hint
+from clusterkit.ops.inventory.model.existing import DEPENDENT_KEYS, URL_KEYS
 from clusterkit.ops.inventory.model.fields import overlap
 from clusterkit.ops.inventory.model.ports import default_ports
 from clusterkit.ops.inventory.model.settings import Backend, Settings, is_apt_source
@@ -90,6 +92,9 @@ def warnings(written: RawSettings) -> Iterator[Finding]:
             ("celery_settings",),
             "stock uses Celery's defaults and classic queues: this cluster LOSES tasks",
         )
+    for key in URL_KEYS.values():
+        if re.search(r":[^/:@]+@", written.get(key, str) or ""):
+            yield (key,), "has a password, which is committed with this file: use {file: secrets.yml} instead"
     for path, node in written.nodes():
         pool = _pool(node)
         if pool == "eventlet":
@@ -340,7 +345,27 @@ def unneeded_groups(raw: dict[str, Any]) -> list[str]:
     nodes = raw.get("worker_nodes")
     external = [isinstance(one, dict) and one.get("external") for one in nodes] if type(nodes) is list else []
     unneeded = {"workers": external and all(external), "schedulers": raw.get("external_scheduler")}
-    return [group for group, so in unneeded.items() if so]
+    existing = [group for group, key in URL_KEYS.items() if raw.get(key)]
+    return [*existing, *(group for group, so in unneeded.items() if so)]
+
+
+def _existing_servers_replace_own(written: RawSettings) -> Iterator[Finding]:
+    raw = written.raw
+    for group, key in URL_KEYS.items():
+        if not raw.get(key):
+            continue
+        if raw.get("service_backend") == "compose":
+            yield (key,), "does not work with service_backend: compose; use supervisor or external nodes"
+        elif raw.get("celery_settings") == "stock":
+            yield (key,), "does not work with celery_settings: stock"
+        elif written.members.get(group):
+            yield (key,), f"replaces the group {group}: remove that group from hosts.yml"
+    for key, needed in (DEPENDENT_KEYS | {"max_message_size": "broker_url"}).items():
+        if raw.get(key) and not raw.get(needed):
+            yield (key,), f"requires {needed}"
+    for key in ("rabbitmq_packages", "client_certificates"):
+        if raw.get("broker_url") and raw.get(key, "") not in ("", "none"):
+            yield (key,), "configures clusterkit's own broker, so it does not work with broker_url"
 
 
 def _external_nodes_are_valid(written: RawSettings) -> Iterator[Finding]:
@@ -364,7 +389,7 @@ def _external_nodes_are_valid(written: RawSettings) -> Iterator[Finding]:
 
 def _app_settings_have_a_host(written: RawSettings) -> Iterator[Finding]:
     raw = written.raw
-    absent = {group for group in unneeded_groups(raw) if not written.members.get(group)}
+    absent = {group for group in unneeded_groups(raw) if not written.members.get(group)} - URL_KEYS.keys()
     if "workers" in absent and raw.get("hooks"):
         yield ("hooks",), "need a worker host: run these commands in the job that deploys the external nodes"
     if absent == {"workers", "schedulers"}:
@@ -441,6 +466,7 @@ _RULES: Final[tuple[Callable[[RawSettings], Iterator[Finding]], ...]] = (
     _variables_are_either_secret_or_not,
     _ports_differ,
     _settings_suit_the_backend,
+    _existing_servers_replace_own,
     _external_nodes_are_valid,
     _app_settings_have_a_host,
     _one_host_without_systemd,

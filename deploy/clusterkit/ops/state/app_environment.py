@@ -21,7 +21,7 @@ from clusterkit.ops.state.vault import ENCRYPTED, VAULT_VARIABLE, from_environme
 from clusterkit.runtime._deploy.environment import file_value, packed
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
 
     from clusterkit.ops.inventory.app_variables import SecretSource
     from clusterkit.ops.inventory.model import Cluster, Settings, WorkerNode
@@ -110,6 +110,13 @@ def load(cluster: Cluster) -> AppEnvironment:
             next_step="fix these problems and run the command again",
         )
     return found
+
+
+def top_level(cluster: Cluster, keys: Iterable[str]) -> tuple[dict[str, str], list[str]]:
+    """Return the values of the inventory's ``keys``, which may be secrets, and why some cannot be read."""
+    reader, written = _Reader(cluster), {key: getattr(cluster, key) for key in keys}
+    declarations = {key: one if isinstance(one, str) else Origin(one, key) for key, one in written.items()}
+    return {key: reader.value(key, one) for key, one in declarations.items()}, reader.problems
 
 
 class _Reader:

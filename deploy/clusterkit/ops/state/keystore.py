@@ -47,6 +47,8 @@ if TYPE_CHECKING:
 
 #: In the state directory.
 SEALED_FILE, PASSWORD_FILE = "sealed", "vault-password"
+#: In the state directory: the record of `state.existing`.
+EXISTING_FILE: Final = "existing-servers"
 #: Shared with the hosts in plain text. It exists if the vault has a `vhost`, which `reset` must know even
 #: if the vault is unreadable.
 _OWN_VHOST_FILE: Final = "own-vhost"
@@ -57,7 +59,7 @@ _TRUSTED_CAS: Final = "pki/ca.pem"
 #: Patterns of the files in the state directory that are rebuilt from `sealed`.
 _CACHED: Final = (
     *(f"{name}.json" for name in ("operator", *OWN_PRODUCERS, "producers/*")),
-    *("ca.pem", "pki/authorities"),
+    *("ca.pem", "pki/authorities", "ca-*.pem", EXISTING_FILE),
 )
 _FIELDS: Final = {"cluster": str, "revision": int, "changed": str, "key": str, "passwords": dict, "ca": dict}
 _READABLE_BY_OTHERS: Final = 0o077
@@ -527,25 +529,31 @@ def _cached_paths(cluster: Cluster) -> dict[str, Path]:
 
 def _cached_files(cluster: Cluster) -> dict[str, str]:
     return {
-        name: _with_ca_file(name, path.read_text(encoding="utf-8"), "")
+        name: _with_ca_files(name, path.read_text(encoding="utf-8"), None)
         for name, path in _cached_paths(cluster).items()
     }
 
 
-def _with_ca_file(name: str, text: str, ca_file: str) -> str:
-    """Return ``text``, the content of the file ``name``, with its CA certificate path set to ``ca_file``.
+def _with_ca_files(name: str, text: str, folder: Path | None) -> str:
+    """Return ``text``, the content of the file ``name``, with its CA certificates in ``folder``, if given.
 
-    That path differs between clones. Only JSON connection files have it; other text is returned unchanged.
+    That folder differs between clones. Only JSON connection files name it; other text is returned unchanged.
     """
     if not name.endswith(".json"):
         return text
-    return json.dumps({**json.loads(text), "ca_file": ca_file}, indent=1) + "\n"
+    content = json.loads(text)
+    if content.get("store_ca_file") is None:  # both servers are the cluster's own
+        paths = {"ca_file": str(folder / "ca.pem") if folder else ""}
+    else:
+        names = {key: content[key].rpartition("/")[2] for key in ("ca_file", "store_ca_file")}
+        paths = {key: str(folder / one) if folder and one else one for key, one in names.items()}
+    return json.dumps(content | paths, indent=1) + "\n"
 
 
 def _restore_files(cluster: Cluster, sealed: _Sealed) -> bool:
     state, ca = cluster.state_dir, sealed.vault["ca"]
     hide_cache(cluster.root)
-    wanted = {name: _with_ca_file(name, text, str(state / "ca.pem")) for name, text in sealed.files.items()}
+    wanted = {name: _with_ca_files(name, text, state) for name, text in sealed.files.items()}
     if ca:
         wanted[_TRUSTED_CAS] = "".join(one["certificate"] for one in (ca["authority"], ca["other"]) if one)
     obsolete = [path for name, path in _cached_paths(cluster).items() if sealed.files and name not in wanted]

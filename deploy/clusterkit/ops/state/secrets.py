@@ -7,12 +7,14 @@ retired. The user of a connection therefore tells which export its client runs.
 
 from __future__ import annotations
 
+import hashlib
 import secrets
 import string
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final, Literal, get_args
 
-from clusterkit.ops.state import keystore
+from clusterkit.ops.inventory.model.existing import Existing
+from clusterkit.ops.state import existing, keystore
 from clusterkit.runtime.contract.cluster_file import NODE, PRODUCER, SCALER
 
 if TYPE_CHECKING:
@@ -58,6 +60,15 @@ class Scope:
         """Return the scope of the cluster ``name``. No name has a dot, so no prefix starts with another."""
         return cls(name, f"{name}.")
 
+    def on(self, given: Existing, name: str) -> Scope:
+        """Return this scope with the virtual host and database that the cluster ``name`` was ``given``."""
+        scope = replace(self, database=int(given.store.path)) if given.result_url else self
+        if not given.broker_url:
+            return scope
+        # Users belong to the whole broker, where many clusters may be called `production`.
+        digest = hashlib.sha256(given.broker.path.encode()).hexdigest()[:8]
+        return replace(scope, vhost=given.broker.path, user_prefix=f"{name}-{digest}.")
+
 
 @dataclass(frozen=True)
 class Secrets:
@@ -76,6 +87,8 @@ class Secrets:
     """The current user of each account that has been rotated."""
     old: Mapping[_Server, Mapping[str, str]] = field(default_factory=dict, repr=False)
     """By server, the users and passwords that a rotation has replaced, but not yet retired."""
+    existing: Existing = field(default=Existing(), repr=False)
+    """The logins of the servers that clusterkit does not install."""
 
     def user(self, role: str) -> str:
         """Return the current user of the account ``role``, without the broker's prefix."""
@@ -112,8 +125,9 @@ def of(cluster: Cluster) -> Secrets:
 
     Raises:
         PreflightError: the vault file is damaged, outdated or lost, or its password is missing or wrong.
+        NoClusterError: the cluster has not been deployed with its `broker_url` or `result_url`.
     """
-    roles = _users(cluster.own_users)
+    roles, given = _users(cluster.own_users), existing.of(cluster)
     with keystore.Section(cluster, "passwords").opened() as file:
         names = _current(file.content)
         users = roles | {server: tuple(names.get(one, one) for one in roles[server]) for server in _SERVERS}
@@ -122,7 +136,8 @@ def of(cluster: Cluster) -> Secrets:
     return Secrets(
         **{group: {role_of(user): complete[group][user] for user in own} for group, own in users.items()},
         erlang_cookie=complete["erlang_cookie"],
-        scope=Scope.named(file.vhost) if file.vhost else Scope(),
+        scope=(Scope.named(file.vhost) if file.vhost else Scope()).on(given, cluster.name),
+        existing=given,
         names=names,
         old={
             server: {
@@ -138,7 +153,7 @@ def of(cluster: Cluster) -> Secrets:
 def generate(producers: Collection[str] = ()) -> Secrets:
     """Return random passwords for the built-in users and ``producers``, without storing them."""
     groups = {group: {user: _password() for user in names} for group, names in _users(producers).items()}
-    return Secrets(**groups, erlang_cookie=_password(), scope=Scope(), old={})
+    return Secrets(**groups, erlang_cookie=_password(), scope=Scope(), old={}, existing=Existing())
 
 
 def renew(cluster: Cluster, roles: Collection[str], *, revoke: bool = False) -> None:

@@ -44,7 +44,7 @@ def _results(cluster: ClusterFile) -> dict[str, Any]:
     if cluster.store_tls:
         settings["redis_backend_use_ssl"] = {
             "ssl_cert_reqs": ssl.CERT_REQUIRED,
-            "ssl_ca_certs": cluster.ca_file or None,
+            "ssl_ca_certs": cluster.store_ca or None,
         }
     if cluster.result_master:
         login = store_addresses(cluster)[0]
@@ -54,7 +54,7 @@ def _results(cluster: ClusterFile) -> dict[str, Any]:
                 "username": login.username,
                 "password": login.password,
                 **(
-                    {"ssl": True, "ssl_cert_reqs": "required", "ssl_ca_certs": cluster.ca_file or None}
+                    {"ssl": True, "ssl_cert_reqs": "required", "ssl_ca_certs": cluster.store_ca or None}
                     if cluster.store_tls
                     else {}
                 ),

@@ -5,6 +5,7 @@
   read then fails at once, and the loop of a gevent or eventlet worker spins without running any greenlet.
 - py-amqp always tries a host's first address first. A hung broker may still accept connections there.
 - Closing a TLS connection waits for the peer's close_notify, which a hung broker never sends.
+- kombu 5.7 expects the first URL's host name in the certificate of every broker that it fails over to.
 """
 
 from __future__ import annotations
@@ -30,6 +31,8 @@ _AVOID_FOR: Final = 60.0
 _failed_at: dict[str, float] = {}
 #: Host name -> its addresses, for a machine whose resolver does not know the brokers' name.
 known_hosts: dict[str, list[str]] = {}
+#: The hosts whose certificates must have their own name, instead of one that all brokers share.
+own_certificates: set[str] = set()
 
 
 def patch_dead_connections() -> None:
@@ -77,6 +80,8 @@ def _limit_handshake(set_up: Callable[..., None]) -> Callable[..., None]:
     @functools.wraps(set_up)
     def call(transport: Any) -> None:
         transport.sock.settimeout(transport.connect_timeout)  # py-amqp 5.1 would wait forever
+        if transport.host in own_certificates:
+            transport.sslopts = {**transport.sslopts, "server_hostname": transport.host}
         set_up(transport)
 
     return call

@@ -142,10 +142,11 @@ def _read_export(folder: Path, value: str) -> tuple[str, NodeFile]:
             f"the export has contract version {version}, but the installed wheel has {contract.VERSION}",
             EXPORT_AGAIN,
         )
-    if cluster["ca_file"] and value:
-        cluster["ca_file"] = _in_memory("ca", files[cluster["ca_file"]])
-    elif cluster["ca_file"]:
-        (folder / cluster["ca_file"]).read_bytes()  # or the node would retry its connection forever
+    for key in filter(cluster.get, ("ca_file", "store_ca_file")):
+        if value:
+            cluster[key] = _in_memory("ca", files[cluster[key]])
+        else:
+            (folder / cluster[key]).read_bytes()  # or the node would retry its connection forever
     os.environ[_CONFIG] = _in_memory("cluster", json.dumps(cluster)) if value else str(folder / names[1])
     return cluster["role"], node_file.NodeFile(**settings)
 

@@ -281,7 +281,7 @@ def store_client(
     if cluster.store_tls:
         # Sentinel returns IP addresses; the servers' certificates include them.
         options |= {
-            "ssl_ca_certs": cluster.ca_file or None,
+            "ssl_ca_certs": cluster.store_ca or None,
             "ssl_cert_reqs": "required",
             "ssl_check_hostname": True,
         }

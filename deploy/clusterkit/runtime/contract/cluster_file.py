@@ -29,6 +29,8 @@ PRODUCER: Final = "producer-"
 #: The prefixes of the user names of an external node, and of its autoscaler.
 NODE: Final = "node-"
 SCALER: Final = "scaler-"
+#: In bytes: the `max_message_size` of clusterkit's own brokers.
+MAX_MESSAGE_SIZE: Final = 16 * 2**20
 #: The version of the file's format. clusterkit 0.4 and earlier wrote none.
 FORMAT: Final = 1
 
@@ -45,9 +47,12 @@ class ClusterFile:
     Attributes:
         broker_url: The brokers' URLs, separated by ``;``.
         result_url: The result store's URLs, separated by ``;``. A replicated store uses ``sentinel://``.
-        ca_file: The path of the CA certificate, which turns TLS on. If it is "", an ``amqps://`` or
+        ca_file: The path of the brokers' CA certificate, which turns TLS on. If it is "", an ``amqps://`` or
             ``rediss://`` server is verified with the system's CAs.
-        broker_name: The host name to expect in the brokers' TLS certificates.
+        store_ca_file: The same for the result store, or None if ``ca_file`` applies. Read `store_ca`.
+        broker_name: The host name to expect in the brokers' TLS certificates, or "" for that of each URL.
+        max_message_size: The largest message that the broker accepts, in bytes.
+        store_replicas: The replicas that must confirm a write to a result store without Sentinel.
         client_certificate: The certificate and private key for the brokers in PEM, or "" if there is none.
         result_master: The Sentinel master name of a replicated result store.
         result_expires: How long results are kept, in seconds.
@@ -101,11 +106,14 @@ class ClusterFile:
     tasks: dict[str, str | None] = field(default_factory=dict)
     node: str = ""
     own_queues: tuple[str, ...] = ()
+    store_ca_file: str | None = None
+    max_message_size: int = MAX_MESSAGE_SIZE
+    store_replicas: int = 0
     format: int = FORMAT
 
     @classmethod
     def load(cls, path: str | Path) -> ClusterFile:
-        """Read the cluster file at ``path``, ignoring unknown keys. ``ca_file`` is relative to that file.
+        """Read the cluster file at ``path``, ignoring unknown keys. The CAs' paths are relative to it.
 
         Raises:
             NoClusterError: the file does not exist.
@@ -121,8 +129,8 @@ class ClusterFile:
                     next_step="use the version of clusterkit that deployed the cluster;"
                     " after an upgrade of the cluster, copy or export the file again",
                 )
-            if content.get("ca_file"):
-                content["ca_file"] = str(Path(path).absolute().parent / content["ca_file"])
+            for key in filter(content.get, ("ca_file", "store_ca_file")):
+                content[key] = str(Path(path).absolute().parent / content[key])
             known = {one.name: content[one.name] for one in fields(cls) if one.name in content}
             tuples: dict[str, Any] = {key: tuple(one) for key, one in known.items() if isinstance(one, list)}
             return cls(**known | tuples)
@@ -147,9 +155,24 @@ class ClusterFile:
         return unquote(urlsplit(self.broker_url.partition(";")[0]).path[1:]) or "/"
 
     @property
+    def broker_hosts(self) -> list[str]:
+        """The host names or addresses in ``broker_url``."""
+        return [str(urlsplit(url).hostname) for url in self.broker_url.split(";")]
+
+    @property
+    def broker_tls(self) -> bool:
+        """Whether connections to the broker use TLS."""
+        return bool(self.ca_file) or self.broker_url.startswith("amqps:")
+
+    @property
+    def store_ca(self) -> str:
+        """The path of the result store's CA certificate, or "" for the system's CAs."""
+        return self.ca_file if self.store_ca_file is None else self.store_ca_file
+
+    @property
     def store_tls(self) -> bool:
         """Whether connections to the result store use TLS."""
-        return bool(self.ca_file) or urlsplit(self.result_url.partition(";")[0]).scheme == "rediss"
+        return bool(self.store_ca) or urlsplit(self.result_url.partition(";")[0]).scheme == "rediss"
 
     @property
     def producer(self) -> str:

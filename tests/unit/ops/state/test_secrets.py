@@ -243,7 +243,7 @@ def test_ansible_vault_reads_the_file_with_the_generated_password(cluster: Clust
         capture_output=True,
         check=True,
     ).stdout
-    derived = {name: getattr(secrets, name) for name in ("scope", "names", "old")}
+    derived = {name: getattr(secrets, name) for name in ("scope", "names", "old", "existing")}
     assert yaml.safe_load(shown)["passwords"] | derived == vars(secrets)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, get_args
 
@@ -11,12 +12,14 @@ from pydantic import Field
 
 from clusterkit.ops.inventory.model.app import AppSource, app_source
 from clusterkit.ops.inventory.model.app_settings import AppSettings
+from clusterkit.ops.inventory.model.existing import GUIDE, URL_KEYS, Existing, ServerGroup
 from clusterkit.ops.inventory.model.producers import BUILTIN_PRODUCERS, Producer
 from clusterkit.ops.inventory.model.settings import Settings
 from clusterkit.ops.inventory.strict import Model
 from clusterkit.runtime._deploy.review import batch
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER, NODE, SCALER
 from clusterkit.runtime.contract.node_name import ANY_REPLICA, logical
+from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -93,6 +96,8 @@ class Cluster(Settings):
     """Worker node ("" for the top level) -> key that the app's settings may fill -> clusterkit's default."""
     app_settings: tuple[AppSettings, ...] = Field(default=(), exclude=True)
     """The app's settings in the last deployments, oldest first. The newest have filled the omitted keys."""
+    existing: Existing | None = Field(default=None, exclude=True)
+    """The existing servers, if this command has read their secrets. Use `state.existing.of`."""
     ports_place: str = ""
     """Location (`file:line`) of the port settings in the inventory."""
     secret_places: dict[str, str] = Field(default={})
@@ -208,6 +213,44 @@ class Cluster(Settings):
     def stock(self) -> bool:
         """Whether the app keeps Celery's default settings. With those defaults, tasks can be lost."""
         return self.celery_settings == "stock"
+
+    @property
+    def own_broker(self) -> bool:
+        """Whether clusterkit installs the broker, instead of using the one in `broker_url`."""
+        return not self.broker_url
+
+    @property
+    def own_store(self) -> bool:
+        """Whether clusterkit installs the result store, instead of using the one in `result_url`."""
+        return not self.result_url
+
+    def not_own(self, group: ServerGroup) -> str:
+        """Return why an action on the servers of ``group`` is impossible, or "" if they are the cluster's."""
+        key = URL_KEYS[group]
+        reason = f"needs servers that clusterkit has installed, but cluster {self.name!r} sets {key}"
+        return reason if getattr(self, key) else ""
+
+    def require_own(self, group: ServerGroup, what: str) -> None:
+        """Raise `BadInputError` if the command ``what`` would have to manage an existing server."""
+        if reason := self.not_own(group):
+            raise BadInputError(
+                f"{what} {reason}; nothing was changed",
+                next_step=f"use the tools of whoever runs that server; see {GUIDE}",
+            )
+
+    def with_existing(self, **changes: Any) -> Cluster:
+        """Return a copy with ``changes`` to `existing`."""
+        return self.model_copy(update={"existing": replace(self.existing or Existing(), **changes)})
+
+    @property
+    def state_hosts(self) -> tuple[str, ...]:
+        """The hosts that grant the cluster lock: the brokers, the store's hosts, or one or three others.
+
+        Of those others, the monitors and schedulers come first, because they change less often than workers.
+        """
+        others = (*self.group("monitors"), *self.group("schedulers"), *self.group("workers"))
+        lasting = tuple(dict.fromkeys(host for host in others if host not in self.scaled_hosts))
+        return self.group("brokers") or self.group("results") or lasting[: 3 if lasting[2:] else 1]
 
     @property
     def sentinel(self) -> bool:

@@ -17,6 +17,7 @@ from clusterkit.ops.inventory.hooks import Hooks
 from clusterkit.ops.inventory.model.alerts import Alerts
 from clusterkit.ops.inventory.model.app import AppLocation, Requirements
 from clusterkit.ops.inventory.model.canary import Canary
+from clusterkit.ops.inventory.model.existing import ServerUrl
 from clusterkit.ops.inventory.model.fields import (
     AppName,
     AppQueues,
@@ -38,6 +39,7 @@ from clusterkit.ops.inventory.model.ports import HIGHEST_PORT_BASE, LOWEST_PORT_
 from clusterkit.ops.inventory.model.producers import Producer
 from clusterkit.ops.inventory.model.workers import ProfileName, QueueSettings, WorkerNode, profile_defaults
 from clusterkit.ops.inventory.strict import Model, none_as_empty
+from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 
 Backend = Literal["systemd", "supervisor", "compose"]
 CelerySettings = Literal["no-loss", "stock"]
@@ -133,6 +135,31 @@ class Settings(Model):
 
     ports: Annotated[Ports, BeforeValidator(none_as_empty)]
     """Overrides for individual ports."""
+
+    broker_url: ServerUrl = Field(default="", repr=False)
+    """An [existing RabbitMQ](../howto/existing-servers.md) to use, as
+    `amqps://USER:PASSWORD@HOST:5671/VHOST` or as a secret, such as `{file: secrets.yml}`. Separate several
+    nodes with `;`. The login needs the tag `administrator` or `policymaker`, and the group `brokers` must be
+    empty."""
+
+    broker_api_url: ServerUrl = ""
+    """The HTTP API of `broker_url`, without a login. Default: `https://HOST:15671`, or `http://HOST:15672`
+    without TLS."""
+
+    broker_ca_file: str = ""
+    """A PEM file with the CA of `broker_url` and `broker_api_url`, relative to the inventory directory or the
+    project root. Default: the system's CAs."""
+
+    result_url: ServerUrl = Field(default="", repr=False)
+    """An [existing Valkey or Redis](../howto/existing-servers.md) to use, as
+    `rediss://USER:PASSWORD@HOST:6379/DATABASE` (or `valkeys://`) or as a secret. The group `results` must be
+    empty."""
+
+    result_ca_file: str = ""
+    """A PEM file with the CA of `result_url`, like `broker_ca_file`."""
+
+    max_message_size: int = Field(default=MAX_MESSAGE_SIZE, ge=2**16, le=MAX_MESSAGE_SIZE)
+    """The largest message that the broker of `broker_url` accepts, in bytes."""
 
     default_queue: str = "default"
     """Queue for tasks that have no route. It must be defined in `queues`. If `queues` is left out, the
