@@ -283,7 +283,7 @@ def test_task_exceeding_the_consumer_timeout_is_dead_lettered(
 
     def set_consumer_timeout(milliseconds: int, tick: int) -> None:
         own = policy["definition"].get("consumer-timeout")
-        if own:  # RabbitMQ 4.3 and later; the broker-wide value is the longest of all queues
+        if own:  # RabbitMQ 3.12 and later; the broker-wide value is the longest of all queues
             definition = {**policy["definition"], "consumer-timeout": min(milliseconds, own)}
             rabbitmqctl(
                 cluster,

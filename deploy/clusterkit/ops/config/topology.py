@@ -337,7 +337,7 @@ def consumer_timeout_ms(cluster: Cluster, queue: str = "") -> int:
     The timeout is 300 s more than the longest such time of any consuming node, and at least 30 minutes.
     If a task sets a longer time limit of its own, increase the node's ``time_limit`` to match.
 
-    From RabbitMQ 4.3 a policy sets the timeout per queue. Older versions use the cluster-wide value.
+    From RabbitMQ 3.12 a policy sets the timeout per queue. Older versions use the cluster-wide value.
     """
     nodes = [node for node in cluster.worker_nodes if not queue or queue in node.queues]
     longest = max(map(cluster.longest_hold_of, nodes), default=0)

@@ -46,7 +46,7 @@ class Capabilities:
     """
 
 
-#: Minimum version and capabilities, newest first. Tested on 3.10.8, 4.0.5 and 4.3.6.
+#: Minimum version and capabilities, newest first. Tested on 3.10.8, 4.0.5, 4.2.5 and 4.3.6.
 TABLE: tuple[tuple[tuple[int, int, int], Capabilities], ...] = (
     (
         (4, 3, 0),
@@ -66,7 +66,8 @@ TABLE: tuple[tuple[tuple[int, int, int], Capabilities], ...] = (
             ),
         ),
     ),
-    ((4, 0, 0), Capabilities(priorities=2)),
+    ((4, 0, 0), Capabilities(priorities=2, policy_keys=frozenset({"consumer-timeout"}))),
+    ((3, 12, 0), Capabilities(policy_keys=frozenset({"consumer-timeout"}), keeps_deleted_members=True)),
     ((0, 0, 0), Capabilities(keeps_deleted_members=True)),
 )
 

@@ -31,10 +31,13 @@ def test_invalid_version_is_rejected() -> None:
 
 
 def test_unsupported_policy_keys_are_removed() -> None:
-    policy = {"name": "cpu", "definition": {"delivery-limit": 20, "consumer-timeout": 1}}
+    old = {"delivery-limit": 20, "consumer-timeout": 1}
+    policy = {"name": "cpu", "definition": {**old, "delayed-retry-min": 1}}
     wanted = {"users": [], "policies": [policy]}
     assert capabilities.fitted(wanted, "4.3.6") == wanted
-    assert capabilities.fitted(wanted, "4.0.5")["policies"][0]["definition"] == {"delivery-limit": 20}
+    for version in ("3.13.7", "4.0.5", "4.2.5"):
+        assert capabilities.fitted(wanted, version)["policies"][0]["definition"] == old
+    assert capabilities.fitted(wanted, "3.10.8")["policies"][0]["definition"] == {"delivery-limit": 20}
 
 
 def test_ansible_modules_read_the_same_table() -> None:
