@@ -93,8 +93,9 @@ class _Batch:
 
 
 class _Submitted(_Batch):
-    def __init__(self, function: str) -> None:
+    def __init__(self, function: str, room: int = calls.CHUNK_SIZE) -> None:
         super().__init__(function, None)
+        self._room = room
         #: Each call as JSON, with its future.
         self.waiting: deque[tuple[str, CallFuture[Any]]] = deque()
 
@@ -122,7 +123,7 @@ class _Submitted(_Batch):
 
     def _pop_calls(self, count: int) -> list[tuple[str, CallFuture[Any]]]:
         taken: list[tuple[str, CallFuture[Any]]] = []
-        free = calls.CHUNK_SIZE
+        free = self._room
         while self.waiting and len(taken) < count:
             free -= len(self.waiting[0][0])
             if taken and free < 0:
@@ -161,6 +162,7 @@ class _Calls:
         chunks: Calls that are already encoded, as pairs of JSON text and the number of calls in that text.
         flat: Whether each call is given as a single argument instead of a tuple.
         common: The JSON of the arguments that are the same for every call.
+        room: The characters of JSON that several calls in one message may have.
     """
 
     def __init__(
@@ -170,8 +172,9 @@ class _Calls:
         *,
         flat: bool = False,
         common: str = "",
+        room: int = calls.CHUNK_SIZE,
     ) -> None:
-        self.flat, self.common = flat, common
+        self.flat, self.common, self._room = flat, common, room
         self._items, self._next = items, 0
         self._chunks = deque(chunks)
         self._ready = sum(count for _, count in self._chunks)
@@ -190,12 +193,12 @@ class _Calls:
             self._next += len(taken)
             if self._next == len(self._items):
                 self._items, self._next = [], 0
-            self._chunks.extend(calls.chunks(taken))
+            self._chunks.extend(calls.chunks(taken, self._room))
             self._ready = len(taken)
         text, size = self._chunks.popleft()
         while self._chunks:
             following, more = self._chunks[0]
-            if size + more > count or len(text) + len(following) > calls.CHUNK_SIZE:
+            if size + more > count or len(text) + len(following) > self._room:
                 break
             self._chunks.popleft()
             text, size = f"{text[:-1]},{following[1:]}", size + more
@@ -272,9 +275,9 @@ class _Mapped(_Batch):
             return self._chunks.popleft()
 
 
-def _chunks(items: Iterator[Any], chunksize: int) -> Iterator[tuple[str, int]]:
+def _chunks(items: Iterator[Any], chunksize: int, room: int) -> Iterator[tuple[str, int]]:
     while chunk := list(itertools.islice(items, chunksize)):
-        yield from calls.chunks(chunk)
+        yield from calls.chunks(chunk, room)
 
 
 def _remaining(deadline: float | None) -> float | None:
@@ -376,7 +379,7 @@ class ClusterExecutor(Executor):
         if max_workers is not None and max_workers <= 0:
             raise ValueError("max_workers must be greater than 0")
         self._app = _connected(app)
-        self._work = _Work()
+        self._work, self._room = _Work(), calls.chunk_size(self._app)
         self._dispatcher = Dispatcher(self._app, self._work, queue=queue)
         # The callback must not refer to self, or an unused executor would never be collected.
         weakref.finalize(self, self._dispatcher.close)
@@ -398,7 +401,7 @@ class ClusterExecutor(Executor):
             batches = self._work.batches
             last = batches[-1] if batches else None
             if not isinstance(last, _Submitted) or last.function != function:
-                last = _Submitted(function)
+                last = _Submitted(function, self._room)
                 batches.append(last)
             last.waiting.append((call, future))
         self._dispatcher.wake()
@@ -434,8 +437,8 @@ class ClusterExecutor(Executor):
             listed, chunks = list(items), []
             calls.check_json(listed)
         else:
-            listed, chunks = [], list(_chunks(items, chunksize))
-        batch = _Mapped(function, _Calls(listed, chunks, flat=flat, common=common), chunksize)
+            listed, chunks = [], list(_chunks(items, chunksize, self._room))
+        batch = _Mapped(function, _Calls(listed, chunks, flat=flat, common=common, room=self._room), chunksize)
         with self._work.lock:
             self._check_open()
             self._work.batches.append(batch)

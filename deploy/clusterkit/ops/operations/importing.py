@@ -35,7 +35,6 @@ from clusterkit.runtime.contract import priority_order
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.headers import UNREADABLE
 from clusterkit.runtime.contract.node_name import logical
-from clusterkit.runtime.contract.size_limits import LARGEST_MESSAGE
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError, InterruptedByUserError
 
 if TYPE_CHECKING:
@@ -362,7 +361,7 @@ class Import:
         if (
             not message
             or UNREADABLE in message.headers
-            or len(message.body) > LARGEST_MESSAGE
+            or len(message.body) > self._file.max_message_size
             or message.encoding_error()
         ):
             report.kept[queue] += 1

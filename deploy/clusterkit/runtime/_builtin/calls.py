@@ -323,17 +323,22 @@ def check_json(items: list[Any]) -> None:
         to_json(items)
 
 
-def chunks(items: list[Any]) -> Iterator[tuple[str, int]]:
-    """Split `items` into chunks that each fit in a message. Yield each chunk's JSON and number of items.
+def chunk_size(app: celery.Celery) -> int:
+    """Return `CHUNK_SIZE`, or less if the broker needs it. Escaping in the message can double a chunk."""
+    return min(CHUNK_SIZE, size_limits.largest(app) // 4)
+
+
+def chunks(items: list[Any], size: int = CHUNK_SIZE) -> Iterator[tuple[str, int]]:
+    """Split `items` into chunks of `size` characters. Yield each chunk's JSON and number of items.
 
     Raises:
         BadInputError: An item is not JSON-serializable, or is too large on its own.
     """
     text = to_json(items)
-    if len(text) > CHUNK_SIZE and len(items) > 1:
-        count = max(len(items) * CHUNK_SIZE // len(text), 1)
+    if len(text) > size and len(items) > 1:
+        count = max(len(items) * size // len(text), 1)
         for start in range(0, len(items), count):
-            yield from chunks(items[start : start + count])
+            yield from chunks(items[start : start + count], size)
     else:
         check_size(text)
         yield text, len(items)

@@ -13,6 +13,7 @@ They avoid two defects of Celery 5.7:
 from __future__ import annotations
 
 import contextlib
+import functools
 import threading
 import time
 from collections import deque
@@ -24,8 +25,10 @@ from celery.utils.log import get_logger
 from celery.utils.time import utcoffset
 from kombu.utils import json
 
+from clusterkit.runtime.contract import size_limits
+
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     import kombu
 
@@ -58,7 +61,26 @@ def without_confirms(connection: kombu.Connection) -> kombu.Connection:
     return connection
 
 
-class BufferedDispatcher(celery.events.dispatcher.EventDispatcher):
+class _Dispatcher(celery.events.dispatcher.EventDispatcher):
+    """An event dispatcher that stays within the broker's message size. The broker would close the channel."""
+
+    def enable(self) -> None:
+        super().enable()
+        if (limit := size_limits.largest(self.app)) < size_limits.LARGEST_MESSAGE:
+            self.producer._publish = functools.partial(_publish_in_parts, self.producer._publish, limit)
+
+
+def _publish_in_parts(publish: Callable[..., Any], limit: int, body: str, *args: Any) -> None:
+    if len(body) <= limit:  # the JSON is ASCII
+        publish(body, *args)
+    elif isinstance(events := json.loads(body), list) and len(events) > 1:
+        for part in (events[: len(events) // 2], events[len(events) // 2 :]):
+            _publish_in_parts(publish, limit, json.dumps(part), *args)
+    else:
+        logger.warning("an event of %d bytes is dropped: it exceeds max_message_size", len(body))
+
+
+class BufferedDispatcher(_Dispatcher):
     """An event dispatcher that saves CPU time by sending up to 300 task events per message (Celery: 24).
 
     It also avoids a hang in Celery 5.7, where a pool thread can send events while the main thread reads the
@@ -142,7 +164,7 @@ def _split_by_size(entries: list[Any]) -> Iterator[list[Any]]:
             start, size = end, 0
 
 
-class GreenDispatcher(celery.events.dispatcher.EventDispatcher):
+class GreenDispatcher(_Dispatcher):
     """An event dispatcher for gevent and eventlet, in which a single greenlet sends all events."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:

@@ -23,7 +23,7 @@ from kombu.utils.imports import symbol_by_name
 from clusterkit.runtime._compat.publishing import durable
 from clusterkit.runtime._store import revokes
 from clusterkit.runtime._store.backend import store_of
-from clusterkit.runtime.contract import inspection
+from clusterkit.runtime.contract import inspection, size_limits
 from clusterkit.runtime.contract.queues import (
     COMMANDS_EXCHANGE,
     DELAY_LEVELS,
@@ -50,6 +50,8 @@ _ADMIN_ROLES = {"operator", "flower"}
 _LONG_DELAY_LEVEL = 19
 #: Task ids per revoke command. A worker needs about 10 ms for that many, and runs tasks between commands.
 _REVOKE_BATCH = 5_000
+#: The room for each task id in a command. A UUID needs 40 bytes.
+_BYTES_PER_ID = 100
 #: The parameters of Celery's `broadcast` after `connection`, in order.
 _BROADCAST_OPTIONS = ("reply", "timeout", "limit", "callback", "channel", "pattern", "matcher")
 
@@ -166,13 +168,13 @@ class Control(celery.app.control.Control):
             NotAllowedError: this process's user may not revoke tasks.
         """
         ids, delay = [str(one) for one in maybe_list(task_id) or ()], self._longest_delay()
-        reply = None
-        for start in range(0, max(len(ids), 1), _REVOKE_BATCH):
-            batch = ids[start : start + _REVOKE_BATCH]
+        reply, size = None, min(_REVOKE_BATCH, size_limits.largest(self.app) // _BYTES_PER_ID)
+        for start in range(0, max(len(ids), 1), size):
+            batch = ids[start : start + size]
             stored = self._store_revokes(batch, delay)
             how = {"terminate": terminate, "signal": signal, revokes.ALREADY_STORED: stored}
             # Workers handle commands in order, so a reply to the last batch covers all of them.
-            is_last = start + _REVOKE_BATCH >= len(ids)
+            is_last = start + size >= len(ids)
             batch_options = options if is_last else {**options, "reply": False}
             reply = self._send_revoke("revoke", {"task_id": batch, **how}, destination, batch_options)
         return reply

@@ -167,6 +167,7 @@ class Maker:
         self._task = task
         self._options = dict(options)
         self._connection = app.connection_for_write()
+        self._largest = size_limits.largest(app)
         self._check = internals.argument_check(task)
         self._can_use_template = _can_use_template(app, task)
         self._timed = any(options.get(name) is not None for name in ("countdown", "eta", "expires")) or (
@@ -185,7 +186,7 @@ class Maker:
             MessageTooLargeError: the message exceeds the broker's limit.
         """
         message = self._message(number, task_id, args, kwargs)
-        size_limits.check(message.body, getattr(self._task, "name", self._task))
+        size_limits.check(message.body, getattr(self._task, "name", self._task), self._largest)
         return message
 
     def _message(self, number: int, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Message:

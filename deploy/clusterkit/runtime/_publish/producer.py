@@ -54,10 +54,16 @@ other_pool: Final[ContextVar[Any]] = ContextVar("other_pool", default=None)
 
 
 class Producer(BaseProducer):
-    """A kombu producer with a ``deadline`` in seconds for each publish; None waits forever."""
+    """A kombu producer with a ``deadline`` in seconds for each publish; None waits forever.
 
-    def __init__(self, *args: Any, deadline: float | None = None, **kwargs: Any) -> None:
-        self.deadline = deadline
+    ``cluster`` describes the broker, if the app has joined a cluster.
+    """
+
+    def __init__(
+        self, *args: Any, deadline: float | None = None, cluster: ClusterFile | None = None, **kwargs: Any
+    ) -> None:
+        self.deadline, self._cluster = deadline, cluster
+        self._largest = cluster.max_message_size if cluster else size_limits.LARGEST_MESSAGE
         #: Why the latest attempts to connect have failed, and when that was logged.
         self._refusal: Exception | None = None
         self._logged_at = 0.0
@@ -127,7 +133,7 @@ class Producer(BaseProducer):
 
         A delayed message loses its ``priority`` on RabbitMQ versions where that would hold up other messages.
         """
-        size_limits.check(body, headers.get("task"))
+        size_limits.check(body, headers.get("task"), self._largest)
         priority = priorities.fitted(priority, self.connection.connection, routing_key)
         return super().send(
             body, priority, content_type, content_encoding, headers, properties, routing_key, *args
@@ -216,7 +222,10 @@ class AMQP(CapturableAMQP, BaseAMQP):
     @property
     def Producer(self) -> Callable[..., Producer]:  # noqa: N802 - Celery's name; beat calls it
         """A factory for producers that use the app's ``clusterkit_publish_deadline`` as their timeout."""
-        return functools.partial(Producer, deadline=self.app.conf.get("clusterkit_publish_deadline"))
+        setting = self.app.conf.get
+        return functools.partial(
+            Producer, deadline=setting("clusterkit_publish_deadline"), cluster=setting("clusterkit_cluster_file")
+        )
 
     @property
     def producer_pool(self) -> Any:

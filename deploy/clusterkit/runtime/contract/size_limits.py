@@ -12,7 +12,7 @@ from clusterkit.runtime.errors import MessageTooLargeError, ResultTooLargeError
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-#: In bytes: the broker's `max_message_size`. Also limits a result, which may be the next task's argument.
+#: In bytes: the default `max_message_size`, and the limit of a result, which may be the next task's argument.
 LARGEST_MESSAGE: Final = 16 * 2**20
 #: Characters kept of a traceback or an exception's argument. Flower holds 10,000 tasks in memory.
 LONGEST_TEXT: Final = 16_384
@@ -21,14 +21,20 @@ LONGEST_SUMMARY: Final = 256
 _MAX_ARGUMENTS_JSON: Final = 2**20
 
 
-def check(body: str | bytes, task: Any) -> None:
-    """Raise `MessageTooLargeError` if the message ``body`` of ``task`` exceeds `LARGEST_MESSAGE`."""
-    if len(body) * 4 <= LARGEST_MESSAGE:  # a character has four bytes at most
+def largest(app: Any) -> int:
+    """Return the bytes of the largest message that the broker of the Celery ``app`` accepts."""
+    cluster = app.conf.get("clusterkit_cluster_file")
+    return int(cluster.max_message_size) if cluster else LARGEST_MESSAGE
+
+
+def check(body: str | bytes, task: Any, limit: int = LARGEST_MESSAGE) -> None:
+    """Raise `MessageTooLargeError` if the message ``body`` of ``task`` exceeds ``limit`` bytes."""
+    if len(body) * 4 <= limit:  # a character has four bytes at most
         return
     size = len(body.encode()) if isinstance(body, str) else len(body)
-    if size > LARGEST_MESSAGE:
+    if size > limit:
         raise MessageTooLargeError(
-            f"the message for {task or 'workers'} has {size:,} bytes; the limit is {LARGEST_MESSAGE:,}",
+            f"the message for {task or 'workers'} has {size:,} bytes; the limit is {limit:,}",
             next_step="put the data in shared storage, and pass its location to the task",
         )
 

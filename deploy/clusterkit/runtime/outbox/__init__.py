@@ -49,7 +49,7 @@ def add(signature: Signature, using: Any = "default", *, key: str | None = None)
         if "task" not in headers:  # a task-sent event
             continue
         complete = message.to_message(0)
-        size_limits.check(complete.body, headers["task"])
+        size_limits.check(complete.body, headers["task"], size_limits.largest(signature.app))
         database.run(
             using,
             database.ADD,

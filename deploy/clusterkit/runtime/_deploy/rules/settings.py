@@ -62,7 +62,7 @@ def changed_defaults(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
     if not manifest.get("degraded"):
         yield "a failed task is kept with its arguments, so that you can retry it (failed_max_days)"
     yield "delay() waits for the broker, and raises an error for an unknown or full queue (max_length)"
-    yield "a message or a result can have 16 MiB at most"
+    yield f"a message can have {cluster.max_message_size / 2**20:g} MiB at most, and a result 16 MiB"
 
 
 def _overrides(cluster: Cluster, manifest: Manifest) -> dict[str, str]:
