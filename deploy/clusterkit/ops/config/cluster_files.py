@@ -44,6 +44,7 @@ def cluster_file(
         store_replicas=secrets.existing.store_replicas,
         client_certificate=_client_certificate(cluster, secrets, role),
         result_master=RESULT_MASTER if cluster.sentinel else "",
+        existing_broker=not cluster.own_broker,
         result_expires=cluster.result_expires,
         unknown_task_timeout=cluster.unknown_task_timeout,
         priority_order=cluster.priority_order,

@@ -13,8 +13,30 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     import kombu
 
+    from clusterkit.runtime.contract.cluster_file import ClusterFile
+
 #: In seconds. A timeout of 0 would mean no timeout.
 _MIN_TIMEOUT = 0.01
+#: Seconds without a publish after which a load balancer may have closed the connection.
+_IDLE = 1.0
+
+
+def has_other_nodes(connection: kombu.Connection, cluster: ClusterFile | None) -> bool:
+    """Return whether reconnecting may reach another broker node: by another URL, or a load balancer."""
+    return len(connection.alt) > 1 or bool(cluster and cluster.existing_broker)
+
+
+def was_closed_while_idle(connection: Any) -> bool:
+    """Return whether the peer has closed an open ``connection``. Call this before each publish."""
+    last, connection.clusterkit_used_at = getattr(connection, "clusterkit_used_at", 0.0), time.monotonic()
+    if connection.clusterkit_used_at - last < _IDLE:
+        return False
+    try:
+        with contextlib.suppress(TimeoutError):
+            connection.drain_events(timeout=0)
+    except connection.recoverable_connection_errors:
+        return True
+    return False
 
 
 def connect(connection: kombu.Connection, seconds: float | None) -> None:

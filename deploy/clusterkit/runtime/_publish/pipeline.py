@@ -234,7 +234,7 @@ class Pipeline:
         return self._has_other_nodes() and not self._blocked and time.monotonic() - since > self._node_timeout
 
     def _has_other_nodes(self) -> bool:
-        return len(self._connection.alt) > 1
+        return connecting.has_other_nodes(self._connection, self._app.conf.get("clusterkit_cluster_file"))
 
     def _overdue(self) -> bool:
         waiting = bool(self._pending or self._resend)

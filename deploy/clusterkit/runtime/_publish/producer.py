@@ -64,6 +64,7 @@ class Producer(BaseProducer):
     ) -> None:
         self.deadline, self._cluster = deadline, cluster
         self._largest = cluster.max_message_size if cluster else size_limits.LARGEST_MESSAGE
+        self._may_be_cut = bool(cluster and cluster.existing_broker)
         #: Why the latest attempts to connect have failed, and when that was logged.
         self._refusal: Exception | None = None
         self._logged_at = 0.0
@@ -86,7 +87,7 @@ class Producer(BaseProducer):
         options.pop("confirm_timeout", None)
         seconds = options.pop("timeout", None) or self.deadline
         give_up_at = math.inf if seconds is None else time.monotonic() + seconds
-        others = len(self.connection.alt) > 1
+        others = connecting.has_other_nodes(self.connection, self._cluster)
         node_timeout, next_timeout = MAX_NODE_TIMEOUT if others else math.inf, NODE_TIMEOUT
         self._refusal, was_connected = None, False
         while True:
@@ -140,6 +141,9 @@ class Producer(BaseProducer):
         )
 
     def _connect(self, seconds: float) -> None:
+        # Nothing has been sent yet, so this is safe for a publish without retries too.
+        if self._may_be_cut and self.connection.connected and connecting.was_closed_while_idle(self.connection):
+            self._drop_connection()
         if not self.connection.connected:
             # Tries each broker node once; `publish` retries.
             try:

@@ -54,6 +54,7 @@ class ClusterFile:
         max_message_size: The largest message that the broker accepts, in bytes.
         store_replicas: The replicas that must confirm a write to a result store without Sentinel.
         client_certificate: The certificate and private key for the brokers in PEM, or "" if there is none.
+        existing_broker: Whether others run the broker. One URL may then be a load balancer's.
         result_master: The Sentinel master name of a replicated result store.
         result_expires: How long results are kept, in seconds.
         unknown_task_timeout: Seconds for which a worker defers a message that its code cannot run.
@@ -97,6 +98,7 @@ class ClusterFile:
     traces: str = ""
     stock: bool = False
     drills: bool = False
+    existing_broker: bool = False
     serializers: tuple[str, ...] = ()
     app_backend: bool = False
     app_scheduler: str = ""

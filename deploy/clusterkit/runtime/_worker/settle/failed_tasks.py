@@ -353,7 +353,8 @@ class Keeper:
             connection.connection.on_blocked = self._on_blocked
             connection.connection.on_unblocked = self._on_unblocked
         # On hosts, one name stands for all brokers. A single broker that is slow would store each attempt.
-        if len(connection.alt) > 1 or self._app.conf.clusterkit_cluster_file.broker_name:
+        cluster = self._app.conf.clusterkit_cluster_file
+        if connecting.has_other_nodes(connection, cluster) or cluster.broker_name:
             give_up_at = min(give_up_at, time.monotonic() + _BROKER_TIMEOUT)
         with connecting.until(connection, give_up_at):
             Producer(connection.default_channel).publish(
