@@ -8,6 +8,7 @@ tasks.
 from __future__ import annotations
 
 import functools
+import sys
 import time
 from typing import TYPE_CHECKING, Any, Final
 
@@ -34,6 +35,10 @@ class TaskConsumer(kombu.Consumer):
     several AMQP consumers per queue, and adds or cancels some to change the sum of their counts. That sum
     includes the unacknowledged messages of cancelled consumers.
     """
+
+    #: The AMQP consumers that the channel may have; each queue gets one in any case. The broker closes the
+    #: connection of a channel that exceeds its limit.
+    max_consumers = sys.maxsize
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         #: The prefetch count of each queue's first consumer.
@@ -152,12 +157,23 @@ class TaskConsumer(kombu.Consumer):
         live = self._live.setdefault(queue, {self._active_tags[queue]: self.first_prefetch})
         cancelled = self._prune(queue, held)  # now: the broker may stop a consumer while another is cancelled
         left = sum(held.get(tag, 0) for tag in cancelled)
+        room = max(self.max_consumers // len(self._queues), 1)
+        if len(live) >= room and sum(live.values()) == prefetch:
+            return True
         while live and sum(live.values()) + left > prefetch:
             tag, _ = live.popitem()  # the newest
             self.channel.basic_cancel(tag)
             cancelled.add(tag)
             left += held.get(tag, 0)
         spare = prefetch - sum(live.values()) - left
+        if spare > 0 and len(live) + 1 >= room:
+            # No further consumer could add to the last one, so it gets the whole rest at once. Until the
+            # messages of cancelled consumers are acknowledged, the worker holds that many more.
+            while len(live) >= room:
+                tag, _ = live.popitem()
+                self.channel.basic_cancel(tag)
+                cancelled.add(tag)
+            spare = prefetch - sum(live.values())
         if spare > 0:
             # A new tag: RabbitMQ 3.10 closes the connection if one with unacknowledged messages is reused.
             tag = f"{self.tag_prefix}{next(self._tags)}"

@@ -68,6 +68,8 @@ _TIMEOUT_WINDOW = 5.0
 _SWEEP_INTERVAL = 10.0
 #: Seconds between attempts to log in, after the broker has refused one.
 _LOGIN_INTERVAL = 1.0
+#: The lowest limit among providers, Amazon MQ's. No API reports a broker's limit.
+CONSUMERS_PER_CHANNEL = 10
 #: Celery's bootsteps that clusterkit replaces.
 _REPLACED_STEPS = {
     "Control": "clusterkit.runtime._worker.control:ControlStep",
@@ -285,6 +287,8 @@ class Consumer(Lifecycle):
     def on_ready(self) -> None:
         """Finish start-up: begin to report metrics and dead-lettered tasks, and turn on hang detection."""
         self.task_consumer.first_prefetch = self.initial_prefetch_count
+        if (cluster := self.app.conf.get("clusterkit_cluster_file")) and cluster.existing_broker:
+            self.task_consumer.max_consumers = CONSUMERS_PER_CHANNEL
         self.task_consumer.on_stopped = self._on_consumer_stopped
         if self.batches and self.acks:
             wire.Splitter(

@@ -125,6 +125,27 @@ def test_messages_of_cancelled_consumers_count_until_settled(broker: Broker) -> 
     assert (broker.consumers, tasks.fits) == ({"a": 1, "b": 2}, True)
 
 
+@pytest.mark.parametrize("limit", [1, 2, 3])
+def test_reaches_the_prefetch_count_within_the_limit_on_consumers(broker: Broker, limit: int) -> None:
+    tasks = Tasks(broker, 2)
+    tasks.max_consumers, tasks._tags = limit, map(str, range(99))
+    for wanted in (4, 8, 16, 32, 64):
+        tasks.fit(wanted, dict(broker.consumers))  # every consumer is saturated
+        assert (len(broker.consumers) <= limit, sum(broker.consumers.values())) == (True, wanted)
+    before = dict(broker.consumers)
+    tasks.fit(64, dict.fromkeys(map(str, range(99)), 1))
+    assert (broker.consumers, tasks.fits) == (before, True)
+
+
+def test_long_tasks_of_a_cancelled_consumer_do_not_exhaust_the_limit(broker: Broker) -> None:
+    tasks = Tasks(broker, 64)
+    tasks.max_consumers = 2
+    for running in reversed(range(1, 10)):
+        tasks.fit(8, {"first": running})
+        assert len(broker.consumers) <= 2
+    assert (sum(broker.consumers.values()), tasks.fits) == (8, True)
+
+
 def test_cancel_removes_all_consumers(broker: Broker) -> None:
     tasks = Tasks(broker, 2)
     tasks.fit(8, {})
