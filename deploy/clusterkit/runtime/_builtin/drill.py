@@ -78,7 +78,7 @@ class ExecutionLog:
 
         A retry can append the record twice. Such duplicates have the same `run` and `what` fields.
         """
-        confirmed = replicated and bool(self._app.conf.clusterkit_cluster_file.result_master)
+        confirmed = replicated and self._app.conf.clusterkit_cluster_file.store_is_replicated
         RetryPolicy(None).call_with_retry(
             lambda: self._append(key(drill), json.dumps(record), confirmed=confirmed), lambda *_: None
         )

@@ -173,7 +173,7 @@ def _summary(request: Any) -> dict[str, Any]:
 class Backend(EncodingBackend):
     """A Celery result backend for Redis that also records which tasks are revoked.
 
-    With Redis Sentinel, each write waits until a replica has it, so that a failover does not lose it.
+    If the store has replicas, each write waits until a replica has it, so that a failover does not lose it.
     """
 
     ResultConsumer = ResultConsumer

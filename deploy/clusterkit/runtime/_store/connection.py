@@ -330,12 +330,12 @@ def _master_pool(
 
 
 def ping_store(cluster: ClusterFile, timeout: float) -> None:
-    """Ping the result store, with ``timeout`` in seconds. With Sentinel, retry long enough for a failover.
+    """Ping the result store, with ``timeout`` in seconds. With replicas, retry long enough for a failover.
 
     Raises:
         redis.exceptions.RedisError: the store is unreachable, or rejected the credentials.
     """
-    retry_for = max(timeout, RETRY_TIMEOUT) if cluster.result_master else 0
+    retry_for = max(timeout, RETRY_TIMEOUT) if cluster.store_is_replicated else 0
     with store_client(cluster, retry_for=retry_for, timeout=timeout) as store:
         store.ping()
 

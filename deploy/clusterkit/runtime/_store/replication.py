@@ -98,19 +98,22 @@ class ReplicatedBackend(BaseBackend):
             return False
         data = value.encode() if isinstance(value, str) else value
         expiry = [b"EX", b"%d" % self.expires] if self.expires else []
-        wait = [[b"WAIT", b"1", b"%d" % _CONFIRM_TIMEOUT]] if self.cluster.result_master else []
+        wait = [[b"WAIT", b"1", b"%d" % _CONFIRM_TIMEOUT]] if self.cluster.store_is_replicated else []
         with server_waits.request():
             replies = self.client.try_once([[b"SET", key, data, *expiry], *wait, [b"PUBLISH", key, data]])
         return bool(replies) and replies[0] == b"+OK" and not (wait and replies[1] == b":0")
 
     def request_confirmation(self, pipe: Any) -> None:
         """Add a WAIT for one replica to ``pipe``, if the store is replicated."""
-        if self.cluster.result_master:
+        if self.cluster.store_is_replicated:
             pipe.execute_command("WAIT", 1, _CONFIRM_TIMEOUT)
 
     def check_confirmation(self, replies: list[Any]) -> None:
         """Raise `NotConfirmedError` if WAIT's reply, ``replies[1]``, shows that no replica has the write."""
-        if self.cluster.result_master and not replies[1]:
+        if self.cluster.store_is_replicated and not replies[1]:
+            if not self.cluster.result_master:
+                # The store's name may have moved to a new primary. Only a new connection finds out.
+                self.client.connection_pool.disconnect(inuse_connections=False)
             raise NotConfirmedError(
                 "no replica of the result store confirmed the latest write in time, so a failover could lose"
                 " that write. Check that the replicas are running and can reach the master"

@@ -177,6 +177,11 @@ class ClusterFile:
         return bool(self.store_ca) or urlsplit(self.result_url.partition(";")[0]).scheme == "rediss"
 
     @property
+    def store_is_replicated(self) -> bool:
+        """Whether a write waits for a replica of the result store, which a failover may promote."""
+        return bool(self.result_master or self.store_replicas)
+
+    @property
     def producer(self) -> str:
         """The name of the producer that this file is for, or "" for another role, such as a worker."""
         own = {user: name for name, user in OWN_PRODUCERS.items()}

@@ -62,7 +62,7 @@ class QueuesPage(Page):
         else:
             changed = bool(site.admin_store.delete(pauses.PREFIX + queue))
         site.forget(site.queues)
-        if site.file.result_master:
+        if site.file.store_is_replicated:
             wait_for_replica(site.admin_store)
         nodes = {name: one.queues for name, one in counters.read(site.store).items() if not one.final}
         try:
