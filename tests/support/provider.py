@@ -9,6 +9,7 @@ and another tenant. As a script, this file prints the inventory keys of two apps
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import secrets
 import shutil
@@ -17,7 +18,7 @@ import socket
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -317,17 +318,25 @@ class Store(_Site):
             pass
 
     @contextlib.contextmanager
-    def split(self) -> Iterator[None]:
-        """Fail over slowly: during the block, the old primary accepts writes, which it then loses."""
-        with self.admin(replica=True) as promoted:
-            promoted.replicaof("NO", "ONE")
-        try:
-            yield
-        finally:
+    def split(self) -> Iterator[Callable[[], None]]:
+        """Fail over slowly: during the block, the old primary accepts writes, which it then loses.
+
+        The address moves after the block, or when the block calls the function that it is given.
+        """
+
+        @functools.cache
+        def move() -> None:
             self._ports.reverse()
             with socket.create_connection(("127.0.0.1", self._control)) as control:
                 control.sendall(f"set server store/s0 addr 127.0.0.1 port {self._ports[0]}\n".encode())
                 assert b"port changed" in control.recv(1_000)
+
+        with self.admin(replica=True) as promoted:
+            promoted.replicaof("NO", "ONE")
+        try:
+            yield move
+        finally:
+            move()
             self._follow()
 
     @contextlib.contextmanager

@@ -438,7 +438,9 @@ class ClusterExecutor(Executor):
             calls.check_json(listed)
         else:
             listed, chunks = [], list(_chunks(items, chunksize, self._room))
-        batch = _Mapped(function, _Calls(listed, chunks, flat=flat, common=common, room=self._room), chunksize)
+        batch = _Mapped(
+            function, _Calls(listed, chunks, flat=flat, common=common, room=self._room), chunksize
+        )
         with self._work.lock:
             self._check_open()
             self._work.batches.append(batch)

@@ -427,7 +427,12 @@ def test_a_moved_dead_letter_keeps_its_origin(commands: Commands) -> None:
 
 
 def test_a_message_that_cannot_be_imported_stays(commands: Commands, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(importing, "LARGEST_MESSAGE", 1)
+    real = importing.Import.__init__
+    monkeypatch.setattr(
+        importing.Import,
+        "__init__",
+        lambda job, cluster, file, *more: real(job, cluster, replace(file, max_message_size=1), *more),
+    )
     assert (commands.forward(2).kept, commands.faults.tap.events) == ({OLD: 2}, [])
     commands.take(OLD)
 

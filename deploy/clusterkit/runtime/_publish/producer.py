@@ -142,7 +142,11 @@ class Producer(BaseProducer):
 
     def _connect(self, seconds: float) -> None:
         # Nothing has been sent yet, so this is safe for a publish without retries too.
-        if self._may_be_cut and self.connection.connected and connecting.was_closed_while_idle(self.connection):
+        if (
+            self._may_be_cut
+            and self.connection.connected
+            and connecting.was_closed_while_idle(self.connection)
+        ):
             self._drop_connection()
         if not self.connection.connected:
             # Tries each broker node once; `publish` retries.
@@ -228,7 +232,9 @@ class AMQP(CapturableAMQP, BaseAMQP):
         """A factory for producers that use the app's ``clusterkit_publish_deadline`` as their timeout."""
         setting = self.app.conf.get
         return functools.partial(
-            Producer, deadline=setting("clusterkit_publish_deadline"), cluster=setting("clusterkit_cluster_file")
+            Producer,
+            deadline=setting("clusterkit_publish_deadline"),
+            cluster=setting("clusterkit_cluster_file"),
         )
 
     @property
