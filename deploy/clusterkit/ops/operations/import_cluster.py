@@ -21,7 +21,7 @@ from clusterkit.ops.operations.importing import MESSAGES, RESULTS, Report, unres
 from clusterkit.ops.operations.store_migration import Copier
 from clusterkit.ops.queues.shovel import Shovel
 from clusterkit.ops.remote import playbook, session
-from clusterkit.ops.state import releases, secrets
+from clusterkit.ops.state import existing, releases, secrets
 from clusterkit.ops.state.lock import audited, cluster_lock
 from clusterkit.runtime._deploy import review
 from clusterkit.runtime._store import revokes
@@ -283,7 +283,7 @@ def _resumable(old: Cluster, new: Cluster) -> Iterator[None]:
 def _move_schedule(old: Cluster, new: Cluster, progress: Progress) -> list[str]:
     progress.start(_SCHEDULE)
     with _both_stores(old, new, decode=True) as (source, target):
-        entries, kept = schedule.hand_over(source, target, replicated=new.sentinel)
+        entries, kept = schedule.hand_over(source, target, replicated=existing.is_store_replicated(new))
     if kept:
         progress.notify(f"both schedules contain {', '.join(kept)}; keeping the entries of {new.name}")
     progress.done(f"moved to {new.name}", changed=True)
@@ -304,7 +304,7 @@ def _disconnect(cluster: Cluster, names: dict[str, str], progress: Progress) -> 
 def _move_results(old: Cluster, new: Cluster, report: Report, progress: Progress) -> None:
     progress.start(RESULTS)
     with _both_stores(old, new) as (source, target):
-        (copier := Copier(source, target, replicated=new.sentinel)).copy(progress.doing)
+        (copier := Copier(source, target, replicated=existing.is_store_replicated(new))).copy(progress.doing)
         if target.exists(revokes.KEY):
             _broadcast_revokes(new, target)
     report.results, report.chords, report.warnings = copier.results, copier.chords, [*copier.problems()]

@@ -241,7 +241,11 @@ class Import:
             ClusterkitError: a server failed, or Ctrl-C was pressed. Nothing is lost, and a rerun resumes.
         """
         report, cluster = Report(), self._cluster
-        copier = Copier(self._results, self._store, replicated=cluster.sentinel) if self._results else None
+        copier = (
+            Copier(self._results, self._store, replicated=self._file.store_is_replicated)
+            if self._results
+            else None
+        )
         # The cluster's lock would block releases for as long as the old producers run.
         with self._alone(), audited(cluster), connected(cluster) as connection:
             progress.start(RESULTS)

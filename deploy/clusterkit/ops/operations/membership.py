@@ -17,7 +17,7 @@ from clusterkit.ops.health import checks
 from clusterkit.ops.health.models import NO_ANSWER
 from clusterkit.ops.inventory import host_groups, loader, yaml_source
 from clusterkit.ops.remote import playbook, session
-from clusterkit.ops.state import deployed, shared
+from clusterkit.ops.state import deployed, existing, shared
 from clusterkit.ops.state.deployed import Machine, Stamp
 from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.errors import ClusterkitError
@@ -172,7 +172,7 @@ def _store_pauses(cluster: Cluster, paused: Mapping[str, Stamp], resumed: Sequen
             store.set(pauses.PREFIX + pause.queue, json.dumps(pause.to_json()))
         for host in resumed:
             store.delete(pauses.PREFIX + pauses.of_host(host))
-        if cluster.sentinel and (cluster.skipped or resumed):
+        if existing.is_store_replicated(cluster) and (cluster.skipped or resumed):
             wait_for_replica(store)
     except RedisError as error:
         raise DeployError(

@@ -13,7 +13,7 @@ from redis.exceptions import RedisError
 from clusterkit.ops.common.errors import ClusterUnhealthyError, PreflightError
 from clusterkit.ops.remote import session
 from clusterkit.ops.remote.replies import listeners
-from clusterkit.ops.state import audit
+from clusterkit.ops.state import audit, existing
 from clusterkit.runtime._queues.pausing import obstacle, save, sync_pauses
 from clusterkit.runtime._store.replication import wait_for_replica
 from clusterkit.runtime._util.suggest import did_you_mean
@@ -134,7 +134,7 @@ def _store(cluster: Cluster, app: Celery) -> Iterator[Any]:
     """Yield a result store client, then wait until a replica has its writes, so they survive a failover."""
     try:
         yield app.backend.client
-        if cluster.sentinel:
+        if existing.is_store_replicated(cluster):
             wait_for_replica(app.backend.client)
     except RedisError as error:
         raise ClusterUnreachableError(

@@ -47,6 +47,11 @@ def of(cluster: Cluster) -> Existing:
     return found
 
 
+def is_store_replicated(cluster: Cluster) -> bool:
+    """Return whether a write must wait for a replica of the result store, be it own or existing."""
+    return cluster.sentinel if cluster.own_store else of(cluster).store_replicas > 0
+
+
 def save(cluster: Cluster, found: Existing) -> None:
     """Record ``found`` for all operators. The caller must hold the cluster lock."""
     with keystore.publishing(cluster):
