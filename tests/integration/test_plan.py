@@ -110,7 +110,8 @@ def test_predicts_a_release_and_its_new_queue(own: LocalCluster) -> None:
         "restart service scheduler",
     }
     app.write_text(f"{app.read_text()}\n@app.task(queue='reports')\ndef report(): pass\n")
-    assert {one for one in plan_and_apply(own) if " queue " in one} == {"add queue reports"}
+    # The node's other queues change too: they need a longer consumer timeout.
+    assert {one for one in plan_and_apply(own) if one.startswith("add queue ")} == {"add queue reports"}
     assert own.waiting("reports") == 0
 
 

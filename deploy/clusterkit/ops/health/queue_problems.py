@@ -44,7 +44,9 @@ def belongs_to_app(cluster: Cluster, queue: Queue) -> bool:
 def check(facts: Facts, consumed: Collection[str]) -> Iterator[Finding]:
     """Compare the broker's contents with the inventory. ``consumed`` names queues that have a worker."""
     cluster, queues, declared = facts.cluster, facts.queues, facts.declared
-    yield from _missing(fitted(topology.declared(cluster), facts.version), cluster, queues, declared)
+    wanted = fitted(topology.declared(cluster), facts.version)
+    _accept_longer_timeouts(wanted, declared)
+    yield from _missing(wanted, cluster, queues, declared)
     yield from _classic(cluster, queues)
     for one in health.of_queues(queues, cluster.queues, cluster.served_queues, consumed):
         severity = Severity.REMARK if one.is_remark else Severity.PROBLEM
@@ -72,6 +74,14 @@ def check(facts: Facts, consumed: Collection[str]) -> Iterator[Finding]:
         what = f"{dead} dead letters, which no worker could run"
         yield Finding(what, cluster.command("failed list --dead"), Severity.REMARK)
     yield from _obsolete(cluster, queues, declared["bindings"])
+
+
+def _accept_longer_timeouts(wanted: Declared, declared: Declared) -> None:
+    """Raise the wanted consumer timeouts to the broker's. A release may need less, but changes no policy."""
+    found = {one["name"]: one["definition"].get("consumer-timeout", 0) for one in declared["policies"]}
+    for policy in wanted["policies"]:
+        if needed := policy["definition"].get("consumer-timeout"):
+            policy["definition"]["consumer-timeout"] = max(needed, found.get(policy["name"], 0))
 
 
 def _missing(

@@ -379,6 +379,14 @@ def without(section: str, name: str) -> Declared:
     return {**DECLARED, section: [item for item in DECLARED[section] if item.get("name") != name]}
 
 
+@pytest.mark.parametrize(("timeout", "problems"), [(1, 1), (10**10, 0)])
+def test_reports_only_a_consumer_timeout_that_is_too_short(timeout: int, problems: int) -> None:
+    declared = fitted(topology.declared(CLUSTER), VERSION)
+    (policy,) = (one for one in declared["policies"] if one["name"] == "cpu")
+    policy["definition"]["consumer-timeout"] = timeout
+    assert len(collect(declared=declared).problems) == problems
+
+
 def test_reports_missing_queues_exchanges_bindings_and_policies() -> None:
     queues = {name: queue for name, queue in QUEUES.items() if name != "celery.dead"}
     assert collect(queues=queues).problems == ("queue celery.dead is not declared: clusterkit cluster up",)
