@@ -34,6 +34,7 @@ prepare_for_ansible()
 ALONE = {
     "integration/test_benchmarks.py",
     "integration/test_compare.py",
+    "integration/test_existing_scope.py",
     "integration/test_init.py",
     "integration/test_known_apps.py",
     "integration/test_pytest_plugin.py",
@@ -43,6 +44,7 @@ ALONE = {
     "cluster/test_alerts.py",
     "cluster/test_broker_upgrade.py",
     "cluster/test_clones.py",
+    "cluster/test_existing_hosts.py",
     "cluster/test_lab.py",
     "cluster/test_operators.py",
     "cluster/test_python.py",

@@ -11,7 +11,8 @@ import Redis from "ioredis";
 /** Read the file `cluster.json` that `clusterkit producer export` has written. */
 export function load(path) {
   const cluster = JSON.parse(readFileSync(path, "utf8"));
-  return { ...cluster, ca: cluster.ca_file ? readFileSync(resolve(dirname(path), cluster.ca_file)) : undefined };
+  const read = (name) => (name ? readFileSync(resolve(dirname(path), name)) : undefined);
+  return { ...cluster, ca: read(cluster.ca_file), storeCa: read(cluster.store_ca_file ?? cluster.ca_file) };
 }
 
 /**
@@ -55,7 +56,7 @@ export async function send(cluster, task, args = [], kwargs = {}, { queue, timeo
 
 async function connect(cluster, signal) {
   const pem = cluster.client_certificate || undefined;
-  const tls = cluster.ca ? { ca: [cluster.ca], servername: cluster.broker_name, cert: pem, key: pem } : {};
+  const tls = cluster.ca ? { ca: [cluster.ca], servername: cluster.broker_name || undefined, cert: pem, key: pem } : {};
   let failure;
   for (const url of cluster.broker_url.split(";")) {
     try {
@@ -102,7 +103,7 @@ function resultStore(cluster) {
   const urls = cluster.result_url.split(";").map((url) => new URL(url));
   const addresses = urls.map((url) => ({ host: url.hostname, port: Number(url.port) }));
   const [username, password] = [urls[0].username, urls[0].password].map(decodeURIComponent);
-  const tls = cluster.ca ? { ca: [cluster.ca] } : urls[0].protocol === "rediss:" && {};
+  const tls = cluster.storeCa ? { ca: [cluster.storeCa] } : urls[0].protocol === "rediss:" && {};
   // A producer may not use INFO, CLIENT SETINFO or SENTINEL SENTINELS.
   const options = { username, password, tls, enableReadyCheck: false, disableClientInfo: true, commandTimeout: 5_000 };
   options.db = Number(urls[0].pathname.slice(1));

@@ -39,7 +39,7 @@ def prefetched(cluster: Cluster) -> Iterator[None]:
     ends. Failures are ignored, because the installation step (`provide`) retries the download.
     """
     packages: dict[str, str] = {}
-    if cluster.service_backend == "supervisor" and not servers.has_data(cluster):
+    if _runs_servers(cluster) and not servers.has_data(cluster):
         with contextlib.suppress(conda.UnavailableError):
             packages = conda.pinned(resources.KIT / LOCK)
     if not packages or conda.is_installed(conda.prefix_of(packages)):
@@ -63,7 +63,7 @@ def provide(cluster: Cluster, report: Callable[[str], None]) -> tuple[str, ...]:
     Raises:
         PreflightError: RabbitMQ or Valkey cannot be installed, or a download has the wrong hash.
     """
-    if cluster.service_backend != "supervisor":
+    if not _runs_servers(cluster):
         return ()
     if servers.has_data(cluster):
         if not _restore(cluster, report):
@@ -83,11 +83,16 @@ def conda_versions(cluster: Cluster) -> dict[str, str]:
     """Return the versions of the conda-forge servers that the cluster runs or would get, by package name."""
     installed = Servers.load(cluster)
     packages = installed.packages if installed else {}
-    if cluster.service_backend == "supervisor" and not servers.has_data(cluster):
+    if _runs_servers(cluster) and not servers.has_data(cluster):
         with contextlib.suppress(conda.UnavailableError):
             packages = conda.pinned(resources.KIT / LOCK)
     versions = dict(Path(path).name.rsplit("-", 2)[:2] for path in packages)
-    return {name: versions[name] for name in servers.SYSTEM_PATHS if name in versions}
+    own = {"rabbitmq-server": cluster.own_broker, "valkey-server": cluster.own_store}
+    return {name: versions[name] for name in servers.SYSTEM_PATHS if name in versions and own[name]}
+
+
+def _runs_servers(cluster: Cluster) -> bool:
+    return cluster.service_backend == "supervisor" and (cluster.own_broker or cluster.own_store)
 
 
 def rabbitmq_paths(cluster: Cluster) -> tuple[str, str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -12,6 +12,9 @@ from clusterkit.ops.cli.console import confirm_steps, print_line, print_result, 
 from clusterkit.ops.cli.options import ClusterName, Json, Yes, command_group, load_deployed
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
+
+if TYPE_CHECKING:
+    from clusterkit.ops.inventory.model import Cluster
 
 commands = command_group("Restart, upgrade, remove and replace RabbitMQ nodes.")
 
@@ -42,7 +45,7 @@ def restart(
     """
     from clusterkit.ops.operations import brokers
 
-    loaded = load_deployed(cluster)
+    loaded = _load(cluster, "restart")
     done = brokers.restart(loaded, host, stderr, gate_timeout=timeout)
     print_result(loaded, done, brokers.show, as_json=as_json)
 
@@ -84,7 +87,7 @@ def upgrade(
     from clusterkit.ops.operations import broker_full_stop, brokers
     from clusterkit.ops.state.broker_upgrade import BrokerUpgrade
 
-    loaded = load_deployed(cluster)
+    loaded = _load(cluster, "upgrade")
     unfinished = BrokerUpgrade.load(loaded)
     done = unfinished or brokers.upgrade(loaded, bundle, stderr, release=to or "", gate_timeout=timeout)
     if isinstance(done, BrokerUpgrade):
@@ -111,7 +114,7 @@ def remove(host: BrokerHost, cluster: ClusterName = DEFAULT_CLUSTER) -> None:
     """
     from clusterkit.ops.operations import brokers
 
-    loaded = load_deployed(cluster)
+    loaded = _load(cluster, "remove")
     brokers.remove(loaded, host, stderr)
     print_line(
         f"{host} is no longer a broker of {loaded.name}; remove it from the group brokers in"
@@ -132,6 +135,12 @@ def replace(host: BrokerHost, cluster: ClusterName = DEFAULT_CLUSTER) -> None:
     """
     from clusterkit.ops.operations import brokers
 
-    loaded = load_deployed(cluster)
+    loaded = _load(cluster, "replace")
     brokers.remove(loaded, host, stderr)
     print_line(f"removed {host} from the RabbitMQ cluster. To rejoin it: {loaded.command('cluster up')}")
+
+
+def _load(name: str, command: str) -> Cluster:
+    cluster = load_deployed(name)
+    cluster.require_own("brokers", f"broker {command}")
+    return cluster

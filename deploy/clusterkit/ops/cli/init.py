@@ -26,6 +26,9 @@ def init(
         str, typer.Option("--app", "-A", help="The app, as for celery -A. Default: search the code.")
     ] = "",
     github: Annotated[bool, typer.Option("--github", help="Also write a GitHub Actions workflow.")] = False,
+    existing_servers: Annotated[
+        str, typer.Option(metavar="CLUSTER", help="Let `local` or `production` use your RabbitMQ and Valkey.")
+    ] = "",
     as_json: Json = False,
 ) -> None:
     """Add local and production inventories to an app's repository.
@@ -37,11 +40,12 @@ def init(
       clusterkit init
       clusterkit init ../shop --app shop.worker:app
       clusterkit init --github
+      clusterkit init --existing-servers production
     """
     from clusterkit.ops.init import scaffold
 
     root = directory.resolve()
-    done = scaffold.init(root, app, github=github)
+    done = scaffold.init(root, app, github=github, existing=existing_servers)
     files = {os.path.relpath(path, root): action for path, action in done.files.items()}
     found: dict[str, str | list[str]] = {}
     if one := done.found:
@@ -63,6 +67,11 @@ def init(
         f"{'note':10}your web process reaches the cluster only with the files from `clusterkit producer"
         " export`: docs/howto/producers.md"
     )
+    if existing_servers:
+        print_line(
+            f"{'note':10}write `broker_url: amqps://USER:PASSWORD@HOST/VHOST` and `result_url:"
+            f" rediss://:PASSWORD@HOST/0` to {CLUSTERS}/{existing_servers}/secrets.yml, with mode 600"
+        )
     print_line(f"{'next':10}{change}{program} check")
     print_line(f"{'then':10}{program} cluster up")
 

@@ -466,10 +466,18 @@ def down(cluster: ClusterName = DEFAULT_CLUSTER) -> None:
 
 @cluster_commands.command()
 @locking
-def destroy(cluster: ClusterName = DEFAULT_CLUSTER, yes: Yes = False) -> None:
+def destroy(
+    cluster: ClusterName = DEFAULT_CLUSTER,
+    yes: Yes = False,
+    keep_servers: Annotated[
+        bool,
+        typer.Option("--keep-servers", help="Delete nothing on the servers of broker_url and result_url."),
+    ] = False,
+) -> None:
     """Stop all services and delete the cluster's data.
 
-    Deletes messages, results and secrets. System packages stay installed.
+    Deletes messages, results and secrets. System packages stay installed. On existing servers, it deletes
+    only what the cluster has created.
 
     \b
     Examples:
@@ -487,7 +495,7 @@ def destroy(cluster: ClusterName = DEFAULT_CLUSTER, yes: Yes = False) -> None:
         question = f"Remove cluster {loaded.name!r} with its messages, results and secrets in {loaded.home}?"
         confirm(question, refusal, "nothing was removed")
     had_vault = keystore.belongs_in_git(loaded) and keystore.path_of(loaded).exists()
-    down.destroy(loaded, stderr)
+    down.destroy(loaded, stderr, keep_servers=keep_servers)
     print_line(f"cluster {loaded.name} was destroyed")
     if had_vault:
         print_line(f"commit the deletion of {keystore.path_of(loaded)}")

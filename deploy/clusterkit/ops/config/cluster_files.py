@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.ops.config.servers import RESULT_MASTER, Servers
+from clusterkit.ops.config.servers import CA_FILE, RESULT_MASTER, Servers
 from clusterkit.runtime.contract.cluster_file import NODE, OWN_PRODUCERS, ClusterFile
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.state.secrets import Secrets
 
@@ -71,6 +71,13 @@ def _client_certificate(cluster: Cluster, secrets: Secrets, role: str) -> str:
     from clusterkit.ops.config import client_certificates  # noqa: PLC0415 - slow to import
 
     return client_certificates.of(secrets, role)
+
+
+def exported(file: ClusterFile) -> ClusterFile:
+    """Return ``file`` with the names that its CA certificates have in an export."""
+    if file.store_ca_file is None:
+        return replace(file, ca_file=file.ca_file and CA_FILE)
+    return replace(file, ca_file=Path(file.ca_file).name, store_ca_file=Path(file.store_ca_file).name)
 
 
 def to_json(file: ClusterFile) -> dict[str, Any]:

@@ -75,7 +75,7 @@ def listeners(cluster: Cluster, host: Host) -> Iterator[Listener]:
             behind = cluster.on_hosts and not port.sources
             address = _LOOPBACK if behind else cluster.listen_address(host.name)
             yield Listener(name, address, port.service)
-    if cluster.on_hosts and "monitors" in host.groups:
+    if cluster.on_hosts and cluster.own_broker and "monitors" in host.groups:
         yield Listener("flower", _LOOPBACK, "Flower's proxy to RabbitMQ's HTTP API")
 
 
@@ -130,7 +130,7 @@ def _lines(cluster: Cluster, host: Host) -> Iterator[dict[str, str]]:
     for name in cluster.hosts:
         if name in named:
             yield {"address": cluster.hosts[name].address, "name": cluster.internal_name(name)}
-    for group in NAMED_GROUPS:
+    for group in filter(cluster.group, NAMED_GROUPS):
         for address in _rotated(host, [cluster.hosts[name].address for name in cluster.group(group)]):
             yield {"address": address, "name": cluster.internal_name(group)}
 

@@ -7,7 +7,7 @@ from pprint import pformat
 from string import Template
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.ops.config.servers import CA_FILE
+from clusterkit.ops.config import cluster_files
 from clusterkit.runtime._store.connection import store_addresses
 from clusterkit.runtime.contract.queues import EXCHANGE
 from clusterkit.runtime.contract.schedule_keys import PREFIX
@@ -35,7 +35,7 @@ from pathlib import Path
 
 from kombu import Exchange, Queue
 
-_CA = str(Path(__file__).resolve().parents[1] / "$ca")
+_FOLDER = Path(__file__).resolve().parents[1]
 _EXCHANGE = Exchange("$exchange", type="topic", no_declare=True)
 
 
@@ -62,7 +62,11 @@ class _Code(str):
     __repr__ = str.__str__
 
 
-_CA, _VERIFY = _Code("_CA"), _Code("ssl.CERT_REQUIRED")
+_VERIFY = _Code("ssl.CERT_REQUIRED")
+
+
+def _path(name: str) -> _Code | None:
+    return _Code(f"str(_FOLDER / {name!r})") if name else None
 
 
 def texts(producer: Producer, file: ClusterFile, folder: str) -> dict[str, str]:
@@ -71,6 +75,7 @@ def texts(producer: Producer, file: ClusterFile, folder: str) -> dict[str, str]:
     The files are `celery.env` and a Python package with Celery settings and a Celery loader. ``file`` has the
     connection settings. ``folder`` is the directory that will hold the files on the producer's machine.
     """
+    file = cluster_files.exported(file)
     settings = {**_broker(file), **_results(producer, file), **_schedule(file)}
     variables = {
         "CELERY_BROKER_URL": settings["broker_url"],
@@ -87,7 +92,6 @@ def texts(producer: Producer, file: ClusterFile, folder: str) -> dict[str, str]:
         f"{_PACKAGE}/settings.py": _MODULE.substitute(
             name=producer.name,
             cluster=file.cluster,
-            ca=CA_FILE,
             exchange=EXCHANGE,
             priority_order=file.priority_order,
             settings="\n".join(f"{name} = {pformat(value)}" for name, value in assignments.items()),
@@ -102,14 +106,16 @@ def texts(producer: Producer, file: ClusterFile, folder: str) -> dict[str, str]:
 
 
 def _broker(file: ClusterFile) -> dict[str, Any]:
-    tls = {"ca_certs": _CA, "cert_reqs": _VERIFY, "server_hostname": file.broker_name}
+    # For None, kombu takes the first host that it connects to, and expects that name on the others too.
+    name = file.broker_name or (None if file.broker_hosts[1:] else file.broker_hosts[0])
+    tls = {"ca_certs": _path(file.ca_file), "cert_reqs": _VERIFY, "server_hostname": name}
     if file.client_certificate:
-        tls["certfile"] = _Code(f"str(Path(_CA).with_name({_CLIENT_FILE!r}))")
+        tls["certfile"] = _path(_CLIENT_FILE)
     return {
         "broker_url": file.broker_url,
         "broker_read_url": None,
         "broker_write_url": None,
-        "broker_use_ssl": tls if file.ca_file else False,
+        "broker_use_ssl": tls if file.broker_tls else False,
         "broker_transport_options": {"confirm_publish": True},
         "task_queues": [_Code(f"_queue({name!r})") for name in file.queues],
         "task_create_missing_queues": False,
@@ -124,7 +130,8 @@ def _broker(file: ClusterFile) -> dict[str, Any]:
 
 
 def _store_tls(file: ClusterFile) -> dict[str, Any]:
-    return {"ssl_ca_certs": _CA, "ssl_cert_reqs": _VERIFY, "ssl_check_hostname": True} if file.ca_file else {}
+    tls = {"ssl_ca_certs": _path(file.store_ca), "ssl_cert_reqs": _VERIFY, "ssl_check_hostname": True}
+    return tls if file.store_tls else {}
 
 
 def _sentinel_login(file: ClusterFile) -> dict[str, Any]:

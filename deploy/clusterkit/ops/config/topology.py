@@ -398,11 +398,16 @@ def _binding(source: str, destination: str, routing_key: str, kind: str = "queue
     }
 
 
+def pattern_of(queue: str) -> str:
+    """Return the pattern of the policy of ``queue``."""
+    return f"^{queue.replace('.', '[.]')}$"
+
+
 def _policy(queue: str, definition: dict[str, Any]) -> dict[str, Any]:
     # Match exactly one queue: only one policy applies per queue, and none may match celery_delayed_*.
     return {
         "name": queue,
-        "pattern": f"^{queue.replace('.', '[.]')}$",
+        "pattern": pattern_of(queue),
         "apply-to": "queues",
         "definition": {**definition, "consumer-disconnected-timeout": DISCONNECTED_TIMEOUT},
         "priority": 0,

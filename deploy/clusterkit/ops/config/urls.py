@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from clusterkit.ops.config.roles import flower
+from clusterkit.ops.state import existing
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
@@ -36,6 +37,9 @@ def metrics(cluster: Cluster) -> list[str]:
 
 def brokers(cluster: Cluster) -> list[str]:
     """Return the management URL of each broker."""
+    if not cluster.own_broker:
+        api = existing.of(cluster).api
+        return [f"{api.scheme}://{address}/" for address in api.addresses]
     port = cluster.ports.management
     return [
         f"{_scheme(cluster)}://{cluster.listen_address(host)}:{port}/" for host in cluster.group("brokers")

@@ -49,6 +49,7 @@ def texts(servers: Servers, node: WorkerNode | None, files: Mapping[str, str], w
         "mounted": mounted,
         "digest": hashlib.sha256(json.dumps(mounted).encode()).hexdigest(),
         "scaler": scaler,
+        "scaler_ca": mounted.get(Path(scaler.ca_file).name, "") if scaler else "",
         "vhost": servers.vhost,
     }
     templates = jinja2.Environment(  # noqa: S701 - not HTML

@@ -107,6 +107,8 @@ class Spec:
     """Returns why the fault is not possible on a cluster; empty when it is."""
     isolates: Server | None = None
     """The server whose data is on a tmpfs during the drill, so that `disks.full` can fill it."""
+    acts_on: Server | None = None
+    """The servers that the fault needs on the cluster's own hosts."""
 
 
 class Fault(Enum):
@@ -154,6 +156,7 @@ class Fault(Enum):
         "kill -9 of a broker node",
         "clients reconnect to another node; unacknowledged messages are redelivered",
         fault_actions.broker_node,
+        acts_on="brokers",
     )
     BROKER_HOST = Spec(
         "broker-host-stopped",
@@ -162,18 +165,21 @@ class Fault(Enum):
         fault_actions.broker_host_stopped,
         lasts=15,
         obstacle=_brokers_on_lab,
+        acts_on="brokers",
     )
     BROKERS_ONE_BY_ONE = Spec(
         "brokers-one-by-one",
         "every broker node is restarted, one after the other",
         "clients reconnect twice or more; with one broker node, producers wait or get an error",
         fault_actions.brokers_one_by_one,
+        acts_on="brokers",
     )
     BROKERS_AT_ONCE = Spec(
         "brokers-at-once",
         "all broker nodes are restarted at the same time",
         "producers wait or get an error; confirmed messages survive",
         fault_actions.brokers_all_at_once,
+        acts_on="brokers",
     )
     BROKER_PARTITION = Spec(
         "broker-partition",
@@ -182,6 +188,7 @@ class Fault(Enum):
         fault_actions.broker_partition,
         lasts=45,
         obstacle=_broker_network,
+        acts_on="brokers",
     )
     WORKER_PARTITION = Spec(
         "worker-partition",
@@ -190,6 +197,7 @@ class Fault(Enum):
         fault_actions.worker_partition,
         lasts=75,
         obstacle=_worker_network,
+        acts_on="brokers",
     )
     MEMORY_ALARM = Spec(
         "memory-alarm",
@@ -197,6 +205,7 @@ class Fault(Enum):
         "workers continue; producers get an error after 15 s, but their tasks may still run",
         fault_actions.memory_alarm,
         lasts=25,
+        acts_on="brokers",
     )
     DISK_ALARM = Spec(
         "disk-alarm",
@@ -204,6 +213,7 @@ class Fault(Enum):
         "the same as in a memory alarm",
         fault_actions.disk_alarm,
         lasts=25,
+        acts_on="brokers",
     )
     BROKER_DISK_FULL = Spec(
         "broker-disk-full",
@@ -213,12 +223,14 @@ class Fault(Enum):
         lasts=25,
         obstacle=_broker_disk,
         isolates="brokers",
+        acts_on="brokers",
     )
     STORE_MASTER = Spec(
         "store-killed",
         "kill -9 of the result store's master",
         "tasks wait to store their results; with a replica, no result is lost",
         fault_actions.store_master,
+        acts_on="results",
     )
     STORE_DISK_FULL = Spec(
         "store-disk-full",
@@ -228,6 +240,7 @@ class Fault(Enum):
         lasts=25,
         obstacle=disks.obstacle,
         isolates="results",
+        acts_on="results",
     )
     SCHEDULER_HOST = Spec(
         "scheduler-host-stopped",

@@ -45,7 +45,8 @@ def refuse_unless_marked(cluster: Cluster) -> None:
 
 def obstacles(cluster: Cluster) -> dict[Fault, str]:
     """Return the faults that cannot be injected on ``cluster``, each mapped to the reason."""
-    return {fault: why for fault in Fault if (why := fault.value.obstacle(cluster))}
+    existing = {fault: cluster.not_own(fault.value.acts_on) for fault in Fault if fault.value.acts_on}
+    return {fault: why for fault in Fault if (why := existing.get(fault) or fault.value.obstacle(cluster))}
 
 
 def chosen(name: str, seed: int, impossible: dict[Fault, str]) -> list[Fault]:

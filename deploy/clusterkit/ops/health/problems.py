@@ -78,6 +78,8 @@ def restart_broker(cluster: Cluster, node: str = "") -> str:
     """Return advice to restart the RabbitMQ node named ``node``, or every node if ``node`` is empty."""
     if cluster.service_backend == "compose":
         return _restart_cluster(cluster)
+    if not cluster.own_broker:
+        return f"ask the broker's operator to restart {node or 'its nodes one at a time'}"
     if not node:
         return f"run `{cluster.command('broker restart')}`"
     hosts = [member["name"] for member in topology.members(cluster) if member["node"] == node]
@@ -102,7 +104,7 @@ def of_brokers(
         for node in brokers
         for problem in _of_broker(cluster, node, hosts.get(node.name), alive=hosts.get(node.name) in up_on)
     ]
-    if len(brokers) != len(members):
+    if cluster.own_broker and len(brokers) != len(members):
         names = ", ".join(node.name for node in brokers)
         what = f"the broker has {len(brokers)} nodes ({names}), but the inventory has {len(members)}"
         advice = f"run `{up(cluster)}` to join the missing nodes"
@@ -118,7 +120,7 @@ def of_brokers(
 def _of_broker(cluster: Cluster, node: Node, host: str | None, *, alive: bool) -> list[Finding]:
     lost = f"; if its host is lost, run `{cluster.command('broker replace', host)}`" if host else ""
     advice = ALARM_ADVICE | {
-        "down": f"start it with `{up(cluster)}`{lost}",
+        "down": f"start it with `{up(cluster)}`{lost}" if cluster.own_broker else "ask the broker's operator",
         "cut off": "check the network between the brokers; the node rejoins once it is up and reaches them",
     }
     return [Finding(one.what, advice[one.rule]) for one in of_broker(node, alive=alive)]
@@ -355,6 +357,10 @@ def of_unreachable(
 
 
 def _unreachable_advice(cluster: Cluster, services: tuple[ServiceStatus, ...], group: Group) -> str:
+    if not cluster.group(group):
+        return (
+            f"check the existing server and the network; after a change of its URL or CA, run `{up(cluster)}`"
+        )
     own = tuple(
         one
         for one in services

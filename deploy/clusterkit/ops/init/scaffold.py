@@ -22,11 +22,13 @@ from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.init.detect import Detected, detect
 from clusterkit.ops.inventory import loader, project_root, schema
 from clusterkit.ops.inventory.model import PORT_OFFSETS
+from clusterkit.ops.inventory.model.existing import GUIDE
 from clusterkit.ops.inventory.project_root import CLUSTERS, SHARED_SETTINGS
 from clusterkit.runtime import __version__
 from clusterkit.runtime.contract.cluster_file import STATE_DIRECTORY
 from clusterkit.runtime.errors import BadInputError
 
+_CLUSTERS: Final = ("local", "production")
 _IGNORED: Final = (
     f"{STATE_DIRECTORY}/",
     f"{CLUSTERS}/*/{loader.SECRETS_FILE}",
@@ -48,10 +50,11 @@ class Initialized:
     warnings: list[str] = field(default_factory=list)
 
 
-def init(root: Path, app: str = "", *, github: bool = False) -> Initialized:
+def init(root: Path, app: str = "", *, github: bool = False, existing: str = "") -> Initialized:
     """Create the missing inventories, schemas and `.gitignore` lines in the app's repository ``root``.
 
     ``app`` is the Celery app's name, which is detected if empty. ``github`` adds a GitHub Actions workflow.
+    ``existing`` names the cluster that gets `broker_url` and `result_url`.
     Inventories are written only if the project has none.
 
     Raises:
@@ -63,9 +66,14 @@ def init(root: Path, app: str = "", *, github: bool = False) -> Initialized:
             f"init sets up your app's repository, but {root} is clusterkit's own repository",
             next_step="clusterkit init path/to/your/app",
         )
+    if existing and (existing not in _CLUSTERS or loader.clusters(root)):
+        raise BadInputError(
+            f"--existing-servers {existing}: init does not create a cluster of that name",
+            next_step=f"name {' or '.join(_CLUSTERS)}; for an inventory that you already have, see {GUIDE}",
+        )
     try:
         done = Initialized(None if loader.clusters(root) else detect(root, app))
-        new = _inventories(root, done.found) if done.found else {}
+        new = _inventories(root, done.found, existing) if done.found else {}
         new |= schema.documents(root / CLUSTERS) | (_workflow(root) if github else {})
         additions = {root / ".gitignore": _ignore_lines(root / ".gitignore")}
         if done.found:
@@ -111,13 +119,15 @@ def _render(template: str, **values: Any) -> str:
     return environment.get_template(f"{template}.yml.j2").render(values)
 
 
-def _inventories(root: Path, found: Detected) -> dict[Path, str]:
+def _inventories(root: Path, found: Detected, existing: str) -> dict[Path, str]:
     source = os.path.relpath(found.folder, root / CLUSTERS / "local")
     files = {root / SHARED_SETTINGS: _render("shared", found=found, source=source, version=__version__)}
-    for name in ("local", "production"):
+    for name in _CLUSTERS:
         folder = root / CLUSTERS / name
-        files[folder / "group_vars" / "all.yml"] = _render(name, found=found, port_base=_port_base(root))
-        files[folder / loader.HOSTS_FILE] = _render(f"{name}-hosts")
+        files[folder / "group_vars" / "all.yml"] = _render(
+            name, found=found, port_base=_port_base(root), existing=name == existing
+        )
+        files[folder / loader.HOSTS_FILE] = _render(f"{name}-hosts", existing=name == existing)
     return files
 
 

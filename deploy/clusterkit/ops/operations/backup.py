@@ -166,7 +166,8 @@ def create(cluster: Cluster, path: Path, vault: Vault, console: Console) -> Back
     phases = ["Definitions", "Schedule", "Files", "Encrypt"]
     with locked_progress(cluster, "backup", phases, console) as progress:
         progress.start("Definitions")
-        found = session.administrator(cluster).definitions()
+        # An existing broker's definitions belong to its operator, and include other tenants' passwords.
+        found = session.administrator(cluster).definitions() if cluster.own_broker else {}
         progress.start("Schedule")
         with _result_store(cluster) as store:
             entries = tuple(schedule.read(store))
@@ -332,7 +333,7 @@ def conflicts(
     cluster = cluster.model_copy(update={"directory": directory})
     if compare_secrets(backup, cluster, directory) is Secrets.FOREIGN:
         # What was cached from the other cluster's hosts does not match the backup's vault.
-        cached = ("pki", *snapshot.FILES, snapshot.STAMP) if cluster.on_hosts else ()
+        cached = ("pki", keystore.EXISTING_FILE, *snapshot.FILES, snapshot.STAMP) if cluster.on_hosts else ()
         paths = [
             keystore.path_of(cluster),
             *(cluster.state_dir / n for n in (keystore.PASSWORD_FILE, *cached)),
@@ -496,6 +497,8 @@ def _losses(backup: Backup, cluster: Cluster, present: Secrets, deployed: str) -
     for mark in backup.drained:
         if mark.host not in cluster.group("workers"):
             yield f"the drain of {mark.host}: the inventory has no such worker host"
+    if not cluster.own_broker:
+        yield "queues and exchanges that others have added to the virtual host of broker_url"
     if cluster.app_scheduler:
         yield "last runs that the app's own scheduler class keeps outside the result store"
     made = backup.made.isoformat(timespec="seconds")

@@ -269,6 +269,8 @@ def _broker_state(cluster: Cluster) -> list[str]:
     Raises:
         ClusterUnreachableError: the broker is not responding.
     """
+    if not cluster.own_broker:
+        return ["broker: every deployment compares it with the inventory"]
     broker = session.administrator(cluster)
     version = broker.version()  # a new version has feature flags that a full run must enable
     found = broker.definitions()

@@ -35,12 +35,12 @@ def additions(found: Definitions, own: Definitions) -> tuple[Definitions, list[s
     """
     restorable: Definitions = {}
     skipped = []
-    for section, keys in _KEYS.items():
-        managed = {_identity(item, keys) for item in own.get(section, [])}
+    for section in _KEYS:
+        managed = {identity(section, item) for item in own.get(section, [])}
         # A queue that was removed from the inventory keeps its policy (see module rabbitmq_definitions).
         queues = {queue["name"] for queue in restorable.get("queues", [])}
         for item in found.get(section, []):
-            if _identity(item, keys) in managed or _is_automatic(item):
+            if identity(section, item) in managed or _is_automatic(item):
                 continue
             if section in _RESTORABLE or (section == "policies" and item["name"] in queues):
                 restorable.setdefault(section, []).append(item)
@@ -72,8 +72,9 @@ def title(section: str, item: dict[str, Any]) -> str:
     return f"{kind} {name}{place}"
 
 
-def _identity(item: dict[str, Any], keys: tuple[str, ...]) -> str:
-    return json.dumps([item.get(key) for key in keys], sort_keys=True)
+def identity(section: str, item: dict[str, Any]) -> str:
+    """Return a text that identifies a RabbitMQ object within its ``section``."""
+    return json.dumps([item.get(key) for key in _KEYS[section]], sort_keys=True)
 
 
 def _is_automatic(item: dict[str, Any]) -> bool:

@@ -5,9 +5,11 @@ from __future__ import annotations
 import shutil
 from typing import TYPE_CHECKING
 
+from clusterkit.ops.operations import existing_servers
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state import keystore, shared
 from clusterkit.ops.state.lock import cluster_lock, locked_progress
+from clusterkit.runtime.errors import ClusterkitError
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -20,11 +22,14 @@ def down(cluster: Cluster, console: Console) -> None:
     _run(cluster, "down", console)
 
 
-def destroy(cluster: Cluster, console: Console) -> None:
-    """Stop all services and delete the cluster's files, including its messages and secrets."""
+def destroy(cluster: Cluster, console: Console, *, keep_servers: bool = False) -> None:
+    """Stop all services and delete the cluster's files, including its messages and secrets.
+
+    Unless ``keep_servers`` is set, also delete what the cluster has created on existing servers.
+    """
     if cluster.on_hosts or cluster.state_dir.exists() or cluster.home.exists():
         with cluster_lock(cluster):
-            _run(cluster, "destroy", console)
+            _run(cluster, "destroy", console, cleans_servers=not keep_servers)
             shared.clear(cluster)
     if not cluster.on_hosts:  # the playbook removes the home on hosts, but here Ansible was working in it
         shutil.rmtree(cluster.home, ignore_errors=True)
@@ -32,6 +37,13 @@ def destroy(cluster: Cluster, console: Console) -> None:
     shutil.rmtree(cluster.state_dir, ignore_errors=True)
 
 
-def _run(cluster: Cluster, name: str, console: Console) -> None:
+def _run(cluster: Cluster, name: str, console: Console, *, cleans_servers: bool = False) -> None:
     with locked_progress(cluster, name, playbook.phases(cluster, name), console) as progress:
         playbook.run(cluster, name, session.base_variables(cluster), progress)
+        try:
+            if cleans_servers:
+                existing_servers.remove(cluster, progress)
+        except ClusterkitError as error:
+            keep = cluster.command("cluster destroy", "--keep-servers")
+            error.next_step += f". To leave the cluster's data on the existing servers instead, run {keep}"
+            raise

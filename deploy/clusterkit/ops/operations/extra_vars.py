@@ -20,6 +20,7 @@ from clusterkit.ops.config.roles import (
 )
 from clusterkit.ops.config.roles import release as release_role
 from clusterkit.ops.config.roles.app import App
+from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.operations.credentials import Credentials
 from clusterkit.ops.remote import session
 
@@ -83,10 +84,11 @@ def for_brokers(cluster: Cluster) -> dict[str, Any]:
 
 def for_servers(cluster: Cluster, keys: Credentials, hosts: dict[str, HostFacts]) -> dict[str, Any]:
     """Return the variables for playbooks that configure brokers, result stores, the proxy and the network."""
+    authorities = Servers(cluster, keys.secrets).authorities
     return {
         **session.base_variables(cluster),
         "cluster_roles": {
-            "host": host.entries(cluster, keys.pki, operators.wanted(cluster, hosts)),
+            "host": host.entries(cluster, keys.pki, operators.wanted(cluster, hosts), authorities),
             "packages": packages.entries(cluster, broker_packages.pack(cluster)),
             "rabbitmq": rabbitmq.entries(cluster, keys.secrets, keys.pki, *servers.rabbitmq_paths(cluster)),
             "proxy": proxy.entries(cluster, keys.secrets, keys.pki),

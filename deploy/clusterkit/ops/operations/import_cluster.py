@@ -69,6 +69,8 @@ class ClusterImport:
             ClusterUnreachableError: a broker or result store is not responding.
         """
         old, new, status = self.old, self.new, self.new.command("cluster status")
+        if Servers(old, secrets.of(old)).shared_login:  # its producers cannot be disconnected
+            old.require_own("brokers", "without an administrator's login, cluster import --from")
         if _stores(old) & _stores(new):
             raise BadInputError(
                 f"cannot import cluster {old.name!r} into {new.name!r}: both have the same result store",
@@ -170,8 +172,8 @@ class ClusterImport:
         return replace(report, waiting=shovel.waiting, delayed=shovel.delayed)
 
 
-def _stores(cluster: Cluster) -> set[tuple[str, int]]:
-    return {(place.host, place.port) for place in store_addresses(_file(cluster))}
+def _stores(cluster: Cluster) -> set[tuple[str, int, int]]:
+    return {(place.host, place.port, place.database) for place in store_addresses(_file(cluster))}
 
 
 def _file(cluster: Cluster) -> ClusterFile:

@@ -10,7 +10,15 @@ from clusterkit.ops.build import release
 from clusterkit.ops.common.errors import DeployError, ReleaseError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import addresses, app_report, app_settings, operators, routes
-from clusterkit.ops.operations import check, compatibility, extra_vars, membership, plan_changes, prepare
+from clusterkit.ops.operations import (
+    check,
+    compatibility,
+    existing_servers,
+    extra_vars,
+    membership,
+    plan_changes,
+    prepare,
+)
 from clusterkit.ops.operations.compatibility import Interface
 from clusterkit.ops.operations.credentials import Credentials
 from clusterkit.ops.operations.plan_changes import Change
@@ -55,7 +63,9 @@ def plan(cluster: Cluster, console: Console, *, allow_missing: bool = False) -> 
     """
     environment = app_environment.load(cluster)
     # Checking `rabbitmq_packages` would upload them to new brokers.
-    cluster = addresses.resolved(cluster).model_copy(update={"rabbitmq_packages": ""})
+    cluster = existing_servers.resolved(addresses.resolved(cluster)).model_copy(
+        update={"rabbitmq_packages": ""}
+    )
     record = Record.load(cluster)
     pinned = record.pinned(cluster)
     notes = [pinned.why_pinned(cluster)] if pinned else []
@@ -82,6 +92,7 @@ def plan(cluster: Cluster, console: Console, *, allow_missing: bool = False) -> 
             else:
                 notes.append("the app's queues are unknown, so the deployment may add other queues")
         outcome = playbook.check(cluster, "up", variables, progress)
+        on_broker = existing_servers.pending(cluster)
         manifest = _cached_manifest(outcome) or manifest
         is_new = record.current and record.current.id != built.id
         if is_new and not (manifest or cluster.derivation or cluster.servers_only):
@@ -98,7 +109,8 @@ def plan(cluster: Cluster, console: Console, *, allow_missing: bool = False) -> 
             "the hosts have not imported the app with these settings; the deployment is refused if the import"
             " fails or a task's queue is missing"
         )
-    if record.current and not plan_changes.compared_definitions(outcome):
+    compared = not cluster.own_broker or plan_changes.compared_definitions(outcome)
+    if record.current and not compared:
         notes.append(
             "the first broker is stopped or refused the login, so queues and users were not compared"
         )
@@ -110,9 +122,10 @@ def plan(cluster: Cluster, console: Console, *, allow_missing: bool = False) -> 
             for host, left in membership.leaving(cluster).items()
         ),
         *(Change(action, "variable", name) for name, action in edited.items()),
+        *plan_changes.definitions(cluster, on_broker),
         *plan_changes.of_hosts(cluster, hosts, outcome, operators.wanted(cluster, hosts)),
     ]
-    if not record.current and not plan_changes.compared_definitions(outcome):
+    if not record.current and not compared:
         changes += [Change("add", "queue", name) for name in cluster.queues]
     return Plan(cluster.name, built.id, plan_changes.merged(changes), notes)
 

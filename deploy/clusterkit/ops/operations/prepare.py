@@ -16,7 +16,7 @@ from clusterkit.ops.config.host_requirements import HostFacts
 from clusterkit.ops.config.roles import preflight as preflight_role
 from clusterkit.ops.config.roles import worker
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.operations import broker_versions, extra_vars
+from clusterkit.ops.operations import broker_versions, existing_servers, extra_vars
 from clusterkit.ops.operations.broker_versions import Offer
 from clusterkit.ops.operations.credentials import Credentials
 from clusterkit.ops.remote import playbook, session
@@ -198,7 +198,7 @@ def preflight(cluster: Cluster, console: Console) -> dict[str, HostFacts]:
         PreflightError: lists every problem on every host, each with its fix.
     """
     app_environment.load(cluster)
-    cluster = addresses.resolved(cluster)
+    cluster = existing_servers.resolved(addresses.resolved(cluster))
     with Progress(f"cluster {cluster.name}: preflight", [PREFLIGHT], console) as progress:
         hosts = check_hosts(cluster, progress)
         _warn_of_advisories(cluster, hosts, progress)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import shutil
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -12,7 +11,6 @@ from amqp.exceptions import AccessRefused
 
 from clusterkit.ops.build import release
 from clusterkit.ops.config import cluster_files, plain_celery, producer_guide
-from clusterkit.ops.config.servers import CA_FILE
 from clusterkit.ops.state.vault import write_private
 from clusterkit.runtime import client
 from clusterkit.runtime._store.connection import StoreLoginError
@@ -76,14 +74,15 @@ def start_export(
 
 
 def connection_texts(file: ClusterFile) -> dict[str, str]:
-    """Return the exported cluster file and, with TLS, the CA certificate, by file name."""
-    ca = {CA_FILE: Path(file.ca_file).read_text(encoding="utf-8")} if file.ca_file else {}
-    content = replace(file, ca_file=next(iter(ca), "")).to_json()
-    return {producer_guide.CLUSTER_FILE: json.dumps(content, indent=1) + "\n", **ca}
+    """Return the exported cluster file and, with TLS, the CA certificates, by file name."""
+    exported = cluster_files.exported(file)
+    paths = {exported.ca_file: file.ca_file, exported.store_ca: file.store_ca}
+    cas = {name: Path(path).read_text(encoding="utf-8") for name, path in paths.items() if name}
+    return {producer_guide.CLUSTER_FILE: json.dumps(exported.to_json(), indent=1) + "\n", **cas}
 
 
 def write_texts(folder: Path, texts: dict[str, str]) -> list[Path]:
-    """Write ``texts`` to their relative paths, and return the paths. Only the CA certificate is public.
+    """Write ``texts`` to their relative paths, and return the paths. Only CA certificates are public.
 
     First add the paths to the folder's `.gitignore`, so that no password is committed by accident.
     """
@@ -94,7 +93,7 @@ def write_texts(folder: Path, texts: dict[str, str]) -> list[Path]:
     for filename, text in texts.items():
         (folder / filename).parent.mkdir(parents=True, exist_ok=True)
         write_private(folder / filename, text.encode())
-        if filename == CA_FILE:
+        if Path(filename).match("ca*.pem"):
             (folder / filename).chmod(0o644)
     return [*(folder / filename for filename in texts), ignore]
 

@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING, Final
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config import addresses, cluster_files
 from clusterkit.ops.config.roles import flower
+from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.health import certificates, checks, rotation
-from clusterkit.ops.operations import extra_vars, prepare
+from clusterkit.ops.operations import existing_servers, extra_vars, prepare
 from clusterkit.ops.operations.credentials import Credentials
 from clusterkit.ops.operations.prepare import PREFLIGHT
 from clusterkit.ops.remote import playbook, session
@@ -96,7 +97,13 @@ def passwords(
     """
     cluster = addresses.resolved(cluster)
     _, name = rotation.owners(cluster)[roles[0]]
+    if Servers(cluster, secrets.of(cluster)).shared_login:
+        cluster.require_own("brokers", f"without an administrator's login, rotating {name}")
     with _started(cluster, f"rotate {name}", console) as (progress, hosts):
+        if not cluster.own_store:
+            progress.notify(
+                "old exports keep their access to the result store until result_url's login changes"
+            )
         if finish:
             _check_finish(cluster, roles, force=revoke)
         else:
@@ -122,6 +129,11 @@ def _check_finish(cluster: Cluster, roles: list[str], *, force: bool, has_new_ca
         raise PreflightError(
             "there is no rotation to finish", next_step="to start one, run the command without --finish"
         )
+    if not force and cluster.own_store and Servers(cluster, secrets.of(cluster)).shared_login:
+        raise PreflightError(
+            "the rotation was not finished: the clients share a login, so old exports cannot be seen",
+            next_step="once every client has a new export, run the command again with --revoke",
+        )
     if unfinished and not force and (old := rotation.outdated(cluster, session.monitor(cluster), unfinished)):
         raise PreflightError(
             "the rotation was not finished, because it would lock out these clients",
@@ -140,6 +152,7 @@ def _deploy(
     """Apply ``keys`` without the old passwords of the accounts ``retired``."""
     keys = replace(keys, secrets=keys.secrets.retired(retired))
     playbook.run(cluster, "rotate", extra_vars.for_servers(cluster, keys, hosts), progress)
+    existing_servers.declare(cluster, keys.secrets, progress)
     keys.write_ca(cluster)
     if retired or keys.secrets.unfinished:
         keys.write_cluster_files(cluster, ClusterFile.load(cluster_files.path_of(cluster, "client")).tasks)

@@ -13,6 +13,7 @@ from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import addresses, app_report
 from clusterkit.ops.health import checks, problems
+from clusterkit.ops.inventory.model.existing import URL_KEYS
 from clusterkit.ops.operations import baseline, extra_vars, prepare, rollout
 from clusterkit.ops.operations.credentials import Credentials
 from clusterkit.ops.remote import playbook
@@ -65,6 +66,8 @@ def check(cluster: Cluster) -> None:
             next_step="if its vault password file is lost, put the file back or restore a backup; otherwise"
             f" run {cluster.command('cluster destroy')}, which deletes its queued tasks",
         )
+    for group in URL_KEYS:  # a stolen login of an existing server would stay valid
+        cluster.require_own(group, "cluster takeover")
     if keystore.in_ci():
         raise PreflightError(
             "a CI job cannot replace the cluster's CA and passwords: the new ones would be lost when the job"

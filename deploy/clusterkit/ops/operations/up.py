@@ -13,7 +13,7 @@ from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.config import addresses, routes, urls
 from clusterkit.ops.health import checks, problems
 from clusterkit.ops.health.models import Hosts
-from clusterkit.ops.operations import baseline, membership, prepare, rollout
+from clusterkit.ops.operations import baseline, existing_servers, membership, prepare, rollout
 from clusterkit.ops.operations.baseline import Baseline
 from clusterkit.ops.operations.rollout import APP_ROLES, Rollout
 from clusterkit.ops.remote import session
@@ -143,7 +143,7 @@ def up(  # noqa: PLR0913, PLR0915 - the options and the steps of the command
         bundle.read(bundle_path)
         cluster = cluster.model_copy(update={"rabbitmq_packages": ""})  # the bundle provides RabbitMQ too
     environment = app_environment.load(cluster)
-    cluster = addresses.resolved(cluster)
+    cluster = existing_servers.resolved(addresses.resolved(cluster), force=force)
     with (
         locked_progress(cluster, "up", rollout.phases(cluster, "up"), console) as progress,
         membership.offering_to_skip(cluster, "up"),
@@ -187,6 +187,7 @@ def up(  # noqa: PLR0913, PLR0915 - the options and the steps of the command
         cluster = step.cluster
         if plays:
             baseline.forget(cluster)
+        existing_servers.converge(cluster, progress)
         hooks = prepare.hooks(cluster, ready, record, restoring.how, progress)
         with contextlib.nullcontext() if kept else hooks.around():
             membership.stop_leaving(cluster, progress)

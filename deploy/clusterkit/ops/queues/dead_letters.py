@@ -26,6 +26,7 @@ from clusterkit.ops.queues.transport import (
     connected,
     interruptible,
 )
+from clusterkit.ops.remote import session
 from clusterkit.ops.remote.management import Broker
 from clusterkit.runtime._queues.dead_message import DEAD, FAILURES, DeadLetter, Selection, Source
 from clusterkit.runtime._queues.messages import MAX_PREFETCH, check_delivery_limit
@@ -111,6 +112,8 @@ def _check_delivery_limit(cluster: Cluster, connection: Connection, queue: str) 
     file = _file(cluster)  # unlike `session.monitor`, this needs no vault password
     login = str(connection.userid), str(connection.password)
     broker = Broker(urls.brokers(cluster), *login, file.ca_file, file.vhost)
+    if not cluster.own_broker:  # its API may have a CA although AMQP has none
+        broker = session.monitor(cluster)
     with contextlib.suppress(ClusterUnreachableError):  # the reader reports a missing queue
         check_delivery_limit(broker.get, file.vhost, queue)
 

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import time
+import urllib.error
 from concurrent.futures import ThreadPoolExecutor, as_completed
+from http import HTTPStatus
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal
 from urllib.parse import quote
 
+from clusterkit.ops.inventory.model.existing import GUIDE
 from clusterkit.runtime._queues.statistics import Node, Queue
 from clusterkit.runtime._util import quorum_members
 from clusterkit.runtime._util.rabbitmq_api import ERRORS, HttpApi
@@ -17,7 +21,7 @@ from clusterkit.runtime.errors import ClusterUnreachableError
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-__all__ = ["ALARM_ADVICE", "STATS_DELAY", "Broker", "Node", "Queue"]
+__all__ = ["ALARM_ADVICE", "STATS_DELAY", "ApiError", "Broker", "Node", "Queue"]
 
 #: Default request timeout in seconds.
 _TIMEOUT = 5.0
@@ -33,6 +37,16 @@ ALARM_ADVICE: Final = {
 }
 
 
+#: What a login may see: all of the cluster's own broker, or one virtual host of an existing broker.
+Access = Literal["own", "administrator", "policymaker"]
+
+
+class ApiError(ClusterUnreachableError):
+    """RabbitMQ's HTTP API answered with the error ``status``."""
+
+    status = 0
+
+
 class Broker:
     """A client of RabbitMQ's HTTP API that fails over between ``urls``.
 
@@ -40,10 +54,17 @@ class Broker:
     on every URL.
     """
 
-    def __init__(
-        self, urls: Sequence[str], user: str, password: str, ca_file: str = "", vhost: str = "/"
+    def __init__(  # noqa: PLR0913 - the parts of a login
+        self,
+        urls: Sequence[str],
+        user: str,
+        password: str,
+        ca_file: str = "",
+        vhost: str = "/",
+        *,
+        access: Access = "own",
     ) -> None:
-        self.vhost = vhost
+        self.vhost, self._access = vhost, access
         ca = Path(ca_file).read_text(encoding="ascii") if ca_file else ""
         self._nodes = [HttpApi(url, user, password, ca) for url in urls]
         self._deadline: float | None = None
@@ -78,6 +99,8 @@ class Broker:
         An isolated RabbitMQ 4.3 node keeps replying, but reports all other nodes as down. All nodes are
         queried in parallel because any of them may hang. Later requests go to the node whose reply was used.
         """
+        if self._access == "policymaker":
+            return tuple(map(Node.from_api, self._listed_nodes()))
         found: tuple[Node, ...] = ()
         errors = []
         pool = ThreadPoolExecutor(len(self._nodes))
@@ -94,16 +117,22 @@ class Broker:
                 break
         pool.shutdown(wait=False)
         if len(errors) == len(requests):
-            raise _unreachable(errors)
+            raise self._failure(errors)
         return found
+
+    def _listed_nodes(self) -> list[dict[str, Any]]:
+        if self._access != "policymaker":
+            return list(self.get("nodes"))
+        queues = self.items(self.scoped("queues"), "name", "members", "online")
+        return quorum_members.nodes_of(queues, self._query)
 
     def alarms(self) -> tuple[str, ...]:
         """Return a message for each memory or disk alarm, with the node, the cause and the fix."""
-        return tuple(alarm for node in self.get("nodes") for alarm in _alarms(node))
+        return tuple(alarm for node in self._listed_nodes() for alarm in _alarms(node))
 
     def members_down(self) -> dict[str, list[str]]:
         """Map each running broker node to the quorum queues that have a stopped replica on that node."""
-        running = [node["name"] for node in self.items("nodes", "name", "running") if node.get("running")]
+        running = [node["name"] for node in self._listed_nodes() if node.get("running")]
         return quorum_members.members_down(
             self.items(self.scoped("queues"), "name", "members", "online"), running, self._query, self.vhost
         )
@@ -124,35 +153,73 @@ class Broker:
         return {section: self.get(self.scoped(section)) for section in ("exchanges", "bindings", "policies")}
 
     def definitions(self) -> dict[str, Any]:
-        """Return users, permissions, policies, exchanges, queues and bindings. Requires an administrator."""
-        found: dict[str, Any] = self.get("definitions")
-        return found
+        """Return users, permissions, policies, exchanges, queues and bindings. Requires the role `operator`.
+
+        Of an existing broker, return only the virtual host's objects, and the users that the login may list.
+        """
+        if self._access == "own":
+            return dict(self.get("definitions"))
+        found = self.declared() | {"queues": self.get(self.scoped("queues"))}
+        if self._access == "policymaker":
+            return found | {"users": [], "permissions": [], "topic_permissions": []}
+        return found | {
+            "users": self.get("users"),
+            "permissions": self.get(f"{self.scoped('vhosts')}/permissions"),
+            "topic_permissions": self.get(f"{self.scoped('vhosts')}/topic-permissions"),
+        }
 
     def add_definitions(self, definitions: dict[str, Any]) -> None:
         """Import ``definitions``, declaring the objects that are missing. Requires an administrator."""
-        self._request("POST", "definitions", definitions, timeout=_WRITE_TIMEOUT)
+        self.request("POST", "definitions", definitions)
 
     def remove_policy(self, name: str) -> None:
-        """Delete an existing policy. Requires an administrator."""
-        self._request("DELETE", f"{self.scoped('policies')}/{quote(name)}")
+        """Delete an existing policy."""
+        self.request("DELETE", f"{self.scoped('policies')}/{quote(name)}")
 
     def remove_user(self, name: str) -> None:
         """Delete an existing user and close that user's connections. Requires an administrator."""
-        self._request("DELETE", f"users/{quote(name)}", timeout=_WRITE_TIMEOUT)
+        self.request("DELETE", f"users/{quote(name)}")
 
     def get(self, path: str) -> Any:
         """GET ``path`` from the first node that answers."""
-        return self._request("GET", path)
+        return self.request("GET", path)
 
-    def _request(self, method: str, path: str, body: object = None, timeout: float | None = None) -> Any:
-        errors = []
+    def find(self, path: str) -> Any:
+        """GET ``path``. Return None if there is no such object."""
+        try:
+            return self.get(path)
+        except ApiError as error:
+            if error.status != HTTPStatus.NOT_FOUND:
+                raise
+            return None
+
+    def request(self, method: str, path: str, body: object = None) -> Any:
+        """Send a request to the first node that accepts it. Raise `ApiError` if one has refused it."""
+        errors, status = [], 0
         for api in tuple(self._nodes):
             try:
-                return api.request(method, path, body, self._limit(timeout))
+                return api.request(
+                    method, path, body, self._limit(None if method == "GET" else _WRITE_TIMEOUT)
+                )
+            except urllib.error.HTTPError as error:
+                errors.append(f"{api.url}: {error}{_reason(error)}")
+                status = error.code if error.code < HTTPStatus.INTERNAL_SERVER_ERROR else status
             except ERRORS as error:
                 errors.append(f"{api.url}: {error}")
-                self._nodes.append(self._nodes.pop(0))  # try the failed node last next time
-        raise _unreachable(errors)
+            self._nodes.append(self._nodes.pop(0))  # try the failed node last next time
+        raise self._failure(errors, status)
+
+    def _failure(self, errors: list[str], status: int = 0) -> ClusterUnreachableError:
+        text = f"RabbitMQ's HTTP API does not answer: {'; '.join(errors)}"
+        next_step = "clusterkit cluster logs --service rabbitmq"
+        if self._access != "own":
+            text = "; ".join(errors) if status else text
+            next_step = f"check broker_url, broker_api_url, broker_ca_file and the network; see {GUIDE}"
+        if not status:
+            return ClusterUnreachableError(text, next_step=next_step)
+        refusal = ApiError(text, next_step=next_step)
+        refusal.status = status
+        return refusal
 
     def _limit(self, timeout: float | None = None) -> float:
         """Return the seconds that the next request may take."""
@@ -161,14 +228,21 @@ class Broker:
         return max(self._deadline - time.monotonic(), _MIN_TIMEOUT)
 
 
-def _unreachable(errors: list[str]) -> ClusterUnreachableError:
-    return ClusterUnreachableError(
-        f"RabbitMQ's HTTP API does not answer: {'; '.join(errors)}",
-        next_step="clusterkit cluster logs --service rabbitmq",
-    )
+def _reason(error: urllib.error.HTTPError) -> str:
+    try:
+        with error:
+            return f" ({json.loads(error.read())['reason']})"
+    except (*ERRORS, LookupError, TypeError):
+        return ""
 
 
 def _alarms(node: dict[str, Any]) -> Iterator[str]:
+    if "mem_limit" not in node:  # see `nodes_of`
+        kinds = {"disk": "disk_free_alarm", "memory": "mem_alarm"}
+        yield from (
+            _alarm(node, kind, "the limit was reached") for kind, key in kinds.items() if node.get(key)
+        )
+        return
     if node.get("disk_free_alarm"):
         free, needed = (node[name] // 10**6 for name in ("disk_free", "disk_free_limit"))
         yield _alarm(node, "disk", f"{free:,} MB are free, and {needed:,} MB are required")

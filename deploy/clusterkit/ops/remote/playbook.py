@@ -26,7 +26,7 @@ from clusterkit.ops.common.output import end_of
 from clusterkit.ops.config import routes
 from clusterkit.ops.remote import orphans, stopping
 from clusterkit.ops.remote.timings import TaskRun
-from clusterkit.ops.state import identity, lock, shared
+from clusterkit.ops.state import existing, identity, lock, shared
 from clusterkit.runtime._deploy.environment import text_of, unpacked
 from clusterkit.runtime._util.redaction import redacted
 from clusterkit.runtime.errors import InterruptedByUserError
@@ -482,14 +482,15 @@ class _Listener:
 
 
 def app_secrets(cluster: Cluster, variables: dict[str, Any]) -> list[str]:
-    """Return the values of the app's secrets in ``variables``, so that they can be redacted from errors."""
+    """Return the app's secrets in ``variables`` and the existing servers' passwords, for redaction."""
     names = {
         name
         for secrets in (cluster.secrets, *(node.secrets for node in cluster.worker_nodes))
         for name in secrets
     }
     services = variables.get("cluster_app_environments", {}).values()
-    return [text_of(value) for one in services for name, value in unpacked(one).items() if name in names]
+    values = [text_of(value) for one in services for name, value in unpacked(one).items() if name in names]
+    return [*values, *(cluster.existing or existing.recorded(cluster)).passwords]
 
 
 def _error(cluster: Cluster, outcome: Outcome, runner: Any, playbook: str, secrets: list[str]) -> Exception:

@@ -23,7 +23,9 @@ def check(cluster: Cluster) -> None:
     An outage with any other cause raises nothing. If a broker is reachable, the check costs one TCP
     handshake.
     """
-    if not (cluster.on_hosts and cluster.firewall) or not _all_brokers_time_out(cluster):
+    if not (cluster.on_hosts and cluster.firewall and cluster.own_broker) or not _all_brokers_time_out(
+        cluster
+    ):
         return
     from clusterkit.ops.remote import playbook, session  # noqa: PLC0415 - slow to import, and rarely needed
 

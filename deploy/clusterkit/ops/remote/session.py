@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from redis import Redis
 
     from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.ops.remote.management import Access
     from clusterkit.ops.state.secrets import Role
 
 #: The number of actions on Flower's pages that stay in the result store once they are in the audit log.
@@ -57,18 +58,24 @@ def monitor(cluster: Cluster) -> Broker:
 
 
 def administrator(cluster: Cluster) -> Broker:
-    """Return a client of RabbitMQ's HTTP API, logged in as the administrator."""
+    """Return a client of RabbitMQ's HTTP API, logged in as the administrator or as in `broker_url`."""
     return _broker(cluster, "operator")
 
 
 def _broker(cluster: Cluster, role: Role) -> Broker:
-    servers = Servers(cluster, secrets.of(cluster))
+    return broker_of(Servers(cluster, secrets.of(cluster)), role)
+
+
+def broker_of(servers: Servers, role: Role) -> Broker:
+    """Return a client of RabbitMQ's HTTP API, logged in as ``role``."""
     api = servers.api(role)
-    return Broker(api.origins, api.user, api.password, api.ca_file, servers.vhost)
+    access: Access = "administrator" if servers.secrets.existing.broker_url else "own"
+    access = "policymaker" if servers.shared_login else access
+    return Broker(api.origins, api.user, api.password, api.ca_file, servers.vhost, access=access)
 
 
 def store_master(cluster: Cluster) -> str:
-    """Return the host that runs the Redis master. The host addresses in ``cluster`` must be IP addresses.
+    """Return the host that runs the Redis master, or "". The hosts of ``cluster`` must have IP addresses.
 
     Raises:
         redis.exceptions.RedisError: no Sentinel answers, or no Sentinel knows a master.
@@ -76,7 +83,7 @@ def store_master(cluster: Cluster) -> str:
     from clusterkit.runtime._store.connection import RETRY_TIMEOUT, store_client
 
     if not cluster.sentinel:
-        return cluster.group("results")[0]
+        return next(iter(cluster.group("results")), "")
     file = ClusterFile.load(cluster.state_dir / "operator.json")
     with contextlib.closing(store_client(file, retry_for=RETRY_TIMEOUT)) as store:
         return master_of(cluster, store)

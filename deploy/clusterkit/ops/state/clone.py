@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory import loader
+from clusterkit.ops.inventory.model.existing import URL_KEYS
 from clusterkit.ops.state import deployed
 from clusterkit.ops.state.deployed import Version
 from clusterkit.ops.state.releases import Record
@@ -176,7 +178,8 @@ def _summary(cluster: Cluster) -> dict[str, str]:
         elif key in {"worker_nodes", "producers"} and value:
             values |= {f"{key}.{one['name']}": one for one in value}
         else:
-            values[key] = value
+            # The hosts get the digest, from which a weak password could be guessed.
+            values[key] = re.sub(r"//[^/]*@", "//", value) if key in URL_KEYS.values() and value else value
     return {subject: _digest(value) for subject, value in values.items()}
 
 

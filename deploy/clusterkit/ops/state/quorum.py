@@ -61,12 +61,12 @@ def is_majority(hosts: Collection[str], of: Collection[str]) -> bool:
 def members(cluster: Cluster) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the hosts that grant the cluster lock, and all hosts that store the deployment state.
 
-    The lock is granted by a majority of the brokers, or of the hosts in `$CLUSTERKIT_STATE_HOSTS` if set.
+    The lock is granted by a majority of `Cluster.state_hosts`, or of `$CLUSTERKIT_STATE_HOSTS` if set.
 
     Raises:
         BadInputError: that environment variable names an unknown host.
     """
-    brokers = cluster.group("brokers")
+    brokers = cluster.state_hosts
     named = tuple(dict.fromkeys(os.environ.get(OVERRIDE, "").replace(",", " ").split()))
     if unknown := [host for host in named if host not in cluster.hosts]:
         raise BadInputError(

@@ -306,9 +306,7 @@ class _Holder:
         # higher epoch than the copies on hosts that come back later.
         epoch = max(found.version[0] + 1, time.time_ns() // 1_000_000)
         # A command that fails before it deploys an edited list of brokers must not record that list.
-        brokers = (
-            found.brokers if view.newest and not os.environ.get(OVERRIDE) else self._cluster.group("brokers")
-        )
+        brokers = found.brokers if view.newest and not os.environ.get(OVERRIDE) else self._cluster.state_hosts
         self._state = found.model_copy(update={"version": (epoch, 0), "running": running, "brokers": brokers})
         quorum.state = self._state
         self._tried: set[str] = set()
@@ -334,8 +332,8 @@ class _Holder:
             self._upload_archives()
 
     def record_brokers(self) -> None:
-        if self._state.brokers != self._cluster.group("brokers"):
-            self._write(brokers=self._cluster.group("brokers"))
+        if self._state.brokers != self._cluster.state_hosts:
+            self._write(brokers=self._cluster.state_hosts)
 
     def finish(self, entry: AuditEntry) -> None:
         self.push()

@@ -54,7 +54,7 @@ class Snapshot(Model):
     kit: str = __version__
     """The version of clusterkit that last changed the cluster."""
     brokers: tuple[str, ...] = ()
-    """The broker hosts of the last deployment that reached them (`shared.record_brokers`)."""
+    """The `state_hosts` of the last deployment that reached them (`shared.record_brokers`)."""
     running: str = ""
     """The lock holder's audit entry, cleared on exit. A leftover entry means that its command was killed."""
     files: Files = Field(default={})

@@ -31,6 +31,25 @@ def critical_queues(query: Query) -> list[str]:
     return [queue["name"] for queue in response.get("queues", ())]
 
 
+def nodes_of(queues: Iterable[Mapping[str, Any]], query: Query) -> list[dict[str, Any]]:
+    """Return the nodes with members of ``queues``, like ``/api/nodes``, which needs the tag `monitoring`."""
+    known = [queue for queue in queues if queue.get("members") and "online" in queue]
+    online = {node for queue in known for node in queue["online"]}
+    alarms = {
+        (one["node"], one["resource"]) for one in (query("health/checks/alarms") or {}).get("alarms", ())
+    }
+    names = {node for queue in known for node in queue["members"]} | {node for node, _ in alarms}
+    return [
+        {
+            "name": name,
+            "running": name in online or any(node == name for node, _ in alarms),
+            "mem_alarm": (name, "memory") in alarms,
+            "disk_free_alarm": (name, "disk") in alarms,
+        }
+        for name in sorted(names)
+    ]
+
+
 def members_down(
     queues: Iterable[Mapping[str, Any]], running: Collection[str], query: Query, vhost: str
 ) -> dict[str, list[str]]:

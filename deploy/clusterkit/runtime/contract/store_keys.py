@@ -13,6 +13,8 @@ REVOKED: Final = "clusterkit:revoked"
 AUDIT, AUDIT_PREFIX = "clusterkit:audit", "page: "
 #: The `contract.VERSION` of the last deployment.
 VERSION: Final = "clusterkit:version"
+#: In an existing result store: the cluster that owns the database, as JSON.
+OWNER: Final = "clusterkit:owner"
 #: Written before a WAIT, so that a replica has something to confirm.
 REPLICATED: Final = "clusterkit:moved"
 #: Written by the status, to test whether the store accepts writes.

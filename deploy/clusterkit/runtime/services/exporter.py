@@ -6,6 +6,7 @@ The exporter runs next to Flower, uses Flower's credentials, and does not import
 from __future__ import annotations
 
 import base64
+import contextlib
 import hmac
 import json
 import logging
@@ -15,16 +16,19 @@ import ssl
 import sys
 import threading
 import time
+import urllib.error
+from http import HTTPStatus
 from pathlib import Path
 from socketserver import ThreadingMixIn
 from typing import TYPE_CHECKING, Any, Final
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote, unquote, urlsplit
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
 
 from prometheus_client import CollectorRegistry, make_wsgi_app
 from redis.exceptions import RedisError
 
 from clusterkit.runtime._store.connection import store_client
+from clusterkit.runtime._util import quorum_members
 from clusterkit.runtime._util.rabbitmq_api import ERRORS, HttpApi
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
@@ -43,22 +47,42 @@ _CHECK_INTERVAL, _RETRY_INTERVAL = 300.0, 5.0
 
 
 class Broker:
-    """Reads RabbitMQ's HTTP API. `url` includes user and password, and ends in `/api/`."""
+    """Reads RabbitMQ's HTTP API. `url` includes user and password, ends in `/api/`, and may be a `;` list."""
 
-    def __init__(self, url: str, vhost: str, timeout: float = _TIMEOUT) -> None:
+    def __init__(self, url: str, vhost: str, timeout: float = _TIMEOUT, ca_file: str = "") -> None:
         self.vhost, self.queues_path = vhost, f"queues/{quote(vhost, safe='')}"
-        parts = urlsplit(url)
-        address = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}"
-        self._api = HttpApi(address, parts.username or "", parts.password or "", timeout=timeout)
+        ca = Path(ca_file).read_text(encoding="ascii") if ca_file else ""
+        self._apis = []
+        for parts in map(urlsplit, url.split(";")):
+            address = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path.removesuffix('/api/')}"
+            login = unquote(parts.username or ""), unquote(parts.password or "")
+            self._apis.append(HttpApi(address, login[0], login[1], ca, timeout=timeout))
+        self._api, self._may_list_nodes = self._apis[0], True
 
     def queues(self) -> list[dict[str, Any]]:
         """Return the virtual host's queues. Raise one of `rabbitmq_api.ERRORS` if the request fails."""
-        return list(self._api.request("GET", self.queues_path))
+        return self._list(self.queues_path)
 
     def nodes(self) -> list[dict[str, Any]]:
-        """Return the broker nodes with their alarms, disk space and memory use, from the HTTP API."""
+        """Return the broker nodes with their alarms and, if the login may see them, disk and memory use."""
         columns = "name,running,partitions,mem_alarm,disk_free_alarm,disk_free,mem_used,mem_limit"
-        return list(self._api.request("GET", f"nodes?columns={columns}"))
+        try:
+            if self._may_list_nodes:
+                return self._list(f"nodes?columns={columns}")
+        except urllib.error.HTTPError as error:
+            if error.code != HTTPStatus.UNAUTHORIZED:
+                raise
+        found = quorum_members.nodes_of(self.queues(), self.query)
+        self._may_list_nodes = False  # the password is right, and the broker would log each refusal
+        return found
+
+    def _list(self, path: str) -> list[dict[str, Any]]:
+        for _ in self._apis[1:]:
+            api = self._api
+            with contextlib.suppress(*ERRORS):
+                return list(api.request("GET", path))
+            self._api = self._apis[self._apis.index(api) - 1]
+        return list(self._api.request("GET", path))
 
     def query(self, path: str) -> Any:
         """GET `path` and return the JSON body of a 200 or 503 response. Return None on any other outcome."""
@@ -151,10 +175,10 @@ def main() -> None:
     cluster = ClusterFile.load(os.environ[CONFIG_VARIABLE])
     store = store_client(cluster, retry_for=0, timeout=_TIMEOUT)
     certificates = Certificates(store)
-    if cluster.ca_file:
-        threading.Thread(target=certificates.run, args=(cluster.ca_file,), daemon=True).start()
+    if ca_file := options.get("ca", cluster.ca_file):
+        threading.Thread(target=certificates.run, args=(ca_file,), daemon=True).start()
     registry = CollectorRegistry()
-    broker = Broker(options["broker_api"], cluster.vhost)
+    broker = Broker(options["broker_api"], cluster.vhost, ca_file=options.get("broker_ca", ""))
     collector: Any = Metrics(store, broker, (*cluster.queues, DEAD_LETTERS), certificates)
     registry.register(collector)
     app = with_basic_auth(make_wsgi_app(registry), options["users"])

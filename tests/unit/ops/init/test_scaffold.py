@@ -63,7 +63,19 @@ def test_files_and_their_commented_examples_match_the_schemas_that_they_name(sho
         text = re.sub(r"^# ([a-z_]+: )", r"\1", file.read_text(), flags=re.MULTILINE)
         file.write_text(text)
         assert errors(file.parent / text.splitlines()[0].partition("$schema=")[2], text) == []
+    hosts = shop / "deploy/clusters/production/hosts.yml"  # the URLs replace these groups
+    hosts.write_text(re.sub(r" +(brokers|results):.*\n", "", hosts.read_text()))
     assert loader.load("production", shop).operator_networks
+
+
+@pytest.mark.parametrize("name", ["local", "production"])
+def test_one_cluster_can_use_existing_servers(shop: Path, name: str) -> None:
+    scaffold.init(shop, existing=name)
+    for cluster in (loader.load(one, shop) for one in ("local", "production")):
+        assert cluster.own_broker == cluster.own_store == bool(cluster.group("brokers"))
+        assert cluster.own_broker == (cluster.name != name)
+    with pytest.raises(BadInputError, match="init does not create a cluster of that name"):
+        scaffold.init(shop, existing=name)
 
 
 def test_never_overwrites_a_file(shop: Path) -> None:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.config import cluster_files
 from clusterkit.ops.config.roles.shapes import fingerprint, render, service_set
-from clusterkit.ops.config.servers import Servers
+from clusterkit.ops.config.servers import CA_FILE, Servers
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
 
 if TYPE_CHECKING:
@@ -73,13 +73,15 @@ def entries(cluster: Cluster, secrets: Secrets, environments: Mapping[str, str])
 def services_in(
     environment: str, cluster: Cluster, secrets: Secrets, address: str, broker: str
 ) -> ServiceSet:
-    """Return the services, which listen on ``address`` and query RabbitMQ's HTTP API at ``broker``.
+    """Return the services, which listen on ``address`` and query their own broker's API at ``broker``.
 
     They import nothing of the app, and run from their own ``environment``, a path below `releases`. A change
     to the app therefore restarts none of them. In a container, the last service is the main process.
     """
     directory, programs = f"{cluster.home}/flower", f"{cluster.home}/releases/{environment}/venv/bin"
-    api = replace(Servers(cluster, secrets).api("flower"), scheme="http", addresses=(broker,))
+    api = Servers(cluster, secrets).api("flower")
+    if cluster.own_broker:
+        api = replace(api, scheme="http", addresses=(broker,), ca_file="")
     shared = {"address": address, "broker_api": api.url}
     own: File = {
         "path": f"{directory}/cluster.json",
@@ -104,6 +106,8 @@ def services_in(
         }
 
     options = {"port": cluster.ports.metrics, "users": dict(secrets.metrics), **shared}
+    if not cluster.own_broker:
+        options |= {"broker_ca": api.ca_file, "ca": str(cluster.home / CA_FILE) if cluster.has_ca else ""}
     file: File = {
         "path": f"{directory}/metrics.json",
         "content": json.dumps(options, indent=4, sort_keys=True),
@@ -115,6 +119,7 @@ def services_in(
         "admin_page": f"http://{address}:{admin.port}{admin.path}",
         "admin_login": f"admin:{secrets.flower['admin']}",
         "directory": directory,
+        "broker_ca": api.ca_file,
         "external": bool(cluster.external),
     }
     for one in instances(cluster):

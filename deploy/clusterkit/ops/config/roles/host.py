@@ -12,10 +12,13 @@ if TYPE_CHECKING:
     from clusterkit.ops.state.pki import Pki
 
 
-def entries(cluster: Cluster, pki: Pki | None, operators: list[str]) -> dict[str, dict[str, Any]]:
+def entries(
+    cluster: Cluster, pki: Pki | None, operators: list[str], authorities: dict[str, str]
+) -> dict[str, dict[str, Any]]:
     """Return the arguments of the module `host_network` by host. A cluster without TLS has none.
 
     ``operators`` are the addresses and networks of the control machines that the firewall admits.
+    ``authorities`` has the CAs of the existing servers by file name.
     """
     if pki is None:
         return {}
@@ -25,6 +28,8 @@ def entries(cluster: Cluster, pki: Pki | None, operators: list[str]) -> dict[str
         {"path": f"{cluster.home}/cluster", "content": f"{cluster.name}\n", "mode": "0644"},
         {"path": f"{cluster.home}/ca.pem", "content": pki.ca, "mode": "0644"},
     ]
+    for name, text in authorities.items():
+        files.append({"path": f"{cluster.home}/{name}", "content": text, "mode": "0644"})
     names, openings = network.names(cluster), network.firewall(cluster)
     return {
         host: {

@@ -125,6 +125,8 @@ def foreign_permissions(facts: Facts) -> Iterator[Finding]:
 
     A user of other virtual hosts is reported only if it is an administrator.
     """
+    if not facts.expected_access["users"]:  # all roles share the login of broker_url
+        return
     vhost = _vhost(facts)
     found, wanted = _by_user(facts.access, vhost), _by_user(facts.expected_access, vhost)
     tenants = {one["user"] for one in facts.access["permissions"]}
@@ -143,7 +145,7 @@ def foreign_permissions(facts: Facts) -> Iterator[Finding]:
                 seen="; ".join(other),
                 fix=f"{up} restores it",
             )
-        elif other and (name not in tenants or "administrator" in have["tags"]):
+        elif other and facts.cluster.own_broker and (name not in tenants or "administrator" in have["tags"]):
             delete = facts.on_host("brokers", f"rabbitmqctl delete_user {shlex.quote(name)}")
             yield Finding(
                 f"broker user {name!r} is not managed by clusterkit",
@@ -180,10 +182,12 @@ def advisories_outdated(facts: Facts) -> Iterator[Finding]:
 
 def _vulnerable(facts: Facts) -> Iterator[Finding]:
     running = {advisories.RABBITMQ: facts.version, advisories.VALKEY: facts.store.get("valkey_version")}
+    own = {advisories.RABBITMQ: facts.cluster.own_broker, advisories.VALKEY: facts.cluster.own_store}
     for package, version in running.items():
         if version:  # Redis reports no Valkey version
             for one in advisories.of_version(facts.cluster, package, version, facts.hosts.checked):
-                yield Finding(one.what, one.fix, seen=f"{one.seen}; advisories as of {advisories.DATE}")
+                fix = one.fix if own[package] else "ask the server's operator whether it has the fixes"
+                yield Finding(one.what, fix, seen=f"{one.seen}; advisories as of {advisories.DATE}")
 
 
 def _short(value: Any) -> str:

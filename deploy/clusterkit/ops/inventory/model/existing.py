@@ -96,6 +96,12 @@ class Existing:
         """The parsed ``result_url``."""
         return parse("result_url", self.result_url)
 
+    @property
+    def passwords(self) -> set[str]:
+        """The passwords, as they are and as they appear in a URL."""
+        found = [parse(key, url).password for key in URL_KEYS.values() if (url := getattr(self, key))]
+        return {*found, *(quote(one, safe="") for one in found)} - {""}
+
 
 def parse(key: str, text: str) -> Url:
     """Parse the value of the inventory key ``key``. Raise ValueError if clusterkit cannot use it."""

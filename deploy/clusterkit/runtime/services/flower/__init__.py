@@ -31,11 +31,14 @@ _LINK: Final = """<li class="nav-item"><a href="{{ reverse_url('NAME') }}" {% if
   class="nav-link active" aria-current="page" {% else %} class="nav-link" {% end %}>TAB</a></li>"""
 
 
-def install(*, retry_file: str = "", broker_api: str = "", admin: tuple[str, str] = ("", "")) -> None:
+def install(
+    *, retry_file: str = "", broker_api: str = "", broker_ca: str = "", admin: tuple[str, str] = ("", "")
+) -> None:
     """Add the pages to Flower. Call this before Flower starts.
 
     The administrator's Flower passes ``retry_file``, the path of its credentials for actions, and the URL
-    ``broker_api``. The read-only Flower passes ``admin``: the other's URL and login (`user:password`).
+    ``broker_api``, whose CA certificate is the file ``broker_ca``.
+    The read-only Flower passes ``admin``: the other's URL and login (`user:password`).
     """
     registry.apply(registry.Role.DEAD_LETTER_READER | registry.Role.FLOWER)
     sys.setswitchinterval(_SWITCH_INTERVAL)
@@ -46,7 +49,7 @@ def install(*, retry_file: str = "", broker_api: str = "", admin: tuple[str, str
     templates["navbar.html"] = templates["navbar.html"].replace("</ul>", f"{links}</ul>", 1)
     templates["base.html"] = templates["base.html"].replace("</head>", "{% block head %}{% end %}</head>")
     settings["template_loader"] = template.DictLoader(templates)
-    options = {"site": Site(retry_file, broker_api) if retry_file else None, "admin": admin}
+    options = {"site": Site(retry_file, broker_api, broker_ca) if retry_file else None, "admin": admin}
     flower.urls.handlers[:] = [
         web.url("/kit/(.*)", web.StaticFileHandler, {"path": here / "static"}, name="kit"),
         web.url("/broker", BrokerPage),

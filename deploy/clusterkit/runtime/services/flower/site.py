@@ -34,11 +34,11 @@ _T = TypeVar("_T")
 class Site:
     """``file`` and ``store`` read as the user `flower`; ``admin_file`` and ``admin_store`` act as `retry`."""
 
-    def __init__(self, retry_file: str, broker_api: str) -> None:
+    def __init__(self, retry_file: str, broker_api: str, broker_ca: str = "") -> None:
         self.file, self.admin_file = map(ClusterFile.load, (os.environ[CONFIG_VARIABLE], retry_file))
         self.store = store_client(self.file, retry_for=0, timeout=_TIMEOUT)
         self.admin_store = store_client(self.admin_file, retry_for=0, timeout=_TIMEOUT)
-        self.broker = Broker(broker_api, self.file.vhost, _TIMEOUT)
+        self.broker = Broker(broker_api, self.file.vhost, _TIMEOUT, broker_ca)
         self._metrics = Metrics(self.store, self.broker, self.file.queues, Certificates(self.store))
         self._answers: dict[Callable[[], Any], tuple[float, Any]] = {}
         self._lock = threading.RLock()
