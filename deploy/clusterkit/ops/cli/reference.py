@@ -118,13 +118,6 @@ def _targets() -> str:
 _CLI = """\
 # Commands
 
-These commands deploy and operate a cluster. The table uses these terms:
-
-- A *worker node* is one Celery worker. A *producer* is a program that submits tasks.
-- A *release* is one built version of your app. The *canary* is the first host to get a new release.
-- A *dead letter* is a message that could not be processed, and is kept in the dead-letter queue.
-- A *lab* is a set of Docker containers that act as test hosts.
-
 Most commands take `--cluster NAME` to select the cluster, and `--json` to print JSON. `--help` explains every
 option and gives examples. See also [exit codes](exit-codes.md). In a clone of clusterkit, each command has a
 [`make` alias](targets.txt).
@@ -168,19 +161,14 @@ A cluster is an Ansible inventory directory, `deploy/clusters/<name>/`. Its `hos
 An unknown key is an error. Editors can use the JSON Schemas of the [settings](settings.schema.json) and the
 [hosts](hosts.schema.json).
 
-A worker node (or node) is one Celery worker, and a slot is its capacity for one running task. A release is
-one built version of your app. The result store is the Valkey or Redis result backend. The control machine is
-where you run clusterkit, and the project root is the folder with `deploy/clusters/`.
-"Requires systemd" means that
-a key works only with `service_backend: systemd`, and likewise for "Requires supervisor". An empty default
-means that the key is unset, or that its description gives the default.
+The project root is the folder with `deploy/clusters/`. "Requires systemd" means that a key works only with
+`service_backend: systemd`, and likewise for "Requires supervisor". An empty default means that the key is
+unset, or that its description gives the default.
 """
 _PERMISSIONS = """\
 # Permissions
 
-Each kind of process has its own user, with minimal permissions, on RabbitMQ and on the result store (the
-Valkey or Redis result backend). A worker node is one Celery worker, and a producer is a program that submits
-tasks.
+Each kind of process has its own user, with minimal permissions, on RabbitMQ and on the result store.
 
 The patterns are RabbitMQ's regular expressions for the names of queues and exchanges. They are shown for the
 default cluster, whose queues are `default`, `cpu` and `io`. Tasks are published to the exchange `celery`, and
@@ -215,10 +203,6 @@ The `clusterkit` command and the scripts in `clients/` exit with 0 on success. O
 print a traceback and exit with 1. The table lists all other codes. `make` itself exits with 2 on any failure,
 and prints the command's exit code on its last line, such as `Error 7`.
 
-A release is one built version of your app, and a release hook is a command of yours that runs when a release
-is deployed. The result store is the Valkey or Redis result backend. A cluster file is the JSON file that a
-deployment writes with the addresses and credentials for connecting to the cluster.
-
 | code | exception | meaning |
 | --- | --- | --- |
 """
@@ -251,8 +235,7 @@ The severity `danger` means that tasks or results can be lost, or that a task ca
 means that tasks can be delayed, run twice or stop. `note` marks a risk that may be intentional. The source
 column names the documentation or test that each rule is based on.
 
-A worker node is one Celery worker, a release is one built version of your app, and the result store is the
-Valkey or Redis result backend. Settings such as `stop_timeout` are [inventory keys](inventory.md).
+Settings such as `stop_timeout` are [inventory keys](inventory.md).
 
 | rule | severity | check | source |
 | --- | --- | --- | --- |
@@ -324,9 +307,7 @@ def _one_line(text: str | None) -> str:
 _METRICS = f"""\
 # Metrics
 
-The cluster [exports these metrics to Prometheus](../howto/metrics.md). Times are in seconds. A worker node is
-a Celery worker that the inventory defines. A worker with concurrency 8 has 8 slots, one per running task. A
-release is one built version of your app. The result store is the Valkey or Redis result backend.
+The cluster [exports these metrics to Prometheus](../howto/metrics.md). Times are in seconds.
 
 - The `node` label names a worker node as `name@host`, such as `cpu@h4`.
 - The `worker` label names the process that currently runs a node. During a deployment, a node's old and new

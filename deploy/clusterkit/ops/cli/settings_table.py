@@ -45,4 +45,8 @@ def document() -> str:
 
 
 def _rows(rows: dict[str, tuple[str, str]]) -> str:
-    return "\n".join(f"| `{name}` | {what} | {reason} |" for name, (what, reason) in sorted(rows.items()))
+    """Return one row for all settings that have the same value and reason."""
+    names: dict[tuple[str, str], list[str]] = {}
+    for name, cells in sorted(rows.items()):
+        names.setdefault(cells, []).append(f"`{name}`")
+    return "\n".join(f"| {', '.join(same)} | {what} | {reason} |" for (what, reason), same in names.items())
