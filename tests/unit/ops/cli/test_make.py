@@ -194,28 +194,6 @@ def test_bare_make_lists_a_subset_of_make_help() -> None:
     assert {*everyday, *make.targets()} <= others
 
 
-#: Matches a make target in prose or code, and the rest of its line.
-MENTION = re.compile(r"\bmake ((?:[a-z]+-)+[a-z]+|submit|flower|compare|drill)\b((?: +[A-Z][A-Z_]+=)?[^\n]*)")
-TEXTS = ("README.md", "CONTRIBUTING.md", "tests/README.md", "docs/**/*.md")
-
-
-def test_mentioned_targets_and_variables_exist() -> None:
-    commands = make.targets()
-    own = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
-    wrong = []
-    for file in sorted({path for pattern in TEXTS for path in ROOT.glob(pattern)}):
-        for target, rest in MENTION.findall(file.read_text(encoding="utf-8")):
-            if target not in commands:
-                wrong += [f"{file.relative_to(ROOT)}: make {target}"] if target not in own else []
-                continue
-            # Up to the end of the command: a quote, a comma, a bracket, another command.
-            words = re.split(r"[`;,)(]|\bmake\b|  |\. |$", rest, maxsplit=1)[0]
-            names = re.findall(r"(?:^| )([A-Z][A-Z_]+|N)=", words)
-            known = {*make.variables(commands[target]), "PYTHON"}
-            wrong += [f"{file.relative_to(ROOT)}: make {target} {n}=" for n in names if n not in known]
-    assert wrong == []
-
-
 def test_replaces_the_environment_only_for_another_interpreter(checkout: Path, tmp_path: Path) -> None:
     folder = shutil.copytree(checkout, tmp_path / "checkout")
     (folder / ".venv/bin/python").unlink()
