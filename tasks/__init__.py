@@ -1,1 +1,1 @@
-"""The example Celery app, which a cluster runs by default."""
+"""The example Celery app, which a cluster runs by default. Start reading at `hello`."""

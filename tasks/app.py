@@ -4,7 +4,7 @@ from celery import Celery
 
 from clusterkit.runtime import configure
 
-app = Celery("tasks", include=["tasks.compute", "tasks.crawl", "tasks.probes", "tasks.text"])
+app = Celery("tasks", include=["tasks.hello", "tasks.compute", "tasks.crawl", "tasks.probes", "tasks.text"])
 
 # The inventory declares these queues and assigns worker nodes to them. Other tasks use its default queue.
 app.conf.task_routes = {

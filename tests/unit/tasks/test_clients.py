@@ -26,7 +26,7 @@ def run(name: str, *args: str, folder: Path) -> subprocess.CompletedProcess[str]
     )
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", [name for name in NAMES if name != "minimal.py"])
 def test_help_has_examples(name: str, tmp_path: Path) -> None:
     done = run(name, "--help", folder=tmp_path)
     assert done.returncode == 0

@@ -550,7 +550,7 @@ def submit(
     \b
     Examples:
       clusterkit submit --list
-      clusterkit submit tasks.compute.fibonacci '[30]'
+      clusterkit submit tasks.hello.add '[1, 2]'
       clusterkit submit tasks.probes.sleep '[5]' --no-wait --countdown 60
     """
     from clusterkit.ops.common.progress import task_bar

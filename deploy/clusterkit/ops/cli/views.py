@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 _UNKNOWN: Final = "unknown"
 #: A task of the example app, suggested after a deployment.
-_SAMPLE: Final = "tasks.compute.fibonacci"
+_SAMPLE: Final = "tasks.hello.add"
 #: Rich style for each severity of a finding. Problems come last, where they stay on the screen.
 _STYLES: Final = {"danger": "red", "warning": "yellow", "note": "bold", "remark": "yellow", "problem": "red"}
 
@@ -335,7 +335,7 @@ def show_next(cluster: Cluster, status: str, console: Console) -> None:
     """Print suggested commands after a deployment. ``status`` is the command that shows the status."""
     # Check the task list, not the app name: a user's app may also be called tasks.app:app.
     tasks = ClusterFile.load(cluster.state_dir / "client.json").tasks
-    sample = (_SAMPLE, "[30]") if _SAMPLE in tasks else ("--list",) if tasks else ("TASK",)
+    sample = (_SAMPLE, "[1, 2]") if _SAMPLE in tasks else ("--list",) if tasks else ("TASK",)
     console.print(
         f"next      {cluster.command('submit', *sample)}", markup=False, highlight=False, soft_wrap=True
     )

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 @pytest.mark.parametrize(
     ("task", "advised"),
     [
-        ("tasks.compute.fibonacci", "clusterkit submit tasks.compute.fibonacci '[30]' --cluster test"),
+        ("tasks.hello.add", "clusterkit submit tasks.hello.add '[1, 2]' --cluster test"),
         ("tasks.mail.send", "clusterkit submit --list --cluster test"),
     ],
 )
