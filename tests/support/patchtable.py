@@ -22,6 +22,9 @@ for comparison. "Scheduler" is `celery beat`. A "dead letter reader" reads the d
 `make reference` generates this page from `deploy/clusterkit/runtime/_compat/registry.py`. Each patch is a
 function in that directory, shown as `module:function`.
 
+The repository's folder <a href="../findings/">findings/</a> has scripts that reproduce bugs of Celery, its
+libraries, RabbitMQ and Ansible without clusterkit.
+
 | Without the patch | Seen with | Applied in | Function | Upstream issue | Test |
 | --- | --- | --- | --- | --- | --- |
 """

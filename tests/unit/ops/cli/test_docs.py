@@ -18,7 +18,12 @@ from clusterkit.runtime import __version__
 DOCS = ROOT / "docs"
 INDEX = DOCS / "README.md"
 CHANGES = ROOT / "CHANGELOG.md"
-PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted(DOCS.glob("**/*.md"))]
+PAGES = [
+    ROOT / "README.md",
+    ROOT / "CONTRIBUTING.md",
+    ROOT / "ansible/README.md",
+    *sorted(DOCS.glob("**/*.md")),
+]
 
 CODE_BLOCK = re.compile(r"^ *```.*?^ *```$", re.MULTILINE | re.DOTALL)
 INLINE_CODE = re.compile(r"`([^`\n]+)`")
@@ -40,7 +45,7 @@ def _name(page: Path) -> str:
 def _links(page: Path) -> Iterator[tuple[Path, str]]:
     """Yield the file and the anchor of every link to another page of the repository."""
     text = INLINE_CODE.sub("", CODE_BLOCK.sub("", page.read_text(encoding="utf-8")))
-    for target in LINK.findall(text):
+    for target in LINK.findall(text) + re.findall(r'<a href="(.+?)"', text):
         if not re.match(r"[a-z]+:", target):
             path, _, anchor = target.partition("#")
             yield (page.parent / path).resolve() if path else page, anchor
