@@ -74,6 +74,7 @@ def test_requires_the_password(login: tuple[str, str, str]) -> None:
         "/queues",
         "/schedule",
         "/failures",
+        "/costs",
         "/api/workers",
         "/api/tasks",
     ):

@@ -83,7 +83,7 @@ def test_every_pool_counts_each_task_once(cluster: LocalCluster, app: Celery) ->
 
     def differences() -> Counter[tuple[str, str, str]]:
         now = counted(cluster) - before
-        return Counter({what: number for what, number in now.items() if what[2].endswith("_total")})
+        return Counter({what: number for what, number in now.items() if what[2].startswith("tasks_")})
 
     eventually(lambda: differences() == expected, what="all is counted", cluster=cluster, every=3)
     now = counted(cluster) - before

@@ -8,6 +8,7 @@ import typer
 from rich.text import Text
 
 from clusterkit.ops.cli.console import print_json, print_line, print_warnings, stdout
+from clusterkit.ops.cli.costs import costs
 from clusterkit.ops.cli.options import ClusterName, Json, command_group, load_deployed
 from clusterkit.runtime._queues.dead_message import readable
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER, ClusterFile
@@ -45,6 +46,9 @@ def show(
         print_json(task)
     else:
         _print(task)
+
+
+commands.command()(costs)
 
 
 def _progress(current: int, total: int, step: str | None) -> str:

@@ -39,7 +39,7 @@ from clusterkit.runtime._worker.execute.error_boundary import ErrorBoundary
 from clusterkit.runtime._worker.execute.fast_path import FastPath
 from clusterkit.runtime._worker.execute.slots import Slots
 from clusterkit.runtime._worker.lifecycle import Lifecycle, Request
-from clusterkit.runtime._worker.node import resize
+from clusterkit.runtime._worker.node import costs, resize
 from clusterkit.runtime._worker.node.adaptive_prefetch import AdaptivePrefetch
 from clusterkit.runtime._worker.node.connectivity import Connectivity
 from clusterkit.runtime._worker.node.drain import Drain
@@ -114,6 +114,7 @@ class Consumer(Lifecycle):
         self._keeper = failed_tasks.keeper(self.app, self.hostname)
         self._keeper.adapt_to(self.pool)
         self.boundary = ErrorBoundary(self, self._rejections)
+        costs.meter.prepare(self.app.tasks, self.pool)
         self.reporter = Reporter(self)
         self._connectivity = Connectivity(self)
         self.depths = QueueDepths(self)

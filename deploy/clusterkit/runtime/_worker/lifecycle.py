@@ -45,6 +45,7 @@ from clusterkit.runtime._store.steps import Interrupted
 from clusterkit.runtime._util import server_waits
 from clusterkit.runtime._worker.admit import unique
 from clusterkit.runtime._worker.execute import revokes
+from clusterkit.runtime._worker.node import costs
 from clusterkit.runtime._worker.receive import duplicates, redelivery, validation
 from clusterkit.runtime._worker.settle import deferral, failures, interruptions, requeue
 from clusterkit.runtime._worker.settle.failed_tasks import KeptRequest
@@ -252,6 +253,7 @@ class Lifecycle(BaseConsumer):
         run = unique.wrap_tracer(task, run)
         if failures.instrument:
             run = failures.instrument(task, run)
+        run = costs.meter.wrap(task, run)
         marks = revokes.marks
 
         def trace(uuid: str, args: Any, kwargs: Any, request: Any = None) -> Any:

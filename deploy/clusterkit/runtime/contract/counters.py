@@ -123,6 +123,19 @@ class Counts:
         return cls(**{**_known(cls, data), **histograms})
 
 
+@dataclass(frozen=True)
+class Cost:
+    """What the ended ``runs`` of one task name have cost, whatever their outcome. Times are in seconds."""
+
+    runs: int
+    seconds: float
+    cpu: float | None
+    """None if the pool cannot attribute it."""
+    samples: int
+    growth: int
+    """The bytes by which the heap grew during the ``samples``, which are some of the successful runs."""
+
+
 class Counters:
     """A worker node's counters by task name. Thread-safe."""
 
@@ -369,12 +382,16 @@ class Report:
     standstill: Standstill | None = None
     clock_ahead: float | None = None
     """The node's `clock_ahead` in seconds."""
+    costs: dict[str, Cost] | None = None
+    """By task name; None if the node does not measure them."""
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> Report:
         """Build a report from its JSON form in the result store."""
         tasks = {task: Counts.from_json(counts) for task, counts in data["tasks"].items()}
-        converted = {"queues": tuple(data["queues"]), "tasks": tasks}
+        converted: dict[str, Any] = {"queues": tuple(data["queues"]), "tasks": tasks}
+        if data.get("costs"):
+            converted["costs"] = {task: Cost(**_known(Cost, cost)) for task, cost in data["costs"].items()}
         return cls(**_known(cls, data) | converted)
 
 

@@ -19,7 +19,7 @@ from clusterkit.runtime._store import checkpoints, history
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util import host_capacity
 from clusterkit.runtime._util.backoff import Backoff
-from clusterkit.runtime._worker.node import standstill
+from clusterkit.runtime._worker.node import costs, standstill
 from clusterkit.runtime._worker.node.workload import slot_usage
 from clusterkit.runtime._worker.protocols import Connected, PoolOwner, is_consuming
 from clusterkit.runtime.contract import counters as counts
@@ -119,6 +119,7 @@ class Reporter:
             host=host_capacity.measure(),
             stalled=checkpoints.stalled(self._store, snapshot(active_requests)),
             clock_ahead=self._check_clock(),
+            costs=costs.meter.read(),
         )
         return replace(report, standstill=self._watch.measure(report))
 

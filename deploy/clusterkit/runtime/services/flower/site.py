@@ -94,6 +94,10 @@ class Site:
                 yield "no scheduler is active"
         yield from (one.what for one in health.of_schedule(timetable.failures(self.store)))
 
+    def reports(self) -> dict[str, counters.Report]:
+        """Return the latest report of each worker node."""
+        return counters.read(self.store)
+
     def queues(self) -> dict[str, Any]:
         """Return `overview.read` of the cluster's queues."""
         return overview.read(self._get, self.store, self.file.queues, self.file.vhost)

@@ -1,0 +1,98 @@
+"""The table of costs by task name, for `clusterkit task costs` and the Costs page. No worker is asked."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import TYPE_CHECKING, Any, Final
+
+from clusterkit.runtime._queues.health import list_names
+from clusterkit.runtime._util.durations import duration
+from clusterkit.runtime.contract.counters import OTHER
+from clusterkit.runtime.errors import BadInputError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from clusterkit.runtime.contract.counters import Report
+
+#: A row's numbers, and their headings.
+NUMBERS: Final = {
+    "runs": "runs", "failed": "failed", "time": "time", "mean_time": "time/run",
+    "cpu": "CPU", "mean_cpu": "CPU/run", "memory": "memory/run", "samples": "samples",
+}  # fmt: skip
+#: The pools that run one task at a time in each process, and those that give each task a thread.
+_ALONE, _THREADS = {"prefork", "solo"}, {"threads", "asyncio"}
+_KIB, _MINUTE = 1024, 60
+
+
+def table(reports: Mapping[str, Report], sort: str) -> dict[str, Any]:
+    """Return ``tasks``, a row for each task name and pool, and ``notes`` on what the rows lack.
+
+    ``reports`` is `counters.read`. Rows have `NUMBERS`, in seconds and bytes, or None for what is unknown.
+
+    Raises:
+        BadInputError: ``sort`` is neither `task` nor one of `NUMBERS`, which sort the largest first.
+    """
+    if sort not in (keys := ("task", *NUMBERS)):
+        raise BadInputError(f"cannot sort by {sort!r}", next_step=f"choose one of {', '.join(keys)}")
+    nodes = defaultdict(list)
+    for report in reports.values():
+        if report.costs is not None:
+            started = (name for name, counts in report.tasks.items() if counts.started and name != OTHER)
+            for task in {*started, *report.costs}:
+                nodes[task, report.pool].append(report)
+    rows = [_row(task, pool, nodes[task, pool]) for task, pool in sorted(nodes)]
+    if sort != "task":
+        rows.sort(key=lambda row: (row[sort] is None, -(row[sort] or 0)))
+    return {"tasks": rows, "sort": sort, "notes": [*_notes(reports, rows)]}
+
+
+def _row(task: str, pool: str, reports: list[Report]) -> dict[str, Any]:
+    costs = [one.costs[task] for one in reports if one.costs and task in one.costs]
+    counts = [one.tasks[task] for one in reports if task in one.tasks]  # only `MAX_NAMES` have them
+    ended, samples = sum(one.runs for one in costs), sum(one.samples for one in costs)
+    seconds, has_cpu = sum(one.seconds for one in costs), ended and all(one.cpu is not None for one in costs)
+    cpu = sum(one.cpu or 0 for one in costs)
+    return {
+        "task": task,
+        "pool": pool,
+        "runs": max(sum(one.started for one in counts), ended),
+        "failed": sum(one.failed for one in counts) if len(counts) == len(reports) else None,
+        "time": seconds if ended else None,
+        "mean_time": seconds / ended if ended else None,
+        "cpu": cpu if has_cpu else None,
+        "mean_cpu": cpu / ended if has_cpu else None,
+        "memory": round(sum(one.growth for one in costs) / samples) if samples else None,
+        "samples": samples,
+    }
+
+
+def _notes(reports: Mapping[str, Report], rows: list[dict[str, Any]]) -> Iterator[str]:
+    if not reports:
+        yield "No worker node has reported in the last minute."
+    if silent := sorted(name for name, report in reports.items() if report.costs is None):
+        yield f"Not included, because of an older release or degraded mode: {list_names(silent)}."
+    if any(row["samples"] for row in rows):
+        yield "Memory/run omits arguments that a task keeps, and libraries with their own allocator."
+    pools = {row["pool"] for row in rows}
+    for pool in sorted(pools - _ALONE):
+        if pool in _THREADS:
+            cpu = "CPU time counts only a task's own thread, and is unknown for async tasks"
+        else:
+            cpu = "So is CPU time"
+        yield f"Memory is unknown on {pool}, where tasks share a process. {cpu}."
+    if any(row["pool"] in _ALONE and not row["samples"] for row in rows):
+        yield "Memory is unknown without a sample: a successful run, other than the first in a process."
+
+
+def shown(key: str, value: float | None) -> str:
+    """Format the ``value`` of one of a row's `NUMBERS`."""
+    if value is None:
+        return "unknown"
+    if key == "memory":
+        return f"{value / _KIB:+z,.0f} KiB" if abs(value) < _KIB**2 else f"{value / _KIB**2:+,.1f} MiB"
+    if key in {"runs", "failed", "samples"}:
+        return f"{value:,}"
+    if value < 1:
+        return f"{value * 1000:.1f} ms"
+    return f"{value:.1f} s" if value < _MINUTE else duration(round(value))

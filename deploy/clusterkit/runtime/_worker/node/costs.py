@@ -1,0 +1,147 @@
+"""Measures the duration, CPU time and memory growth of runs, by task name (docs/decisions/0020).
+
+Each pool process adds to its own row of a table in shared memory, and the reporter sums the rows. The figures
+therefore need no place in the replies of the pool, and they outlive a replaced process.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import mmap
+import resource
+import threading
+import time
+from typing import TYPE_CHECKING, Any, Final
+
+from celery import signals
+from celery.concurrency import solo, thread
+from celery.exceptions import SoftTimeLimitExceeded
+from celery.utils.log import current_process_index
+
+from clusterkit.runtime._compat import heap
+from clusterkit.runtime.contract.counters import Cost
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+#: Rows of the table: more processes than any pool has. A row takes memory only once it is used.
+_ROWS: Final = 1_024
+#: The cells of one task in a row.
+_RUNS, _SECONDS, _CPU, _SAMPLES, _GROWTH, _CELLS = range(6)
+#: A process samples the memory growth of these runs of each task. The first run imports and connects.
+_EARLY_RUNS: Final = (2, 4, 8)
+#: Later samples take at most this share of a process's time.
+_SHARE: Final = 0.001
+#: CPU seconds of a sample after which a process takes no more, because they would delay tasks noticeably.
+_TOO_SLOW: Final = 0.2
+
+
+def _process_time() -> float:
+    """Return the CPU seconds of this process, and of the subprocesses that it has waited for."""
+    children = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return time.process_time() + children.ru_utime + children.ru_stime
+
+
+class Meter:
+    """The costs of a worker node's tasks. It measures nothing until `prepare` is called."""
+
+    def __init__(self) -> None:
+        #: Task name -> the task, and the position of its first cell in a row.
+        self._tasks: dict[str, tuple[Any, int]] = {}
+        self._cells: Any = None
+        #: For each row, 1 if a process has used it.
+        self._used: Any = None
+        self._is_alone = self._has_threads = self._may_sample = False
+        #: Task name -> when this process samples it next, on the monotonic clock.
+        self._due: dict[str, float] = {}
+        self._lock = threading.Lock()
+
+    def prepare(self, tasks: Mapping[str, Any], pool: Any) -> None:
+        """Create the table for ``tasks``, by name. Call this before ``pool`` forks."""
+        self._tasks = {name: (task, number * _CELLS) for number, (name, task) in enumerate(tasks.items())}
+        self._cells = memoryview(mmap.mmap(-1, _ROWS * len(tasks) * _CELLS * 8)).cast("d")
+        self._used = mmap.mmap(-1, _ROWS)
+        self._is_alone = pool.uses_semaphore or isinstance(pool, solo.TaskPool)
+        self._has_threads = isinstance(pool, thread.TaskPool)
+
+    def allow_samples(self, **_: Any) -> None:
+        """Sample memory from now on, if the pool runs one task at a time in each process."""
+        self._may_sample = True
+
+    def _clock(self, task: Any) -> Callable[[], float] | None:
+        """Return the clock of the CPU time of ``task``, or None if other tasks would advance it too."""
+        if self._is_alone:
+            return _process_time
+        return time.thread_time if self._has_threads and not hasattr(task, "clusterkit_awaits") else None
+
+    def wrap(self, task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap ``run``, Celery's function that executes ``task`` in this process, to record its cost."""
+        row = current_process_index(base=0) or 0
+        if task.name not in self._tasks or row >= _ROWS:
+            return run
+        self._used[row] = 1
+        name, cells, lock, clock = task.name, self._cells, self._lock, self._clock(task) or float
+        first, runs = row * len(self._tasks) * _CELLS + self._tasks[name][1], 0
+
+        def timed(*call: Any) -> Any:
+            started, cpu = time.monotonic(), clock()
+            try:
+                return run(*call)
+            finally:
+                cpu, seconds = clock() - cpu, time.monotonic() - started
+                with lock:
+                    cells[first + _RUNS] += 1
+                    cells[first + _SECONDS] += seconds
+                    cells[first + _CPU] += cpu
+
+        def sampled(*call: Any) -> Any:
+            nonlocal runs
+            runs += 1
+            is_due = runs in _EARLY_RUNS or (runs > 1 and time.monotonic() > self._due.get(name, 0))
+            return self._sample(name, first, timed, call) if is_due and self._may_sample else timed(*call)
+
+        return sampled if self._is_alone else timed
+
+    def _sample(self, name: str, first: int, run: Callable[..., Any], call: tuple[Any, ...]) -> Any:
+        """Return ``run(*call)``, and record by how much a success has grown the heap."""
+        started = time.process_time()
+        before, spent = heap.in_use(), time.process_time() - started
+        self._pause(name, spent)
+        outcome = run(*call)
+        if before is None or outcome.info:  # an exception still holds memory
+            return outcome
+        with contextlib.suppress(SoftTimeLimitExceeded):  # the task has ended in time
+            outcome = outcome._replace(
+                retval=None
+            )  # it is no growth, and Celery uses only its text from here
+            started = time.process_time()
+            if (after := heap.in_use()) is not None:
+                self._cells[first + _SAMPLES] += 1
+                self._cells[first + _GROWTH] += after - before
+            self._pause(name, spent + time.process_time() - started)
+        return outcome
+
+    def _pause(self, name: str, spent: float) -> None:
+        self._due[name] = time.monotonic() + spent / _SHARE * max(len(self._due), 1)
+        self._may_sample = spent < _TOO_SLOW
+
+    def read(self) -> dict[str, Cost] | None:
+        """Return the costs of the tasks that have run in any process, or None if nothing is measured."""
+        if self._cells is None:
+            return None
+        width = len(self._tasks) * _CELLS
+        cells, found = self._cells[: (self._used.rfind(b"\1") + 1) * width], {}
+        for name, (task, first) in self._tasks.items():
+            if runs := int(sum(cells[first + _RUNS :: width])):
+                seconds, cpu, samples, growth = (
+                    sum(cells[first + cell :: width]) for cell in (_SECONDS, _CPU, _SAMPLES, _GROWTH)
+                )
+                found[name] = Cost(
+                    runs, seconds, cpu if self._clock(task) else None, int(samples), int(growth)
+                )
+        return found
+
+
+meter: Final = Meter()
+# A sample collects garbage, which is quick only because `gc_tuning` freezes the app's objects at this signal.
+signals.celeryd_after_setup.connect(meter.allow_samples, weak=False)

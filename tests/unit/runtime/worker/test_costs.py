@@ -1,0 +1,101 @@
+"""What each pool measures of a run, and the table that is made of it. Leaks are tested on a live cluster."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from celery.app.trace import trace_ok_t
+from steppedworker import Start
+
+from clusterkit.runtime._compat import heap
+from clusterkit.runtime._queues.costs import shown, table
+from clusterkit.runtime._worker.execute import batches
+from clusterkit.runtime._worker.node import costs
+from clusterkit.runtime.contract.counters import OTHER, Cost, Counts, Report
+from clusterkit.runtime.errors import BadInputError
+
+
+@pytest.mark.parametrize("pool", ["prefork", "unbatched", "solo", "threads", "gevent"])
+def test_measures_each_run_once_whatever_its_outcome(start_worker: Start, pool: str) -> None:
+    worker = start_worker(pool, 1 if pool == "solo" else 2)
+    worker.send("a b c d e", b="fail", c="reject")
+    worker.settled("a b c d e")
+    ((name, cost),) = (costs.meter.read() or {}).items()
+    assert (name, cost.runs, cost.seconds > 0) == ("short", 5, True)
+    assert cost.cpu is None if pool == "gevent" else cost.cpu
+
+
+def test_costs_outlive_a_process_and_include_the_fast_path(
+    start_worker: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(batches, "FAST_PATH_INTERVAL", 100.0)
+    monkeypatch.setattr(batches, "SPAN", 100.0)
+    worker = start_worker()
+    worker.send("a b", b="die")
+    assert worker.settled("a b") == ["ack", "requeue"]
+    with worker.fast_path() as deliver:
+        deliver("c d")
+        worker.until(lambda: worker.consumer.fast_path_count == 2)
+    assert (costs.meter.read() or {})["short"].runs == 3
+
+
+@pytest.mark.parametrize(("too_slow", "size", "samples"), [(100, 1, 3), (0, 1, 1), (100, None, 0)])
+def test_samples_a_few_runs_unless_the_heap_is_too_large_or_cannot_be_read(
+    monkeypatch: pytest.MonkeyPatch, too_slow: float, size: int | None, samples: int
+) -> None:
+    monkeypatch.setattr(heap, "in_use", lambda: size)
+    monkeypatch.setattr(costs, "_TOO_SLOW", too_slow)
+    monkeypatch.setattr(costs, "_SHARE", 1e-15)
+    meter, task = costs.Meter(), SimpleNamespace(name="pay")
+    meter.prepare({"pay": task}, SimpleNamespace(uses_semaphore=True))
+    meter.allow_samples()
+    run = meter.wrap(task, lambda: trace_ok_t(1, None, 0.1, "1"))
+    assert [run().retstr for _ in range(20)] == ["1"] * 20
+    assert (meter.read() or {})["pay"].samples == samples
+
+
+def report(pool: str, measured: dict[str, Cost] | None, **started: int) -> Report:
+    tasks = {task: Counts(started=number) for task, number in started.items()}
+    return Report(pool, "r1", 1, 0, (), final=False, tasks=tasks, costs=measured)
+
+
+def test_table_adds_up_the_nodes_of_a_pool_and_sorts_unknown_figures_last() -> None:
+    reports = {
+        "a@h1": report("prefork", {"pay": Cost(2, 4, 1, 1, -300)}, pay=2, hung=1),
+        "a@h2": report("prefork", {"pay": Cost(6, 4, 3, 2, 0), "rare": Cost(2, 1, 1, 1, 5)}, pay=6, other=2),
+        "b@h1": report("gevent", {"pay": Cost(1, 9, None, 0, 0)}, pay=1),
+        "old@h1": report("prefork", None, pay=50),
+    }
+    found = table(reports, "memory")
+    keys = ("task", "pool", "runs", "failed", "mean_time", "mean_cpu", "memory")
+    assert [tuple(row[key] for key in keys) for row in found["tasks"]] == [
+        ("rare", "prefork", 2, None, 0.5, 0.5, 5),
+        ("pay", "prefork", 8, 0, 1, 0.5, -100),
+        ("hung", "prefork", 1, 0, None, None, None),
+        ("pay", "gevent", 1, 0, 9, None, None),
+    ]
+    assert OTHER in reports["a@h2"].tasks
+    notes = zip(("old@h1", "omits", "unknown on gevent", "without a sample"), found["notes"], strict=True)
+    assert all(words in note for words, note in notes)
+    assert table({}, "task")["notes"] == ["No worker node has reported in the last minute."]
+
+
+def test_table_refuses_an_unknown_column() -> None:
+    with pytest.raises(BadInputError, match="cannot sort by 'ram'"):
+        table({}, "ram")
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "text"),
+    [
+        ("memory", -100, "+0 KiB"),
+        ("memory", 3 * 2**20, "+3.0 MiB"),
+        ("cpu", 0.0123, "12.3 ms"),
+        ("time", 7_300, "2h 1m"),
+        ("cpu", None, "unknown"),
+    ],
+)
+def test_formats_figures(key: str, value: Any, text: str) -> None:
+    assert shown(key, value) == text
