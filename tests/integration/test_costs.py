@@ -1,4 +1,4 @@
-"""The costs of tasks on an external prefork node and on a pool of threads, in the command and on the pages."""
+"""The costs of tasks on an external prefork node and on a pool of threads, and the chart of their queues."""
 
 from __future__ import annotations
 
@@ -134,3 +134,17 @@ def test_page_and_command_show_the_same_sorted_table(cluster: LiveCluster, page:
     browser.check_layout(page, "costs")
     text = cluster.make("task-costs", "SORT=memory").stdout
     assert text.index("shop.resize") < text.index("shop.render") < text.index("Memory is unknown on threads")
+
+
+@pytest.mark.usefixtures("rows")
+def test_queues_page_charts_throughput_and_failures(page: Page) -> None:
+    def totals() -> dict[str, tuple[int, int]]:
+        charts = page.request.get("/queues?format=json").json()["charts"]
+        return {name: (one["processed"]["total"], one["failed"]["total"]) for name, one in charts.items()}
+
+    expected = {queue: (sum(calls.values()), calls.get("charge", 0)) for queue, calls in CALLS.items()}
+    eventually(lambda: totals() == expected | {"cpu": (0, 0)}, what=f"the charts have {expected}", every=1)
+    page.goto("/queues")
+    row = page.get_by_role("row").filter(has_text="3 failed").filter(has_text="136 processed")
+    assert all(row.locator(f"path.kit-{colour}").get_attribute("d") for colour in ("green", "red"))
+    browser.check_layout(page, "queues-chart")

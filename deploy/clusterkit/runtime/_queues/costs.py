@@ -35,7 +35,7 @@ def table(reports: Mapping[str, Report], sort: str) -> dict[str, Any]:
     """
     if sort not in (keys := ("task", *NUMBERS)):
         raise BadInputError(f"cannot sort by {sort!r}", next_step=f"choose one of {', '.join(keys)}")
-    nodes = defaultdict(list)
+    nodes: dict[tuple[str, str], list[Report]] = defaultdict(list)
     for report in reports.values():
         if report.costs is not None:
             started = (name for name, counts in report.tasks.items() if counts.started and name != OTHER)

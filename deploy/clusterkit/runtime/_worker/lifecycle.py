@@ -53,7 +53,7 @@ from clusterkit.runtime.contract import custom_properties, priority_order, size_
 from clusterkit.runtime.contract.counters import counters, sender_of
 from clusterkit.runtime.contract.failure_record import without_arguments
 from clusterkit.runtime.contract.headers import CHECKPOINT, DEFERRED, ORIGIN, REDELIVERED, SENT
-from clusterkit.runtime.contract.queues import DELAY, hide_delay
+from clusterkit.runtime.contract.queues import DELAY, hide_delay, named
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -524,6 +524,8 @@ class Request(KeptRequest):
             if self.expires:  # `failed retry` would skip it
                 self._keep_progress_from_expiring()
             self._count("failed", fields.get("traceback") or fields.get("exception"))
+            tag = (self.message.delivery_info or {}).get("consumer_tag", "")
+            counters.failed_from(tag, named(self.delivery_info) or "")
         elif type == "task-retried":
             self._count("retried", fields.get("traceback"))
         if "traceback" in fields:  # Flower keeps these in memory

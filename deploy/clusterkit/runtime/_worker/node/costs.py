@@ -130,7 +130,8 @@ class Meter:
         if self._cells is None:
             return None
         width = len(self._tasks) * _CELLS
-        cells, found = self._cells[: (self._used.rfind(b"\1") + 1) * width], {}
+        cells = self._cells[: (self._used.rfind(b"\1") + 1) * width]
+        found: dict[str, Cost] = {}
         for name, (task, first) in self._tasks.items():
             if runs := int(sum(cells[first + _RUNS :: width])):
                 seconds, cpu, samples, growth = (

@@ -18,7 +18,11 @@ if TYPE_CHECKING:
     from clusterkit.runtime.contract.replies import PauseState
 
 #: The size of a chart's view box: one unit of width per minute.
-_MINUTES, _HEIGHT = 60, 20
+_MINUTES, _HEIGHT = overview.MINUTES, 20
+#: The least height of a bar, so that one failure among thousands of tasks is visible.
+_MIN_BAR: Final = 2
+#: Seconds for which the charts are reused.
+_CHARTS_FRESH: Final = 15
 _DETAILS: Final = {
     "pause": "Running tasks finish, and producers can still publish. The pause survives restarts.",
     "resume": "Its waiting tasks will start.",
@@ -34,10 +38,8 @@ class QueuesPage(Page):
     async def contents(self, *_: str) -> dict[str, Any]:
         """Return the queues, and a chart for each."""
         found = await asyncio.to_thread(self.site.cached, self.site.queues)
-        hours = await asyncio.to_thread(self.site.cached, self.site.last_hour, 60)
-        return found | {
-            "charts": {one["name"]: _chart(one, hours.get(one["name"], [])) for one in found["queues"]}
-        }
+        hours = await asyncio.to_thread(self.site.cached, self.site.last_hour, _CHARTS_FRESH)
+        return found | {"charts": {one["name"]: _chart(one, hours[one["name"]]) for one in found["queues"]}}
 
     async def action(self, *_: str) -> Action:
         """Describe the pause or resume of a queue."""
@@ -86,12 +88,17 @@ def _problem(reply: PauseState | None, queue: str, *, paused: bool) -> str:
     return pausing.obstacle(reply | {"settling": []}, queue, paused=paused)  # the page shows that progress
 
 
-def _chart(queue: dict[str, Any], samples: list[dict[str, int]]) -> dict[str, Any]:
-    """Return the SVG ``points`` and the ``peak`` of a queue's ready messages. ``samples`` is newest first."""
-    values = [queue["ready"] or 0, *(one["sample"] for one in samples)][: _MINUTES + 1]
-    top = max(*values, 1)
-    points = (f"{_MINUTES - age},{_HEIGHT * (1 - value / top):.1f}" for age, value in enumerate(values))
-    return {"points": " ".join(points), "left": _MINUTES + 1 - len(values), "peak": max(values)}
+def _chart(queue: dict[str, Any], hour: dict[str, list[int]]) -> dict[str, Any]:
+    """Return a queue's `overview.last_hour` as SVG, with totals. The line has a scale of its own."""
+    ready = [queue["ready"] or 0, *hour["ready"]][: _MINUTES + 1]
+    top, busiest = max(*ready, 1), max(*hour["processed"], *hour["failed"], 1)
+    points = (f"{_MINUTES - age},{_HEIGHT * (1 - value / top):.1f}" for age, value in enumerate(ready))
+    chart: dict[str, Any] = {"points": " ".join(points) if any(ready) else "", "peak": max(ready)}
+    for name in ("processed", "failed"):
+        heights = {age: max(_HEIGHT * one / busiest, _MIN_BAR) for age, one in enumerate(hour[name]) if one}
+        bars = (f"M{_MINUTES - age},{_HEIGHT}v-{height:.1f}h-1V{_HEIGHT}z" for age, height in heights.items())
+        chart[name] = {"bars": "".join(bars), "total": sum(hour[name])}
+    return chart
 
 
 class BrokerPage(BrokerView):

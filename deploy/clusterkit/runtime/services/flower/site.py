@@ -102,12 +102,9 @@ class Site:
         """Return `overview.read` of the cluster's queues."""
         return overview.read(self._get, self.store, self.file.queues, self.file.vhost)
 
-    def last_hour(self) -> dict[str, list[dict[str, int]]]:
-        """Return RabbitMQ's samples of each queue's ready messages: one per minute, newest first."""
-        items = self._get(
-            f"{self.broker.queues_path}?lengths_age=3600&lengths_incr=60&columns=name,messages_ready_details"
-        )
-        return {one["name"]: one.get("messages_ready_details", {}).get("samples", []) for one in items}
+    def last_hour(self) -> dict[str, dict[str, list[int]]]:
+        """Return `overview.last_hour` of the cluster's queues."""
+        return overview.last_hour(self._get, self.store, self.file.queues, self.file.vhost)
 
     def _get(self, path: str) -> Any:
         if not isinstance(found := self.broker.query(path), list):
