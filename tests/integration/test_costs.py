@@ -148,3 +148,4 @@ def test_queues_page_charts_throughput_and_failures(page: Page) -> None:
     row = page.get_by_role("row").filter(has_text="3 failed").filter(has_text="136 processed")
     assert all(row.locator(f"path.kit-{colour}").get_attribute("d") for colour in ("green", "red"))
     browser.check_layout(page, "queues-chart")
+    assert "no scheduler is active" in page.get_by_label("Problems").inner_text(), "not only those of queues"

@@ -208,7 +208,7 @@ class Page(BaseHandler):
             if not self.may_act:
                 return await asyncio.to_thread(self._relay)
             values["problems"] = await asyncio.to_thread(self.site.cached, self.site.problems)
-            return values | await self.contents(*path)
+            return await self.contents(*path) | values
         except (ClusterkitError, RedisError) as error:
             return values | {"unavailable": explained(error)}
 
