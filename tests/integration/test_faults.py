@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 import psutil
 import pytest
-from celery import Celery, group
+from celery import Celery, Signature, chord, group
 from celery.result import AsyncResult
 from harness import ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually, http_get, kill
 from workers import vacated
@@ -90,7 +90,15 @@ def test_a_killed_broker_loses_no_confirmed_task(cluster: LocalCluster, app: Cel
     control = operator_app(cluster.model).control
     assert control.ping(timeout=WAIT_TIMEOUT, limit=1), "a connection lies in the pool from here on"
     results = [app.send_task("tasks.probes.sleep", [0.05], queue="default") for _ in range(60)]
-    cluster.kill_broker()
+
+    def header() -> Iterator[Signature]:
+        for number in range(400):
+            if number == 300:
+                cluster.kill_broker()
+            yield app.signature("tasks.probes.echo", [number], queue="default")
+
+    body = chord(header(), app.signature("tasks.probes.echo", queue="default")).delay()
+    assert body.get(timeout=WAIT_TIMEOUT) == [*range(400)]
     assert all(result.get(timeout=WAIT_TIMEOUT) for result in results)
     cluster.healthy()  # the tasks may have finished before the broker died
     assert control.ping(timeout=WAIT_TIMEOUT, limit=1), "the dead connection was not reopened"

@@ -17,6 +17,7 @@ from clusterkit.runtime._compat import apps, async_tasks, dead_peers, registry, 
 from clusterkit.runtime._compat.registry import Role
 from clusterkit.runtime._config import app_choices, json_log
 from clusterkit.runtime._config.celery_settings import NO_LOSS, OPERATION, OVERRIDES, describe_tested
+from clusterkit.runtime._publish import groups
 from clusterkit.runtime._publish.control import Control
 from clusterkit.runtime._publish.producer import AMQP, CapturableAMQP, DegradedAMQP
 from clusterkit.runtime._store import backend
@@ -106,6 +107,7 @@ def protect(app: Celery) -> Celery:
     app.steps["worker"].update((PatchStep, AsyncStep))
     apps.replace(app, "amqp", DegradedAMQP if versions.DEGRADED else AMQP)
     apps.replace(app, "control", Control)
+    app.clusterkit_send_group = groups.send  # type: ignore[attr-defined, unused-ignore]
     now = apps.assigned(app)
     before = getattr(app, "clusterkit_assigned", now)
     settings = {**NO_LOSS, **OPERATION}

@@ -117,11 +117,17 @@ class _Content:
         self._message, self.body, self.properties = message, message.body, message.properties
 
     def _serialize_properties(self) -> Any:
-        try:
-            return _properties(self.properties)
-        except Exception:  # noqa: BLE001, S110 - py-amqp encodes the value, or raises the proper error
-            pass
-        return self._message._serialize_properties()
+        return encode_properties(self._message)
+
+
+def encode_properties(message: Any) -> bytes:
+    """Return the properties and headers of ``message`` in AMQP's wire format."""
+    try:
+        return _properties(message.properties)
+    except Exception:  # noqa: BLE001, S110 - py-amqp encodes the value, or raises the proper error
+        pass
+    encoded: bytes = message._serialize_properties()
+    return encoded
 
 
 def _properties(properties: dict[str, Any]) -> bytes:

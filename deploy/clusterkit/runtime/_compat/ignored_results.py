@@ -67,7 +67,10 @@ def _freeze_and_mark(signature: Signature, *args: Any, **options: Any) -> AsyncR
     return result
 
 
-def _apply_and_mark(self: group, tasks: Iterable[Any], *args: Any, **options: Any) -> Iterator[AsyncResult]:
+def _apply_and_mark(
+    self: group, tasks: Iterable[Any], producer: Any = None, app: Any = None, *args: Any, **options: Any
+) -> Iterator[AsyncResult]:
+    app = app or self.app
     wanted = options.pop("ignore_result", None)
 
     def marked() -> Iterator[Any]:
@@ -78,4 +81,8 @@ def _apply_and_mark(self: group, tasks: Iterable[Any], *args: Any, **options: An
                     result.ignored = wanted
             yield signature, result, group_id
 
-    yield from _apply_tasks(self, marked(), *args, **options)
+    def apply(members: Iterable[Any], producer: Any) -> Any:
+        return _apply_tasks(self, members, producer, app, *args, **options)
+
+    send = getattr(app, "clusterkit_send_group", None)
+    yield from send(app, producer, marked(), apply) if send else apply(marked(), producer)

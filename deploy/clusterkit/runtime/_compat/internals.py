@@ -93,10 +93,14 @@ def without_errbacks(errbacks: list[Any], unwanted: list[Any]) -> list[Any]:
     return [one for one in errbacks if comparable(one) not in map(comparable, unwanted)]
 
 
-def encode_properties(message: Message) -> bytes:
-    """Return the properties and headers of ``message`` in AMQP's wire format."""
-    encoded: bytes = message._serialize_properties()
-    return encoded
+def redirect_call(signature: Any, call: Any) -> None:
+    """Make ``signature.apply_async`` end in ``call(args, kwargs, **options)``, instead of in its task."""
+    signature._apply_async = call
+
+
+def library_errors(connection: Any) -> Any:
+    """Return a context manager that turns the broker's errors into kombu's `OperationalError`."""
+    return connection._reraise_as_library_errors()
 
 
 def decode_properties(encoded: bytes) -> Message:

@@ -84,8 +84,13 @@ class BaseAMQP(celery.app.amqp.AMQP):
         if self._producer_pool is None:
             limit = self.app.pool.limit
             connections = kombu.pools.connections[self.app.connection_for_write()]
-            self._producer_pool = kombu.pools.ProducerPool(connections, limit=limit, Producer=self.Producer)
+            self._producer_pool = kombu.pools.ProducerPool(connections, limit=limit, Producer=self._pooled)
         return self._producer_pool
+
+    def _pooled(self, connection: kombu.Connection) -> Any:
+        producer = self.Producer(connection)
+        producer.is_pooled = True
+        return producer
 
     def append_route(self, route: Any) -> None:
         """Add a route with lower precedence than ``task_routes``."""

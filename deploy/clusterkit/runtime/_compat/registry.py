@@ -111,11 +111,28 @@ PATCHES: Final = (
     ),
     Patch(
         "ignored_results:patch_ignored_results",
-        fixes="Waiting for a group, chain or chord blocks forever if one of its tasks has `ignore_result`.",
+        fixes="Waiting for a group, chain or chord blocks forever if one of its tasks has `ignore_result`."
+        " Also, a group waits for the confirm of each member before it sends the next.",
         versions="Celery 5.7",
         roles=Role.PRODUCER,
-        requires=("celery.canvas:Signature.freeze", "celery.canvas:group._apply_tasks(self, tasks)"),
+        requires=(
+            "celery.canvas:Signature.freeze",
+            "celery.canvas:group._apply_tasks(self, tasks, producer, app)",
+        ),
         test="test_waiting_for_an_ignored_result_returns_at_once",
+    ),
+    Patch(
+        "result_consumer:patch_group_waits",
+        fixes="A wait for a chord reads the state of each unfinished header task with a command of its own,"
+        " again and again. A wait for a group sleeps after each result.",
+        versions="Celery 5.7",
+        roles=Role.PRODUCER,
+        requires=(
+            "celery.result:ResultSet.maybe_throw(self, callback, propagate)",
+            "celery.result:AsyncResult._maybe_set_cache(self, meta)",
+            "celery.backends.asynchronous:sleep",
+        ),
+        test="test_a_wait_for_a_chord_reads_the_header_in_bulk",
     ),
     Patch(
         "ignored_results:patch_ignore_exception",
@@ -159,10 +176,14 @@ PATCHES: Final = (
     Patch(
         "flower_events:patch_event_backlog",
         fixes="While task events arrive faster than Flower applies them, each page waits for the whole"
-        " backlog of events, several times over, and the backlog's memory grows without a limit.",
+        " backlog of events, several times over, and the backlog's memory grows without a limit. Each event"
+        " also rebuilds its task's entry in the search index.",
         versions="Flower 2.2",
         roles=Role.FLOWER,
-        requires=("flower.events:Events.on_event(self, event)",),
+        requires=(
+            "flower.events:Events.on_event(self, event)",
+            "flower.utils.search:TaskSearchEngine.upsert(self, task)",
+        ),
         test="test_flower_serves_a_request_during_a_backlog_of_events",
     ),
     Patch(

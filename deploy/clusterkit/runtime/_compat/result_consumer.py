@@ -4,22 +4,96 @@ from __future__ import annotations
 
 import contextlib
 import time
-from typing import Any
+from typing import TYPE_CHECKING, Any, Final
 
+import redis.client
 import redis.exceptions
 from celery import states
+from celery.backends import asynchronous
 from celery.backends import redis as celery_redis
 from celery.backends.asynchronous import greenletDrainer
+from celery.result import ResultSet
 from celery.utils.log import get_logger
+from kombu.utils.compat import detect_environment
 
 from clusterkit.runtime._compat import backport_results, versions
 from clusterkit.runtime._compat.redis_client import CONNECTION_ERRORS
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
 
 logger = get_logger(__name__)
 
 #: Seconds between polls for awaited results, in case a pub/sub message was lost.
 _POLL_INTERVAL = 10.0
+#: The most results that are read in one go, and the most channels that are left with one command.
+_BATCH: Final = 200
+#: Seconds of CPU time that `on_interval` may use. Its next call waits for the excess, times the factor.
+_CHEAP, _INTERVAL_PAUSE = 0.001, 20
+#: Seconds for which a wait that has read more than `_BATCH` messages lets further ones accumulate.
+_GATHER: Final = 0.01
 _Consumer: Any = versions.base_class(celery_redis.ResultConsumer, backport_results.ResultConsumer)
+
+
+def patch_group_waits() -> None:
+    """Make a wait for a chord check the header for failures in bulk, and a thread not sleep per result."""
+    ResultSet.maybe_throw = _throw_first_failure
+    asynchronous.sleep = _switch_greenlet
+
+
+def _switch_greenlet(seconds: float) -> None:
+    # In a thread, `sleep(0)` takes 60 microseconds.
+    if seconds or detect_environment() != "default":
+        time.sleep(seconds)
+
+
+def _throw_first_failure(group: Any, callback: Any = None, propagate: bool = True) -> None:  # noqa: FBT001, FBT002
+    unfinished: set[str] = set()
+    # A callback is also called for unfinished tasks.
+    if callback is None and (unknown := _unknown(group.results)):
+        backend = unknown[0].backend
+        if hasattr(backend, "unfinished_of"):
+            unfinished = backend.unfinished_of([one for one in unknown if one.backend is backend])
+    for one in group.results:
+        if getattr(one, "id", None) not in unfinished:
+            one.maybe_throw(callback=callback, propagate=propagate)
+
+
+def _unknown(results: list[Any]) -> list[Any]:
+    return [one for one in results if getattr(one, "_cache", ...) is None]  # a group has no cache
+
+
+def remember(result: Any, meta: dict[str, Any] | None) -> None:
+    """Give the `AsyncResult` ``result`` the state ``meta``, if that state is final."""
+    result._maybe_set_cache(meta)
+
+
+class _PubSub(redis.client.PubSub):
+    """Leaves channels in bulk. It never stays in more channels that it has left than in others."""
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        self._left: set[bytes] = set()
+        super().__init__(*args, **options)
+
+    def subscribe(self, *keys: Any, **handlers: Any) -> Any:
+        self._left.difference_update(keys)
+        if len(keys) != 1 or not self.channels or not (self.connection and self.connection._sock):
+            return super().subscribe(*keys, **handlers)  # type: ignore[no-untyped-call, unused-ignore]
+        (key,) = keys  # redis-py takes twice as long
+        self.channels[key] = None
+        self.pending_unsubscribe_channels.discard(key)
+        command = b"*2\r\n$9\r\nSUBSCRIBE\r\n$%d\r\n%b\r\n" % (len(key), key)
+        return self.connection.send_packed_command([command], check_health=False)
+
+    def has_message(self) -> bool:
+        return bool(self.subscribed and self.connection and self.connection.can_read())
+
+    def unsubscribe(self, *keys: Any) -> None:
+        self._left.update(keys)
+        others = len(self.channels) - len(self.pending_unsubscribe_channels) - len(self._left)
+        if len(self._left) >= min(others, _BATCH):
+            left, self._left = self._left, set()
+            super().unsubscribe(*left)  # type: ignore[no-untyped-call, unused-ignore]
 
 
 class ResultConsumer(_Consumer):
@@ -55,9 +129,60 @@ class ResultConsumer(_Consumer):
         """Fetch the results that are already stored. If the store is down, they are fetched later."""
         if self._lost_since is None:
             try:
-                super().on_wait_for_pending(result, **options)
+                if isinstance(result, ResultSet):
+                    self._fetch(result.results)
+                else:
+                    super().on_wait_for_pending(result, **options)
             except self._connection_errors as error:
                 self._mark_lost(error)
+
+    def _fetch(self, members: list[Any]) -> None:
+        # Celery also fetches the known results again, and then sleeps for 0.5 s if any result is missing.
+        for nested in members:
+            if isinstance(nested, ResultSet):
+                self._fetch(nested.results)
+        wanted = [one for one in _unknown(members) if not one.ignored]
+        for start in range(0, len(wanted), _BATCH):
+            batch = wanted[start : start + _BATCH]
+            values = self.backend.mget([self._get_key_for_task(one.id) for one in batch])
+            for one, stored in zip(batch, values, strict=True):
+                remember(one, stored and self._decode_result(stored))
+                if one._cache and (bucket := self.buckets.pop(one, None)) is not None:
+                    bucket.append(one)
+
+    def drain_events_until(
+        self, p: Any, timeout: float | None = None, on_interval: Callable[[], object] | None = None
+    ) -> Iterator[None]:
+        """Handle result messages until the promise ``p`` is fulfilled, and yield after each few.
+
+        For a chord, ``on_interval`` checks the whole header for failures. Celery calls it after every
+        message, which takes quadratic time.
+        """
+        call_at, total = 0.0, 0
+        for _ in super().drain_events_until(p, timeout):
+            count = self._read_arrived(p)
+            yield
+            total += count
+            if count < _BATCH < total and not p.ready:
+                time.sleep(_GATHER)  # waking up for each result costs more than reading it
+            if on_interval and (p.ready or time.monotonic() >= call_at):
+                start = time.thread_time()
+                on_interval()
+                call_at = time.monotonic() + (time.thread_time() - start - _CHEAP) * _INTERVAL_PAUSE
+
+    def _read_arrived(self, p: Any) -> int:
+        """Handle and count the messages that have arrived. Those after ``p``'s belong to other waits."""
+        count = 0
+        if p.ready or self.on_message or isinstance(self.drainer, greenletDrainer):
+            return count
+        with self._locked(), self.reconnect_on_error():
+            pubsub = None if getattr(self, "_socket_waiter", False) else self._pubsub
+            while count < _BATCH and not p.ready and pubsub and pubsub.has_message():
+                count += 1
+                message = pubsub.handle_message(pubsub.connection.read_response())
+                if message and message["channel"] in self.subscribed_to:  # or the result is known
+                    self.on_state_change(self._decode_result(message["data"]), message)
+        return count
 
     def drain_events(self, timeout: float | None = None) -> None:
         """Wait up to ``timeout`` seconds for result messages. If the connection was lost, try to reconnect.
@@ -117,7 +242,7 @@ class ResultConsumer(_Consumer):
             return True
 
     def _new_pubsub(self) -> Any:
-        return self.backend.fail_fast_client.pubsub(ignore_subscribe_messages=True)
+        return _PubSub(self.backend.fail_fast_client.connection_pool, ignore_subscribe_messages=True)
 
     def _poll(self) -> None:
         self._polled_at = time.monotonic()

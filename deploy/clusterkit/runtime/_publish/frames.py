@@ -23,7 +23,7 @@ from kombu.transport.pyamqp import Channel
 from kombu.utils.encoding import str_to_bytes
 from kombu.utils.functional import maybe_evaluate
 
-from clusterkit.runtime._compat import internals
+from clusterkit.runtime._compat import confirms, internals
 from clusterkit.runtime._compat.publishing import BaseProducer
 from clusterkit.runtime._publish import argsrepr
 from clusterkit.runtime._publish.pipeline import Message, target
@@ -37,9 +37,8 @@ if TYPE_CHECKING:
     import kombu
     from celery import Celery
 
-#: Seconds for which a template is reused, which bounds the error of its timestamps: with an ETA or an
-#: expiry, and with only the publish time.
-_TIMED_MAX_AGE, _MAX_AGE = 0.05, 1.0
+#: Seconds for which a template is reused, which bounds the error of its publish time, ETA and expiry.
+_MAX_AGE: Final = 0.05
 #: A template fits only ids that are as long as a UUID.
 _ID_LENGTH: Final = 36
 
@@ -64,9 +63,9 @@ class Captured:
         """
         return Message(
             number,
-            self.content.properties["correlation_id"],
+            self.content.properties.get("correlation_id", ""),  # a task-sent event has none
             self.target,
-            internals.encode_properties(self.content),
+            confirms.encode_properties(self.content),
             str_to_bytes(self.content.body),
             self.priority,
         )
@@ -169,39 +168,47 @@ class Maker:
         self._connection = app.connection_for_write()
         self._largest = size_limits.largest(app)
         self._check = internals.argument_check(task)
-        self._can_use_template = _can_use_template(app, task)
-        self._timed = any(options.get(name) is not None for name in ("countdown", "eta", "expires")) or (
-            getattr(task, "expires", None) is not None
-        )
+        self._can_use_template = can_use_template(app, task)
         self._template: _Template | None = None
         self._made_at = 0.0
         self.declare: list[Any] = []
 
-    def message(self, number: int, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Message:
+    def message(
+        self,
+        number: int,
+        task_id: str,
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+        group_index: int | None = None,
+    ) -> Message:
         """Return the message that ``apply_async(args, kwargs, task_id=task_id, ...)`` would send.
+
+        Pass ``group_index`` in every call or in none.
 
         Raises:
             TypeError: the arguments do not match the task's signature.
             kombu.exceptions.EncodeError: the arguments cannot be serialized.
             MessageTooLargeError: the message exceeds the broker's limit.
         """
+        if group_index is not None:
+            self._options["group_index"] = group_index
         message = self._message(number, task_id, args, kwargs)
         size_limits.check(message.body, getattr(self._task, "name", self._task), self._largest)
         return message
 
     def _message(self, number: int, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Message:
-        if not self._can_use_template or len(task_id) != _ID_LENGTH:
+        if not self._can_use_template or len(task_id) != _ID_LENGTH or not task_id.isascii():
             return self._capture(task_id, args, kwargs).to_message(number)
         if self._check is not None:
             self._check(*args, **kwargs)
         template = self._template
         now = time.monotonic()
-        if template is None or now - self._made_at > (_TIMED_MAX_AGE if self._timed else _MAX_AGE):
+        if template is None or now - self._made_at > _MAX_AGE:
             self._made_at = now
             self._template = template = _Template(
                 self._app, self._capture(uuid(), args, kwargs), self._options
             )
-        return template.message(number, task_id, args, kwargs)
+        return template.message(number, task_id, args, kwargs, self._options.get("group_index"))
 
     def _capture(self, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Captured:
         producer = CapturingProducer(self._connection)
@@ -216,7 +223,7 @@ class Maker:
         return captured
 
 
-def _can_use_template(app: Celery, task: celery.Task | str) -> bool:
+def can_use_template(app: Celery, task: celery.Task | str) -> bool:
     """Return whether the messages of ``task`` can be built by copying one template message.
 
     Copying is not possible if code must run for each call, such as a signal receiver or a router function.
@@ -250,15 +257,21 @@ class _Template:
         self._text_sizes = app.amqp.argsrepr_maxsize, app.amqp.kwargsrepr_maxsize
         self._levels = app.conf.get("task_repr_maxlevels", 3)
         self._id: bytes = content.properties["correlation_id"].encode()
-        whole = internals.encode_properties(content)
+        whole = confirms.encode_properties(content)
         table = amqp_dumps("F", [headers])
         self._before, self._after = whole.split(table)
         marks = {"argsrepr": uuid(), "kwargsrepr": uuid()}
         marked = amqp_dumps("F", [{**headers, **marks}])[4:]
         self._first, rest = marked.split(_long_string(marks["argsrepr"]))
         self._second, self._third = rest.split(_long_string(marks["kwargsrepr"]))
+        self._index = options.get("group_index")
 
-    def message(self, number: int, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Message:
+    def message(
+        self, number: int, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any], index: Any
+    ) -> Message:
+        first = self._first
+        if index != self._index:
+            first = first.replace(_index_field(self._index), _index_field(index), 1)
         _, _, body = dumps((args, kwargs, self._embed), serializer=self._serializer)
         if self._compression:
             body, _ = compress(body, self._compression)
@@ -266,7 +279,7 @@ class _Template:
         kwargs_text = self._kwargs_text or self._text(kwargs, self._text_sizes[1])
         table = b"".join(
             (
-                self._first,
+                first,
                 _long_string(args_text),
                 self._second,
                 _long_string(kwargs_text),
@@ -279,6 +292,10 @@ class _Template:
 
     def _text(self, value: Any, longest: int) -> str:
         return argsrepr.plain(value, longest) or str(saferepr(value, longest, maxlevels=self._levels))
+
+
+def _index_field(index: int) -> bytes:
+    return b"\x0bgroup_indexI" + index.to_bytes(4, "big")
 
 
 def _long_string(text: str) -> bytes:

@@ -8,7 +8,9 @@ with the same ids, so a task may run twice but is never lost.
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
+import socket
 import struct
 import time
 from collections import OrderedDict, deque
@@ -18,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol
 from amqp import spec
 from amqp.exceptions import AccessRefused
 from amqp.serialization import dumps
+from celery.utils.log import get_logger
 from kombu.common import maybe_declare
 
 from clusterkit.runtime._publish import connecting, priorities, refusals
@@ -34,14 +37,23 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     import amqp
+    import kombu
     from celery import Celery
 
+logger = get_logger(__name__)
+
+#: The reason for a message that was nacked until the timeout.
+FULL: Final = "the broker refused it (queue full, or not available)"
 #: The limit on unconfirmed messages. With one publisher, a window of 100 reaches two thirds of the rate.
 WINDOW: Final = 1_000
 #: The limit on unconfirmed bytes, which are held in memory.
 WINDOW_BYTES: Final = 16 * 2**20
 #: The timeout, in seconds, of a read that should not block.
 _POLL_TIMEOUT = 0.000_1
+#: Seconds between reads of confirms while the window has room. A lost connection duplicates unread ones.
+_READ_INTERVAL: Final = 0.05
+#: Seconds between warnings while a pipeline without a timeout has nothing confirmed.
+_LOG_INTERVAL: Final = 10.0
 #: Bytes per socket write. The timeout applies to each write.
 _WRITE_SIZE: Final = 2**20
 #: Frame types (AMQP 0-9-1, section 4.2.3).
@@ -81,6 +93,7 @@ class Outcomes(Protocol):
         """Handle a message that the broker has refused and that will not be resent."""
 
 
+@functools.lru_cache(maxsize=256)
 def target(exchange: str, routing_key: str, *, mandatory: bool, immediate: bool = False) -> bytes:
     """Return the payload of a basic.publish method frame."""
     arguments: bytes = dumps("Bssbb", (0, exchange, routing_key, mandatory, immediate))
@@ -107,18 +120,28 @@ def frames(message: Message, channel: int, frame_max: int) -> bytes:
 
 
 class Pipeline:
-    """Publishes on its own connection, with up to ``window`` messages unconfirmed. Not thread-safe.
+    """Publishes on its own channel, with up to ``window`` messages unconfirmed. Not thread-safe.
 
     ``timeout`` is the longest wait for any confirm, in seconds (None: unlimited). The timeout also applies
-    during a broker alarm, during an outage, and while a queue is full.
+    during a broker alarm, during an outage, and while a queue is full. ``connection`` defaults to a new one.
+    ``patience`` is the wait for a confirm, in seconds, before the first switch to another broker node.
     """
 
-    def __init__(self, app: Celery, outcomes: Outcomes, *, window: int, timeout: float | None) -> None:
+    def __init__(  # noqa: PLR0913
+        self,
+        app: Celery,
+        outcomes: Outcomes,
+        *,
+        window: int,
+        timeout: float | None,
+        connection: kombu.Connection | None = None,
+        patience: float = NODE_TIMEOUT,
+    ) -> None:
         self._app = app
-        self._outcomes = outcomes
+        self._outcomes: Any = outcomes
         self._window = window
         self._timeout = timeout
-        self._connection = app.connection_for_write()
+        self._connection = connection or app.connection_for_write()
         self._lost: tuple[type[Exception], ...] = self._connection.recoverable_connection_errors  # type: ignore[assignment, unused-ignore]
         self._channel: Any = None
         self._tag = 0
@@ -135,9 +158,12 @@ class Pipeline:
         self._declared: list[Any] = []
         self._problem: Exception | None = None
         self._progress_at = self._left_at = self._connected_at = time.monotonic()
-        self._node_timeout = NODE_TIMEOUT
+        self._read_at = self._logged_at = self._progress_at
+        self._node_timeout = self._patience = patience
+        self._next_node_timeout = NODE_TIMEOUT
         #: Whether an alarm blocks publishers, which it does on all nodes.
         self._blocked = False
+        self._is_corked = False
 
     @property
     def unconfirmed(self) -> list[Message]:
@@ -149,6 +175,20 @@ class Pipeline:
         """The socket to poll for confirms, or None if no confirm is expected."""
         return self._amqp.transport.sock if self._channel is not None and self._pending else None
 
+    def release(self) -> None:
+        """Leave the connection to its other users. Call this after `finish`, and `reuse` before `send`."""
+        self._outcomes = None
+        self._cork(on=False)
+
+    def reuse(self, app: Celery, outcomes: Outcomes, *, timeout: float | None) -> None:
+        """Take the connection over again, with the same channel if it is still open."""
+        self._app, self._outcomes, self._timeout = app, outcomes, timeout
+        self._declared.clear()
+        if self._channel is not None and self._channel.is_open and self._connection.connected:
+            self._take_socket()
+        else:
+            self._channel = None
+
     def declare(self, entities: Iterable[Any]) -> None:
         """Declare queues and exchanges now, and again after every reconnect."""
         for entity in entities:
@@ -157,8 +197,10 @@ class Pipeline:
                 if self._channel is not None:
                     self._guarded(maybe_declare, entity, self._channel)
 
-    def send(self, message: Message) -> None:
+    def send(self, message: Message, *, more: bool = False) -> None:
         """Send a message. Block while too many messages are unconfirmed or the broker's queue is full.
+
+        With ``more``, the message may wait for the next ones to fill a packet.
 
         Raises:
             PublishTimeoutError: nothing was confirmed for ``timeout`` seconds.
@@ -166,10 +208,12 @@ class Pipeline:
             amqp.exceptions.ChannelError: the exchange does not exist.
         """
         self._resume_clock()
+        if self._pending and time.monotonic() - self._read_at > _READ_INTERVAL:
+            self._step(_POLL_TIMEOUT)
         if self._channel is None or self._resend:
             self._resend.append(message)
         else:
-            self._guarded(self._write, message)
+            self._guarded(self._write, message, more and bool(self._pending))
         if self._resend or len(self._pending) >= self._window or self._pending_bytes >= WINDOW_BYTES:
             # Wait for only half of the window, so that the broker stays busy and confirms in batches.
             self._settle(self._window // 2, WINDOW_BYTES // 2)
@@ -192,12 +236,15 @@ class Pipeline:
     def close(self) -> None:
         """Drop the connection without AMQP's closing handshake, which would block during a broker alarm."""
         self._connection.collect()
-        self._channel = None
+        self._channel, self._is_corked = None, False
 
     def _resume_clock(self) -> None:
         now = time.monotonic()
         awaited = self._pending or self._resend
-        self._progress_at = self._progress_at + now - self._left_at if awaited else now
+        if awaited:
+            self._progress_at += now - self._left_at
+        else:
+            self._progress_at = self._read_at = self._logged_at = now
 
     def _settle(self, max_count: int, max_bytes: int) -> None:
         with server_waits.request():
@@ -208,8 +255,16 @@ class Pipeline:
         if self._resend:
             seconds = min(seconds, max(self._resend_at - time.monotonic(), _POLL_TIMEOUT))
         self._guarded(self._exchange, seconds)
+        self._read_at = now = time.monotonic()
         if self._overdue():
             self._give_up()
+        if self._timeout is None and now - self._logged_at >= _LOG_INTERVAL and self.unconfirmed:
+            self._logged_at = now  # it would wait in silence
+            logger.warning(
+                "waiting for the broker to confirm %d messages: %s",
+                len(self.unconfirmed),
+                "a queue is full" if self._resend and self._resend[0].give_up_at else self._cause(),
+            )
 
     def _exchange(self, seconds: float) -> None:
         due = time.monotonic() >= self._resend_at
@@ -218,6 +273,7 @@ class Pipeline:
             return
         if self._channel is None:
             self._connect()
+        self._cork(on=False)
         while due and self._resend and len(self._pending) < self._window:
             self._write(self._resend.popleft())
         with contextlib.suppress(TimeoutError):
@@ -240,12 +296,14 @@ class Pipeline:
         waiting = bool(self._pending or self._resend)
         return waiting and self._timeout is not None and time.monotonic() - self._progress_at > self._timeout
 
-    def _give_up(self) -> NoReturn:
+    def _cause(self) -> str:
         blocked = "an alarm is blocking publishers, or the broker cannot be reached"
         unreachable = self._problem and not self._blocked
-        why = f"it cannot be reached: {causes.explained(self._problem)}" if unreachable else blocked
+        return f"it cannot be reached: {causes.explained(self._problem)}" if unreachable else blocked
+
+    def _give_up(self) -> NoReturn:
         raise PublishTimeoutError(
-            f"the broker confirmed nothing for {self._timeout:g} s: {why};"
+            f"the broker confirmed nothing for {self._timeout:g} s: {self._cause()};"
             f" the {len(self.unconfirmed)} unconfirmed messages may still run; resending can duplicate them",
             next_step="run clusterkit cluster status to check for alarms and full queues",
         ) from self._problem
@@ -261,7 +319,8 @@ class Pipeline:
             self.close()
             if isinstance(error, TimeoutError):  # the node is stuck, or cut off from the others
                 self._connection.maybe_switch_next()
-                self._node_timeout = min(self._node_timeout * NODE_TIMEOUT_FACTOR, MAX_NODE_TIMEOUT)
+                self._next_node_timeout = min(self._next_node_timeout * NODE_TIMEOUT_FACTOR, MAX_NODE_TIMEOUT)
+            self._node_timeout = self._next_node_timeout
             # Pause after repeated failures, to avoid a busy loop.
             self._resend_at = time.monotonic() + (RETRY_INTERVAL if self._problem else 0)
             self._problem = error
@@ -298,13 +357,7 @@ class Pipeline:
         # Tries each broker node once; `_settle` retries.
         connecting.connect(self._connection, give_up_at and give_up_at - time.monotonic())
         self._amqp = self._connection.connection
-        # A write or a reply that takes longer means that the broker node hangs.
-        waits = [
-            each for each in (self._timeout, self._node_timeout if self._has_other_nodes() else None) if each
-        ]
-        self._amqp.transport.sock.settimeout(min(waits, default=None))
-        self._blocked = False
-        self._amqp.on_blocked, self._amqp.on_unblocked = self._on_blocked, self._on_unblocked
+        self._take_socket()
         with connecting.until(self._connection, give_up_at):
             channel = self._connection.channel()
             channel.confirm_select()
@@ -316,7 +369,22 @@ class Pipeline:
         self._tag, self._channel = 0, channel
         self._connected_at = time.monotonic()
 
-    def _write(self, message: Message) -> None:
+    def _take_socket(self) -> None:
+        # A write or a reply that takes longer means that the broker node hangs.
+        waits = [
+            each for each in (self._timeout, self._node_timeout if self._has_other_nodes() else None) if each
+        ]
+        self._amqp.transport.sock.settimeout(min(waits, default=None))
+        self._blocked = False
+        self._amqp.on_blocked, self._amqp.on_unblocked = self._on_blocked, self._on_unblocked
+
+    def _cork(self, *, on: bool) -> None:
+        """Let Linux collect small writes into packets, for 0.2 s at most. Each packet wakes the broker."""
+        if on != self._is_corked and hasattr(socket, "TCP_CORK"):
+            self._amqp.transport.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, on)
+            self._is_corked = on
+
+    def _write(self, message: Message, may_wait: bool = False) -> None:  # noqa: FBT001, FBT002
         self._tag += 1
         # Recorded before the write, so that a partial write is resent.
         self._pending[self._tag] = message
@@ -325,11 +393,13 @@ class Pipeline:
             where = message.target.decode("latin-1")  # contains the routing key
             if not priorities.fitted(message.priority, self._amqp, where):
                 message = replace(message, head=priorities.without(message.head))
+        self._cork(on=may_wait)
         data = frames(message, self._channel.channel_id, self._amqp.frame_max)
         for offset in range(0, len(data), _WRITE_SIZE):
             self._amqp.transport.write(data[offset : offset + _WRITE_SIZE])
 
     def _on_ack(self, tag: int, multiple: bool) -> None:  # noqa: FBT001 - py-amqp's signature
+        self._logged_at = time.monotonic()
         for message in self._take(tag, multiple=multiple):
             self._unreported.append(
                 (message, self._returned.pop(message.id, None) if self._returned else None)
@@ -340,7 +410,7 @@ class Pipeline:
         for message in self._take(tag, multiple=multiple):
             message.give_up_at = message.give_up_at or now + (self._timeout or math.inf)
             if now >= message.give_up_at:
-                self._unreported.append((message, "the broker refused it (queue full, or not available)"))
+                self._unreported.append((message, FULL))
             else:
                 self._resend.append(message)
                 self._resend_at = now + RETRY_INTERVAL
@@ -358,7 +428,7 @@ class Pipeline:
 
     def _take(self, tag: int, *, multiple: bool) -> list[Message]:
         self._progress_at = time.monotonic()
-        self._node_timeout = NODE_TIMEOUT
+        self._node_timeout, self._next_node_timeout = self._patience, NODE_TIMEOUT
         self._problem = None
         pending = self._pending
         taken = []

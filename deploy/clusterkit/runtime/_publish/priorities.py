@@ -6,7 +6,7 @@ import functools
 import warnings
 from typing import Any
 
-from clusterkit.runtime._compat import internals
+from clusterkit.runtime._compat import confirms, internals
 from clusterkit.runtime._config import capabilities
 from clusterkit.runtime.contract.queues import DELAY
 
@@ -34,7 +34,7 @@ def without(head: bytes) -> bytes:
     """Return the encoded AMQP properties ``head`` with the priority property removed."""
     message = internals.decode_properties(head)
     del message.properties["priority"]
-    return internals.encode_properties(message)
+    return confirms.encode_properties(message)
 
 
 @functools.cache

@@ -51,6 +51,8 @@ NODE_TIMEOUT, NODE_TIMEOUT_FACTOR, MAX_NODE_TIMEOUT = 4.0, 1.5, 60.0
 _LONGEST_WAIT: Final = 86_400.0
 #: Overrides the producer pool in the current context (`frames.captured`).
 other_pool: Final[ContextVar[Any]] = ContextVar("other_pool", default=None)
+#: The group whose members are being sent in the current context (`groups.send`).
+in_group: Final[ContextVar[Any]] = ContextVar("in_group", default=None)
 
 
 class Producer(BaseProducer):
@@ -313,6 +315,8 @@ class AMQP(CapturableAMQP, BaseAMQP):
             delays.round_up(self.app, message, options)
             try:
                 with tracing.sending(name, message.headers.get("id", ""), headers):
+                    if (group := in_group.get()) is not None:
+                        return group.send_with(send, self.app, producer, name, message, options)
                     return send(producer, name, message, **options)
             except AccessRefused as error:
                 raise refusals.explained(error, self.app) from error

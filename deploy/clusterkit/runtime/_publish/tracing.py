@@ -16,10 +16,15 @@ def sending(task: str, task_id: str, headers: dict[str, Any]) -> contextlib.Abst
     The span's trace context is added to the message ``headers``. If the app has set no tracer provider,
     nothing is recorded, because a span makes sending about 17% slower.
     """
-    trace = sys.modules.get("opentelemetry.trace")
-    if trace is None or isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider):
+    if not is_on():
         return contextlib.nullcontext()
-    return _span(trace, task, task_id, headers)
+    return _span(sys.modules["opentelemetry.trace"], task, task_id, headers)
+
+
+def is_on() -> bool:
+    """Return whether the app has set an OpenTelemetry tracer provider."""
+    trace = sys.modules.get("opentelemetry.trace")
+    return trace is not None and not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
 
 
 @contextlib.contextmanager

@@ -25,7 +25,7 @@ from kombu.utils.encoding import bytes_to_str
 
 from clusterkit.runtime._compat import apps
 from clusterkit.runtime._compat.result_backend import backend_setting
-from clusterkit.runtime._compat.result_consumer import ResultConsumer
+from clusterkit.runtime._compat.result_consumer import ResultConsumer, remember
 from clusterkit.runtime._config import hidden_arguments
 from clusterkit.runtime._store import revokes
 from clusterkit.runtime._store.connection import (
@@ -178,6 +178,12 @@ class Backend(EncodingBackend):
 
     ResultConsumer = ResultConsumer
 
+    def get_key_for_task(self, task_id: Any, key: Any = "") -> bytes:
+        """Return the key of a task's result, faster than Celery: a wait needs it several times per task."""
+        if type(task_id) is str and task_id and not key:
+            return self.task_keyprefix + task_id.encode()  # type: ignore[no-any-return]
+        return super().get_key_for_task(task_id, key)  # type: ignore[no-any-return]
+
     def on_task_call(self, producer: Any, task_id: str) -> None:
         """Subscribe to the result of a task before it is sent, unless ``producer.subscribes`` is False."""
         if getattr(producer, "subscribes", True):
@@ -262,8 +268,8 @@ class Backend(EncodingBackend):
         key = self.get_key_for_task(task_id)
         if state != states.SUCCESS:
             self.ensure(self._set_unless_succeeded, (key, stored, request or {}, self.expires_of(state)))
-        elif not self.try_write(key, stored):
-            self.set(key, stored)
+        else:
+            self.store_success(key, stored)
         return result
 
     def expires_of(self, state: str) -> int:
@@ -334,6 +340,22 @@ class Backend(EncodingBackend):
             stored, times = pipe.execute()
         meta: Any = self.decode_result(stored) if stored else {"status": states.PENDING, "result": None}
         return {**meta, **revokes.outcome(task_id, meta["status"], times)}
+
+    def unfinished_of(self, results: list[Any]) -> set[str]:
+        """Read the states of ``results`` in bulk, and return the ids of those that have not finished."""
+        unfinished: set[str] = set()
+        for start in range(0, len(results), revokes.BATCH):
+            batch, found = results[start : start + revokes.BATCH], {}
+            values = self.client.mget([self.get_key_for_task(one.id) for one in batch])
+            for one, stored in zip(batch, values, strict=True):
+                meta = self.decode_result(stored) if stored else {"status": states.PENDING}
+                if meta["status"] in states.READY_STATES:
+                    remember(one, meta)
+                else:
+                    found[one.id] = meta["status"]
+            revoked = self.ensure(lambda found: [*self.revoked_of(found)], (found,))
+            unfinished |= found.keys() - {meta["task_id"] for meta in revoked}
+        return unfinished
 
     def revoked_of(self, unfinished: dict[str, str]) -> Iterator[dict[str, Any]]:
         """Yield a REVOKED result for each task that was revoked before it started.

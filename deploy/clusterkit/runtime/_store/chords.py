@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import hashlib
 import time
+from contextvars import ContextVar
 from operator import methodcaller
 from typing import TYPE_CHECKING, Any, Final
 
 from celery import states
 from celery.app.task import Context
 from celery.canvas import chord, group, maybe_signature
+from celery.exceptions import SoftTimeLimitExceeded
 
 from clusterkit.runtime._compat.internals import Chain, without_errbacks
 from clusterkit.runtime._compat.result_backend import COUNT_CHORD_PART
 from clusterkit.runtime._store.connection import RETRY_INTERVAL
-from clusterkit.runtime._store.replication import ReplicatedBackend
+from clusterkit.runtime._store.replication import SMALL_VALUE, ReplicatedBackend
 from clusterkit.runtime._util import server_waits
 from clusterkit.runtime._util.watchdog import watchdog
 
@@ -28,6 +31,19 @@ if ARGV[3] == '1' then
   if redis.call('ZREM', KEYS[1], ARGV[1]) == 1 then redis.call('ZADD', KEYS[1], ARGV[4], ARGV[2]) end
 elseif redis.call('LREM', KEYS[1], 1, ARGV[1]) == 1 then redis.call('RPUSH', KEYS[1], ARGV[2]) end
 """
+#: Celery's script. With a ninth argument, it returns 1 if it has counted a new task that is not the last,
+#: and otherwise 0; the caller then repeats the call without that argument.
+_COUNT: Final = f"""
+local function count() {COUNT_CHORD_PART}
+end
+if not ARGV[9] then return count() end
+if redis.call('SISMEMBER', KEYS[4], ARGV[1] .. ':' .. ARGV[4]) == 1 then return 0 end
+local ready, more, size = unpack(count(), 1, 3)
+return size and ready == size + (more or 0) and 0 or 1
+"""
+_COUNT_DIGEST: Final = hashlib.sha1(_COUNT.encode(), usedforsecurity=False).hexdigest()
+#: While a header task finishes: its result (key, value), unless that is stored already.
+_unstored: Final[ContextVar[list[tuple[bytes, Any]] | None]] = ContextVar("unstored", default=None)
 
 
 def _final_tasks(signature: Any) -> Iterator[Any]:
@@ -63,6 +79,36 @@ class ChordBackend(ReplicatedBackend):
         group_id = header_result_args[0]
         self.client.delete(*(self.get_key_for_group(group_id, kind) for kind in _COUNTER_SUFFIXES))
         super().apply_chord(header_result_args, body, **options)
+
+    def mark_as_done(
+        self, task_id: str, result: Any, request: Any = None, *args: Any, **options: Any
+    ) -> None:
+        """Store a task's success. A header task's result goes to Redis together with the chord's count."""
+        if not (request and request.chord):
+            super().mark_as_done(task_id, result, request, *args, **options)
+            return
+        token = _unstored.set([])
+        try:
+            super().mark_as_done(task_id, result, request, *args, **options)
+            self._store_unstored()
+        except SoftTimeLimitExceeded:  # it fires only once, and a task is never counted twice
+            _unstored.set(None)
+            super().mark_as_done(task_id, result, request, *args, **options)
+        finally:
+            _unstored.reset(token)
+
+    def store_success(self, key: bytes, value: Any) -> None:
+        """Store and publish a successful task's encoded result."""
+        if (unstored := _unstored.get()) == [] and len(value) <= SMALL_VALUE:
+            unstored.append((key, value))
+        elif not self.try_write(key, value):
+            self.set(key, value)
+
+    def _store_unstored(self) -> None:
+        unstored = _unstored.get() or []
+        _unstored.set(None)
+        for key, value in unstored:
+            self.store_success(key, value)
 
     def chord_error_from_stack(self, callback: Any, exc: Exception | None = None) -> Any:
         """Fail a chord. Unlike Celery, also count the failure in the chord that encloses it."""
@@ -101,8 +147,17 @@ class ChordBackend(ReplicatedBackend):
 
         def count(pipe: Any) -> None:
             # EVAL, not EVALSHA: a new master does not have the script yet.
-            pipe.eval(COUNT_CHORD_PART, len(keys), *keys, *args)
+            pipe.eval(_COUNT, len(keys), *keys, *args)
 
+        words = ("EVALSHA", _COUNT_DIGEST, len(keys), *keys, *args, "once")
+        command = [one if isinstance(one, bytes) else str(one).encode() for one in words]
+        result = next(iter(_unstored.get() or ()), None)
+        reply = self.try_together(result, command) if len(args[1]) <= SMALL_VALUE else None
+        if reply:
+            _unstored.set(None)
+        if reply == b":1":
+            return [0, 0, 0, 0]
+        self._store_unstored()
         self._replace_failure(keys, args)
         with server_waits.request():
             while True:

@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 _CONFIRM_TIMEOUT = 2_000
 #: Milliseconds to wait for a replica. Must be less than the client's socket timeout.
 _REPLICA_TIMEOUT_MS = 4_000
-#: The size limit of `try_write`, which copies the value several times.
-_SMALL_VALUE = 65_536
+#: The size limit of `try_together`, which copies the value several times.
+SMALL_VALUE = 65_536
 
 
 def wait_for_replica(store: redis.Redis) -> None:
@@ -94,14 +94,23 @@ class ReplicatedBackend(BaseBackend):
         Return False if ``value`` is too large, the write fails, or the store has replicas and none confirms
         the write. The caller should then use `set`, which is slower but retries and accepts large values.
         """
-        if len(value) > _SMALL_VALUE:
-            return False
-        data = value.encode() if isinstance(value, str) else value
-        expiry = [b"EX", b"%d" % self.expires] if self.expires else []
+        return len(value) <= SMALL_VALUE and self.try_together((key, value)) == b"+OK"
+
+    def try_together(self, result: tuple[bytes, str | bytes] | None, *others: list[bytes]) -> bytes | None:
+        """Store ``result`` (key, value), if any, and run the commands ``others``, in one round trip.
+
+        Return the raw reply to the last write, or None if the attempt fails or no replica confirms it.
+        """
+        writes, notices = [*others], []
+        if result:
+            key, value = result
+            data = value.encode() if isinstance(value, str) else value
+            writes.insert(0, [b"SET", key, data, *([b"EX", b"%d" % self.expires] if self.expires else [])])
+            notices.append([b"PUBLISH", key, data])
         wait = [[b"WAIT", b"1", b"%d" % _CONFIRM_TIMEOUT]] if self.cluster.store_is_replicated else []
         with server_waits.request():
-            replies = self.client.try_once([[b"SET", key, data, *expiry], *wait, [b"PUBLISH", key, data]])
-        return bool(replies) and replies[0] == b"+OK" and not (wait and replies[1] == b":0")
+            replies: list[bytes] | None = self.client.try_once([*writes, *wait, *notices])
+        return replies[len(writes) - 1] if replies and not (wait and replies[len(writes)] == b":0") else None
 
     def request_confirmation(self, pipe: Any) -> None:
         """Add a WAIT for one replica to ``pipe``, if the store is replicated."""
@@ -111,7 +120,7 @@ class ReplicatedBackend(BaseBackend):
     def check_confirmation(self, replies: list[Any]) -> None:
         """Raise `NotConfirmedError` if WAIT's reply, ``replies[1]``, shows that no replica has the write."""
         if self.cluster.store_is_replicated and not replies[1]:
-            if not self.cluster.result_master:
+            if not self.cluster.store_is_replicated:
                 # The store's name may have moved to a new primary. Only a new connection finds out.
                 self.client.connection_pool.disconnect(inuse_connections=False)
             raise NotConfirmedError(
