@@ -12,7 +12,8 @@ import time
 from collections import deque
 from typing import Any, Final
 
-from flower.events import Events
+from flower.events import Events, EventsState
+from flower.utils.search import TaskSearchEngine
 
 from clusterkit.runtime._util.backoff import Backoff
 
@@ -22,10 +23,14 @@ logger = logging.getLogger(__name__)
 _MAX_WAITING: Final = 50_000
 #: Seconds for which the loop applies events before it attends to requests.
 _SLICE: Final = 0.01
+_upsert: Final = TaskSearchEngine.upsert
 
 
 def patch_event_backlog() -> None:
-    """Make Flower apply its backlog of events in short slices, in order. A full backlog drops the oldest."""
+    """Make Flower apply its backlog of events in short slices, in order. A full backlog drops the oldest.
+
+    A task is indexed for searches once per slice, instead of once per event.
+    """
     waiting: deque[tuple[Any, dict[str, Any]]] = deque(maxlen=_MAX_WAITING)
     scheduled, backoff = threading.Lock(), Backoff()
 
@@ -35,13 +40,19 @@ def patch_event_backlog() -> None:
 
     def apply_slice(loop: Any) -> None:
         ends = time.monotonic() + _SLICE
+        changed: set[Any] = set()
+        TaskSearchEngine.upsert = lambda _, task: changed.add(task)
         try:
             while waiting and time.monotonic() < ends:
                 state, event = waiting.popleft()
                 state.event(event)
         finally:
+            TaskSearchEngine.upsert = _upsert
             scheduled.release()
             schedule(loop)
+            for task in changed:
+                if task.uuid in task.cluster_state.tasks:
+                    task.cluster_state.search_engine.upsert(task)
 
     def on_event(self: Any, event: dict[str, Any]) -> None:
         if len(waiting) == _MAX_WAITING and backoff.is_over():
@@ -51,3 +62,4 @@ def patch_event_backlog() -> None:
         schedule(self.io_loop)
 
     Events.on_event = on_event
+    EventsState.heap_multiplier = 1  # Celery shifts this list of events for each event; Flower never reads it

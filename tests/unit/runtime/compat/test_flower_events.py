@@ -55,3 +55,22 @@ def test_a_full_backlog_drops_the_oldest_events_and_says_so(
 
     assert asyncio.run(main()) == ["c", "d", "e"]
     assert "skips events" in caplog.text
+
+
+def test_the_search_index_has_the_last_state_of_exactly_the_kept_tasks(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(Events, "on_event", Events.on_event)  # restored after the test
+    flower_events.patch_event_backlog()
+
+    async def main() -> Any:
+        events = Events(None, IOLoop.current(), max_tasks_in_memory=3)
+        common: dict[str, Any] = {"hostname": "io@h1", "name": "add", "clock": 1, "local_received": 1.0}
+        for task_id, step in [*itertools.product("abcde", ("received", "succeeded")), ("f", "received")]:
+            events.on_event({"uuid": task_id, "type": f"task-{step}", "timestamp": 1.0, **common})
+        while "f" not in events.state.tasks:  # noqa: ASYNC110 - Flower has nothing to wait for
+            await asyncio.sleep(0)
+        return events.state.search_engine.documents
+
+    states = {task_id: document.state for task_id, document in asyncio.run(main()).items()}
+    assert states == {"d": "success", "e": "success", "f": "received"}

@@ -6,6 +6,7 @@ the proxy's content security policy. Tornado's templates escape every value.
 
 from __future__ import annotations
 
+import gc
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -28,6 +29,8 @@ _PAGES: Final[tuple[type[Page], ...]] = (QueuesPage, SchedulePage, FailuresPage,
 #: Seconds that a thread waits for the GIL after each system call while Flower is busy with events. A retry
 #: makes about 30 such calls, so Python's default of 5 ms limited a busy Flower to 6 retries per second.
 _SWITCH_INTERVAL: Final = 0.0003
+#: New objects between garbage collections. With Python's 700, a burst of tasks causes many full collections.
+_GC_THRESHOLD: Final = 50_000
 _LINK: Final = """<li class="nav-item"><a href="{{ reverse_url('NAME') }}" {% if active_tab == 'NAME' %}
   class="nav-link active" aria-current="page" {% else %} class="nav-link" {% end %}>TAB</a></li>"""
 
@@ -43,6 +46,7 @@ def install(
     """
     registry.apply(registry.Role.DEAD_LETTER_READER | registry.Role.FLOWER)
     sys.setswitchinterval(_SWITCH_INTERVAL)
+    gc.set_threshold(_GC_THRESHOLD)
     here, settings = Path(__file__).parent, flower.urls.settings
     paths = [*Path(settings["template_path"]).glob("*.html"), *here.glob("templates/*.html")]
     templates = {path.name: path.read_text(encoding="utf-8") for path in paths}
