@@ -54,7 +54,8 @@ class Broker:
         ca = Path(ca_file).read_text(encoding="ascii") if ca_file else ""
         self._apis = []
         for parts in map(urlsplit, url.split(";")):
-            address = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path.removesuffix('/api/')}"
+            prefix = parts.path.rpartition("/api/")[0]
+            address = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{prefix}"
             login = unquote(parts.username or ""), unquote(parts.password or "")
             self._apis.append(HttpApi(address, login[0], login[1], ca, timeout=timeout))
         self._api, self._may_list_nodes = self._apis[0], True
