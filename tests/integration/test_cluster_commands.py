@@ -88,7 +88,7 @@ def tenant(cluster: LocalCluster) -> Iterator[Callable[[], dict[str, Any]]]:
         }
 
     yield read
-    broker._request("DELETE", "vhosts/other")
+    broker.request("DELETE", "vhosts/other")
     broker.remove_user(user)
 
 

@@ -147,7 +147,7 @@ def test_a_reconnecting_node_obeys_commands_that_were_sent_meanwhile(
             ]
 
         for name in eventually(connections, what="the broker lists the node's connection", every=0.5):
-            broker._request("DELETE", f"connections/{quote(name)}")
+            broker.request("DELETE", f"connections/{quote(name)}")
         with operator.connection_for_write() as connection:
             eventually(
                 lambda: (

@@ -24,5 +24,5 @@ def test_a_worker_runs_on_a_plain_rabbitmq(cluster: LocalCluster, tmp_path: Path
             url._replace(path=f"/{VHOST}").geturl(), tmp_path, str(cluster.release_bin / "python")
         )
     finally:
-        broker._request("DELETE", f"vhosts/{VHOST}")
+        broker.request("DELETE", f"vhosts/{VHOST}")
     assert outcome == devapp.EXPECTED

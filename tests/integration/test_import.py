@@ -239,12 +239,12 @@ def virtual_host(cluster: LocalCluster) -> Iterator[str]:
     """Yield the URL of an empty virtual host with classic queues, on the cluster's own RabbitMQ."""
     api = cluster.administrator()
     try:
-        api._request("PUT", "vhosts/old", {"default_queue_type": "classic"})
-        api._request("PUT", "users/old", {"password": PASSWORD, "tags": "management"})
-        api._request("PUT", "permissions/old/old", dict.fromkeys(("configure", "write", "read"), ".*"))
+        api.request("PUT", "vhosts/old", {"default_queue_type": "classic"})
+        api.request("PUT", "users/old", {"password": PASSWORD, "tags": "management"})
+        api.request("PUT", "permissions/old/old", dict.fromkeys(("configure", "write", "read"), ".*"))
         yield f"amqp://old:{PASSWORD}@127.0.0.1:{cluster.model.ports.amqp}/old"
     finally:
-        api._request("DELETE", "vhosts/old")
+        api.request("DELETE", "vhosts/old")
         api.remove_user("old")
 
 

@@ -323,7 +323,7 @@ def test_a_worker_that_reconnects_while_the_store_is_down_still_consumes(
             return True
         for connection in connections():  # the list lags, and may name an earlier worker's connection
             with contextlib.suppress(ClusterkitError):
-                broker._request("DELETE", f"connections/{quote(connection)}")
+                broker.request("DELETE", f"connections/{quote(connection)}")
         return False
 
     eventually(has_reconnected, what="the worker has reconnected", every=1)

@@ -278,7 +278,7 @@ def test_a_broker_outage_does_not_fail_liveness_but_a_hang_does(
         replicas.file = replace(replicas.file, broker_url=url)
         name = replicas.start_from_folder(replicas.export(concurrency=1), CLUSTERKIT_WATCHDOG="15")
         eventually(lambda: not replicas.probe("ready"), what="the node is ready")
-    cluster.administrator()._request("DELETE", f"connections/username/{cluster.name}.node-away")
+    cluster.administrator().request("DELETE", f"connections/username/{cluster.name}.node-away")
     eventually(lambda: "again in 10.00 seconds" in replicas.log(name), what="the outage has lasted 20 s")
     assert (replicas.probe("alive"), replicas.probe("ready")) == ("", NO_BROKER)
     main = psutil.Process(replicas.nodes[name].pid)
