@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 from celery import bootsteps
 
 from clusterkit.runtime._builtin import calls, drill, errbacks, probe, stock
-from clusterkit.runtime._compat import apps, async_tasks, dead_peers, registry, versions
+from clusterkit.runtime._compat import apps, async_tasks, dead_peers, django_threads, registry, versions
 from clusterkit.runtime._compat.registry import Role
 from clusterkit.runtime._config import app_choices, json_log
 from clusterkit.runtime._config.celery_settings import NO_LOSS, OPERATION, OVERRIDES, describe_tested
@@ -61,6 +61,15 @@ class LateAckStep(bootsteps.Step):
             for option in ("acks_late", "reject_on_worker_lost"):
                 vars(task).pop(option, None)
                 setattr(type(task), option, True)  # not on the instance: a base class may define a property
+
+
+class DatabaseStep(bootsteps.Step):
+    """Bootstep that applies `keep_db_connections`, after Celery has set up Django."""
+
+    def __init__(self, parent: Any, **options: Any) -> None:
+        super().__init__(parent, **options)
+        if django_threads.is_in_use():
+            registry.apply(Role.DJANGO_WORKER)
 
 
 def configure(app: Celery) -> Celery:
@@ -155,6 +164,8 @@ def join(app: Celery, cluster: ClusterFile) -> Celery:
         )
     if cluster.force_acks_late:
         app.steps["worker"].add(LateAckStep)
+    if cluster.keep_db_connections:
+        app.steps["worker"].add(DatabaseStep)
     if cluster.drills:  # the task lets any producer kill worker processes
         drill.register(app)
     if cluster.stock:

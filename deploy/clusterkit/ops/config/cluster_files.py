@@ -49,6 +49,7 @@ def cluster_file(
         unknown_task_timeout=cluster.unknown_task_timeout,
         priority_order=cluster.priority_order,
         force_acks_late=cluster.force_acks_late,
+        keep_db_connections=cluster.keep_db_connections,
         log_format="json" if cluster.logs else cluster.log_format,
         traces=cluster.traces,
         stock=cluster.stock,

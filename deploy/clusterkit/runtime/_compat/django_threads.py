@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from celery.utils.log import get_logger
 
+from clusterkit.runtime._compat import django_connections
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
@@ -61,6 +62,7 @@ def _open_connections() -> list[Any]:
 
 
 def _close_connections() -> None:
+    django_connections.release()  # puts aside those that are kept
     for connection in _open_connections():
         try:
             connection.close()

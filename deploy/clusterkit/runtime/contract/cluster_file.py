@@ -60,6 +60,7 @@ class ClusterFile:
         unknown_task_timeout: Seconds for which a worker defers a message that its code cannot run.
         priority_order: ``redis`` if a lower priority number runs first, otherwise ``amqp``.
         force_acks_late: Whether workers override the task options that acknowledge an unfinished task.
+        keep_db_connections: Whether Django's rules for requests apply to the database connections of tasks.
         log_format: ``text`` or ``json``.
         traces: The URL of the trace collector.
         stock: Whether the app keeps Celery's defaults, which can lose tasks. For comparison tests only.
@@ -94,6 +95,7 @@ class ClusterFile:
     unknown_task_timeout: int = 0
     priority_order: str = "amqp"
     force_acks_late: bool = False
+    keep_db_connections: bool = False
     log_format: str = "text"
     traces: str = ""
     stock: bool = False

@@ -376,7 +376,7 @@ MISTAKES = {
             " app_queues, app_exchanges, stop_timeout,"
             " serializers, result_backend,"
             " beat_scheduler, schedule_from_tasks, result_expires, unknown_task_timeout,"
-            " priority_order, force_acks_late,"
+            " priority_order, force_acks_late, keep_db_connections,"
             " failed_max_days, failed_max_length, failed_max_mib,"
             " outbox, log_level, log_format,"
             " traces, logs, client_networks, worker_networks, client_certificates, operator_networks,"

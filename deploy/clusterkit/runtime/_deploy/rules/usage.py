@@ -128,6 +128,31 @@ def no_migration_hook(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
 
 
 @rule(
+    "info",
+    "tasks could keep their database connections, as the app's requests do",
+    fix="set `keep_db_connections: true` (docs/howto/django.md#keep-connections-open)",
+)
+def db_connections_not_kept(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
+    """The Django project sets `CONN_MAX_AGE` or a pool, but Celery 5.6 and later reconnect for every task.
+
+    Connecting can cost more CPU time than a short task itself.
+    """
+    if not cluster.keep_db_connections:
+        yield from (f"DATABASES[{alias!r}]" for alias in manifest.get("persistent_databases", ()))
+
+
+@rule(
+    "warning",
+    "`keep_db_connections` has no effect",
+    fix="set `CONN_MAX_AGE` or a pool in Django's `DATABASES`, or remove the key",
+)
+def no_persistent_database(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
+    """The key applies Django's own rules, and Django's default is to close a connection after each use."""
+    if cluster.keep_db_connections and manifest.get("persistent_databases") == []:
+        yield "the app has no Django database with `CONN_MAX_AGE` or a pool"
+
+
+@rule(
     "warning",
     "the app keeps data inside its release, which each host has a copy of and the next release replaces",
     fix="use a database server, or a path outside the app that the inventory's `writable` lists",
