@@ -59,9 +59,10 @@ mutants: .venv/.ready-dev ## Mutate the code that settles messages, and list wha
 newest: .venv/.ready-dev ## Run tests with the newest release of each dependency; report updates and failures [TESTS=].
 	$(call only,TESTS)@PYTHON='$(subst ','\'',$(value PYTHON))' .venv/bin/python tests/newest.py
 
-bench: .venv/.ready-dev ## Benchmark the kit against other task queues in paired runs [BENCH= REPEATS=5 QUICK=no WRITE=no JSON=no].
-	$(call only,BENCH REPEATS QUICK WRITE JSON)@PYTHONPATH=tests/benchmarks/app:tests/support .venv/bin/python -m tests.benchmarks \
+bench: .venv/.ready-dev ## Benchmark the kit against other task queues in paired runs [BENCH= WORK= AGAINST= REPEATS= QUICK=no WRITE=no JSON=no].
+	$(call only,BENCH WORK AGAINST REPEATS QUICK WRITE JSON)@PYTHONPATH=tests/benchmarks/app:tests/support .venv/bin/python -m tests.benchmarks \
 	  $(call quoted,BENCH) $(addprefix --repeats ,$(call quoted,REPEATS)) \
+	  $(addprefix --work ,$(call quoted,WORK)) $(addprefix --against ,$(call quoted,AGAINST)) \
 	  $(call yes,JSON,--json) $(call yes,QUICK,--quick) $(call yes,WRITE,--write)
 
 bench-deploy: .venv/.ready-dev ## Measure deployments on labs of 4 and 16 hosts [HOSTS= WRITE=no JSON=no].

@@ -9,6 +9,7 @@ import signal
 import sys
 import textwrap
 import time
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -19,6 +20,7 @@ from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.inventory import loader
 from clusterkit.runtime._util.suggest import did_you_mean
 from tests.benchmarks import machine, report, scene
+from tests.benchmarks.everyday import run as everyday
 from tests.benchmarks.processes import MeasureError
 from tests.benchmarks.samples import Table
 from tests.benchmarks.workloads import (
@@ -65,7 +67,10 @@ def main() -> None:
     names = options.bench or list(WORKLOADS)
     console, errors = Console(), Console(stderr=True)
     try:
-        run(names, options, console, errors)
+        if names == [everyday.NAME]:
+            run_everyday(options, console, errors)
+        else:
+            run(names, options, console, errors)
     except MeasureError as error:
         sys.exit(f"error: {error}")
     except KeyboardInterrupt:
@@ -75,17 +80,35 @@ def main() -> None:
 def read_options(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     """Parse the command line, and exit if it is invalid."""
     parser = argparse.ArgumentParser(prog="make bench", description=__doc__)
-    parser.add_argument("bench", nargs="*", help=f"any of {', '.join(WORKLOADS)}; default: all")
-    parser.add_argument("--repeats", type=int, default=5, help="paired runs per system [5]")
+    parser.add_argument(
+        "bench", nargs="*", help=f"{everyday.NAME}, or any of {', '.join(WORKLOADS)} (default)"
+    )
+    parser.add_argument("--work", action="append", choices=everyday.WORK, help="a workload of everyday")
+    parser.add_argument(
+        "--against", type=Path, help="another checkout of the kit, for everyday to measure too"
+    )
+    parser.add_argument("--port-base", type=int, default=22_000, help="the first of everyday's 2,000 ports")
+    parser.add_argument("--repeats", type=int, help="paired runs per system [5; for everyday 2]")
     parser.add_argument("--quick", action="store_true", help="smoke test with minimal sizes")
     parser.add_argument("--write", action="store_true", help="update docs/benchmarks.md and its charts")
     parser.add_argument("--json", action="store_true", help="print JSON instead of tables")
     parser.add_argument("--cluster", type=Path, default=ROOT / "deploy" / "clusters" / "bench")
     options = parser.parse_args(arguments)
     for name in options.bench:
-        if name not in WORKLOADS:
-            hint = did_you_mean(name, WORKLOADS, otherwise="There are")
+        if name not in (known := [everyday.NAME, *WORKLOADS]):
+            hint = did_you_mean(name, known, otherwise="There are")
             parser.error(f"there is no benchmark {name!r}. {hint}")
+    is_everyday = everyday.NAME in options.bench
+    if is_everyday and (len(options.bench) > 1 or options.write):
+        parser.error("BENCH=everyday runs alone and takes no WRITE: copy its tables into the pages")
+    if not is_everyday and (options.work or options.against):
+        parser.error("WORK and AGAINST need BENCH=everyday")
+    if options.against:
+        options.against = options.against.resolve()
+        if options.against == ROOT or not (options.against / "clusterkit").is_file():
+            parser.error(f"AGAINST has to be another checkout of the kit, not {options.against}")
+    if options.repeats is None:
+        options.repeats = 2 if is_everyday else 5
     if options.repeats < 1:
         parser.error(f"REPEATS has to be at least 1, not {options.repeats}")
     return options
@@ -114,6 +137,32 @@ def run(names: list[str], options: argparse.Namespace, console: Console, errors:
                     console.print(report.footnotes(table), style="dim", highlight=False)
     if options.json:
         console.print_json(json.dumps(found))
+
+
+def run_everyday(options: argparse.Namespace, console: Console, errors: Console) -> None:
+    """Run the workloads of `everyday`. Save each result at once, and print the tables at the end."""
+    there, results = machine.hardware(ROOT), []
+    if options.against:
+        there["other checkout"] = machine.hardware(options.against)["kit"]
+    found: dict[str, Any] = {"bench": everyday.NAME, "machine": there, "results": []}
+    path = ROOT / ".cluster" / f"{time.strftime('%Y%m%d-%H%M%S')}-{everyday.NAME}.json"
+    with Progress("bench", [everyday.NAME], errors) as progress:
+        progress.start(everyday.NAME)
+        for result in everyday.measure(
+            list(dict.fromkeys(options.work or everyday.USUAL)),
+            progress.doing,
+            against=options.against,
+            repeats=1 if options.quick else options.repeats,
+            port_base=options.port_base,
+            quick=options.quick,
+        ):
+            results.append(result)
+            found["results"].append(asdict(result))
+            path.write_text(json.dumps(found, indent=1) + "\n", encoding="utf-8")
+    if options.json:
+        console.print_json(json.dumps([found]))
+    else:
+        console.out(everyday.markdown(results), machine.measured(there), sep="\n\n", highlight=False)
 
 
 def keep(found: dict[str, Any], directory: Path) -> None:

@@ -6,7 +6,7 @@ import contextlib
 import json
 import subprocess
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -106,7 +106,7 @@ class Measured:
 class Watch:
     """A CPU stopwatch for named groups of processes."""
 
-    def __init__(self, groups: dict[str, Sequence[psutil.Process]]) -> None:
+    def __init__(self, groups: Mapping[str, Sequence[psutil.Process]]) -> None:
         self._groups = groups
         self._before = {name: cpu_seconds(roots) for name, roots in groups.items()}
 
@@ -115,35 +115,42 @@ class Watch:
         return {name: cpu_seconds(roots) - self._before[name] for name, roots in self._groups.items()}
 
 
-def in_turn(
+def in_turn(  # noqa: PLR0913
     command: Sequence[str],
     environment: dict[str, str],
-    watched: dict[str, Sequence[psutil.Process]],
+    watched: Mapping[str, Sequence[psutil.Process]],
     log: Path,
     itself: str = "",
+    *,
+    settle: Callable[[], None] = lambda: None,
+    longest: float = _LONGEST,
 ) -> Measured:
     """Run a `benchwork` process, and measure it and the watched processes after its warm-up.
 
-    ``itself`` is the group name under which the process and its descendants are reported.
+    ``itself`` is the group name under which the process and its descendants are reported. ``settle`` is
+    called before each reading of the CPU time.
 
     Raises:
-        MeasureError: The process failed, or took longer than two minutes.
+        MeasureError: The process failed, or took more than ``longest`` seconds.
     """
     with log.open("ab") as errors:
         process = psutil.Popen(
             command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, text=True
         )
-    too_long = threading.Timer(_LONGEST, process.kill)
+    too_long = threading.Timer(longest, process.kill)
     too_long.start()
     try:
         _expect(process, command, log)
+        settle()
         watch = Watch({**watched, itself: [process]} if itself else watched)
         _go(process)
         answer = _expect(process, command, log)
+        settle()
         used = watch.used()
         with contextlib.suppress(BrokenPipeError):
             _go(process)
-        process.wait(_STOP_WITHIN)
+        if process.wait():
+            raise _failure(process, command, log)
     finally:
         too_long.cancel()
         with contextlib.suppress(BrokenPipeError):
@@ -182,9 +189,13 @@ def in_background(command: Sequence[str], environment: dict[str, str], log: Path
 def _expect(process: Any, command: Sequence[str], log: Path) -> str:
     line: str = process.stdout.readline()
     if not line:
-        tail = "\n".join(log.read_text(errors="replace").splitlines()[-15:])
-        raise MeasureError(f"{' '.join(command)} exited with {process.wait()}:\n{tail}")
+        raise _failure(process, command, log)
     return line
+
+
+def _failure(process: Any, command: Sequence[str], log: Path) -> MeasureError:
+    tail = "\n".join(log.read_text(errors="replace").splitlines()[-15:])
+    return MeasureError(f"{' '.join(command)} exited with {process.wait()}:\n{tail}")
 
 
 def _go(process: Any) -> None:

@@ -13,6 +13,7 @@ import yaml
 from harness import BIN, ENVIRONMENT, PORT_BASE, ROOT, LocalCluster, disown
 
 from tests.benchmarks.__main__ import WORKLOADS
+from tests.benchmarks.everyday.run import USUAL
 
 pytestmark = pytest.mark.long
 
@@ -31,13 +32,14 @@ def bench(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     cluster.make("cluster-destroy", "YES=1")
 
 
-def quick(cluster: LocalCluster) -> list[dict[str, Any]]:
+def quick(cluster: LocalCluster, *arguments: str) -> list[dict[str, Any]]:
     """Run the benchmarks, each system once."""
     done = subprocess.run(
         [
             BIN / "python",
             "-m",
             "tests.benchmarks",
+            *arguments,
             "--quick",
             "--json",
             "--cluster",
@@ -61,3 +63,11 @@ def test_every_workload_runs_on_every_system_and_leaves_no_processes(bench: Loca
     assert measured == {name: WORKLOADS[name].names(quick=True) for name in WORKLOADS}
     assert [row for table in found for row in table["rows"] if row["value"] <= 0] == []
     assert [process.name() for process in bench.processes()] == []
+
+
+def test_everyday_runs_and_verifies_every_workload_on_both_systems(bench: LocalCluster) -> None:
+    (found,) = quick(bench, "everyday", "--port-base", str(PORT_BASE + 2_000))
+    assert [(one["work"], one["system"]) for one in found["results"]] == [
+        (work, system) for work in USUAL for system in ("clusterkit", "stock Celery")
+    ]
+    assert all(one["seconds"] and one["cpu"]["workers"] for one in found["results"])

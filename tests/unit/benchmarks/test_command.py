@@ -18,6 +18,9 @@ from tests.benchmarks.processes import MeasureError
         (["publsh"], "no benchmark 'publsh'. Did you mean 'publish'"),
         (["drain", "zebra"], "no benchmark 'zebra'. There are"),
         (["--repeats", "0"], "REPEATS has to be at least 1, not 0"),
+        (["everyday", "drain"], "BENCH=everyday runs alone"),
+        (["drain", "--work", "chord"], "WORK and AGAINST need BENCH=everyday"),
+        (["everyday", "--against", "/"], "AGAINST has to be another checkout of the kit, not /"),
     ],
 )
 def test_rejects_invalid_arguments(

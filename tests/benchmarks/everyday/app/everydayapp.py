@@ -1,0 +1,90 @@
+"""The app of the benchmark `everyday`: ordinary Celery code, which does not mention clusterkit.
+
+Each run of a task appends its number to the file `$EVERYDAY_RUNS`. With `$EVERYDAY_DATABASE_PORT`, this
+module is also the settings of a Django project.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+from typing import Any
+
+from celery import Celery
+
+if port := os.environ.get("EVERYDAY_DATABASE_PORT"):
+    os.environ["DJANGO_SETTINGS_MODULE"] = __name__
+    DATABASES = {
+        "default": {
+            "ENGINE": "django.db.backends.postgresql",
+            "HOST": "127.0.0.1",
+            "PORT": port,
+            "NAME": "postgres",
+            "USER": "postgres",
+            "PASSWORD": "everyday",
+            "CONN_MAX_AGE": 600,
+        }
+    }
+
+#: Bytes per run in `$EVERYDAY_RUNS`.
+RECORD = 8
+app = Celery("everyday", broker=os.environ.get("EVERYDAY_VALKEY"), backend=os.environ.get("EVERYDAY_VALKEY"))
+app.conf.task_default_queue = "default"
+
+
+@functools.cache
+def _runs() -> int:
+    return os.open(os.environ["EVERYDAY_RUNS"], os.O_WRONLY | os.O_APPEND)
+
+
+def _record(number: int) -> None:
+    os.write(_runs(), b"%7d\n" % number)
+
+
+@functools.cache
+def _item_model() -> Any:
+    from django.db import models  # noqa: PLC0415 - only Django's node has set it up
+
+    class Item(models.Model):  # noqa: DJ008
+        id = models.IntegerField(primary_key=True)
+        value = models.IntegerField()
+
+        class Meta:
+            app_label = "everyday"
+
+    return Item
+
+
+@app.task(name="increment")
+def increment(number: int) -> int:
+    _record(number)
+    return number + 1
+
+
+@app.task(name="total")
+def total(numbers: list[int]) -> list[int]:
+    """Return the length of ``numbers``, and a sum that depends on their order."""
+    _record(-1)
+    return [len(numbers), sum(position * number for position, number in enumerate(numbers))]
+
+
+@app.task(name="retry_once", bind=True)
+def retry_once(self: Any, number: int) -> int:
+    _record(number)
+    if not self.request.retries:
+        raise self.retry(countdown=1)
+    return number + 1
+
+
+@app.task(name="fail")
+def fail(number: int) -> None:
+    _record(number)
+    raise ValueError(number)
+
+
+@app.task(name="query", queue="django")
+def query(number: int) -> int:
+    """Read one row. Its value is ``number`` + 1."""
+    value = int(_item_model().objects.get(pk=number).value)
+    _record(number)
+    return value
