@@ -25,8 +25,6 @@ from tests.benchmarks.processes import MeasureError
 from tests.benchmarks.samples import Table
 from tests.benchmarks.workloads import (
     awaits,
-    backlog,
-    beside,
     broker,
     calls,
     cpu,
@@ -35,15 +33,11 @@ from tests.benchmarks.workloads import (
     idle,
     latency,
     mixed,
-    nodes,
-    profiles,
     publish,
     slow,
-    steps,
     stored,
     stream,
     waiting,
-    watching,
 )
 
 if TYPE_CHECKING:
@@ -52,8 +46,8 @@ if TYPE_CHECKING:
 WORKLOADS = {
     module.WORKLOAD.name: module.WORKLOAD
     for module in (
-        *(publish, drain, stored, stream, waiting, awaits, slow, cpu, latency, mixed, beside, profiles),
-        *(calls, cpumap, watching, steps, broker, nodes, backlog, idle),
+        *(publish, drain, stored, stream, waiting, awaits, slow, cpu, latency, mixed),
+        *(calls, cpumap, broker, idle),
     )
 }
 PAGE = ROOT / "docs" / "benchmarks.md"

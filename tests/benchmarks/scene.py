@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
-import json
 import os
 import re
 import secrets
@@ -134,24 +133,6 @@ class Scene:
                 {**environment, "CLUSTERKIT_SERVICE": f"idle-{number}", "CLUSTERKIT_NODE_FILE": str(size)}
             )
         with running(commands, environments, self.log) as started:
-            yield started
-
-    @contextlib.contextmanager
-    def variant(
-        self, name: str, variables: Mapping[str, str], **settings: str
-    ) -> Iterator[list[psutil.Process]]:
-        """Run the node ``name`` with extra environment ``variables`` and cluster file ``settings``.
-
-        The node keeps its deployed prefetch, whatever the profile, and uses the checkout's packages.
-        """
-        command, environment = self._deployed(name)
-        file = self.directory / "variant.json"
-        file.touch(0o600)
-        current = json.loads(Path(environment[CONFIG_VARIABLE]).read_text(encoding="utf-8"))
-        file.write_text(json.dumps(current | settings), encoding="utf-8")
-        environment |= {**variables, CONFIG_VARIABLE: str(file), "PYTHONPATH": str(_APP)}
-        arguments = command[command.index("--app") :]
-        with running([_command("celery", *arguments)], [environment], self.log) as started:
             yield started
 
     @contextlib.contextmanager

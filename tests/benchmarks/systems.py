@@ -163,26 +163,8 @@ KIT_THREADS: Final = System(
     _kit,
     "threads",
 )
-#: clusterkit with each profile, and with a fixed prefetch. Each has a queue and a node of the same name.
-PROFILES: Final = tuple(
-    System(
-        profile,
-        "benchwork.kit",
-        KIT.publishes,
-        _KIT_RUNS,
-        functools.partial(_node, queue),
-        pipelined=True,
-        queue=queue,
-    )
-    for profile, queue in (
-        ("default", "steady"),
-        ("default, prefetch 2", "default"),
-        ("throughput", "drain"),
-        ("long-tasks", "long"),
-    )
-)
 #: clusterkit with default settings.
-KIT_DEFAULT: Final = replace(PROFILES[0], name="kit")
+KIT_DEFAULT: Final = replace(KIT, workers=functools.partial(_node, "steady"), queue="steady")
 CELERY: Final = System("Celery", "benchwork.stock", "not confirmed", _STOCK_RUNS, _stock)
 CELERY_NO_HEARTBEAT: Final = System(
     "Celery, no heartbeat",

@@ -13,7 +13,6 @@ queues:
   steady: {}
   awaits: {}
   mixed: {}
-  long: {profile: long-tasks}
 
 worker_nodes:
   - {name: drain, queues: [drain], task_events: false}
@@ -30,5 +29,4 @@ worker_nodes:
   - {name: mixed-2, queues: [mixed], concurrency: 1}
   - {name: fair-1, queues: [mixed], concurrency: 1, max_wait: 0.02}
   - {name: fair-2, queues: [mixed], concurrency: 1, max_wait: 0.02}
-  - {name: long, queues: [long]}
   - {name: default, queues: [default], prefetch_multiplier: 2}

@@ -7,9 +7,9 @@ import os
 import time
 from typing import TYPE_CHECKING, Any
 
-from celery import Celery, signals
+from celery import Celery
 
-from benchwork import marks, sampler, turn, work
+from benchwork import marks, turn, work
 from clusterkit.runtime import configure
 from clusterkit.runtime.bulk import submit_many
 
@@ -20,9 +20,6 @@ app = Celery("benchwork")
 app.conf.task_ignore_result = True  # as with the others, none of which stores any
 app.conf.clusterkit_callables = ["benchwork.work"]
 configure(app)
-if os.environ.get(sampler.DIRECTORY):
-    signals.worker_ready.connect(sampler.start)
-    signals.worker_process_init.connect(sampler.start)
 
 
 @app.task(queue="drain")
@@ -67,9 +64,9 @@ def compute(number: int, loops: int) -> None:
 
 
 @app.task(queue="mixed")
-def mixed(number: int, stretch: int = 1) -> None:
+def mixed(number: int) -> None:
     """Be short, or long."""
-    work.mixed(number, stretch)
+    work.mixed(number)
 
 
 @app.task(queue="steady", ignore_result=False)

@@ -58,12 +58,12 @@ class Marks:
         """Return each task's start time, by number; 0.0 if the task has not started."""
         return [float(start) for start in self._start_times]
 
-    def pace(self, warm: int, until: int = 0) -> float:
-        """Return tasks per second, from the end of ``warm`` warm-up tasks to task ``until`` or the last task.
+    def pace(self, warm: int) -> float:
+        """Return tasks per second, from the end of ``warm`` warm-up tasks to the last task.
 
         The rate uses the times that the tasks recorded, so it does not depend on when the benchmark polls.
         """
-        times = sorted(self._finish_times)[: until or None]
+        times = sorted(self._finish_times)
         return (len(times) - warm) / (times[-1] - times[warm - 1])
 
 

@@ -18,10 +18,10 @@ def noop(number: int) -> None:
     marks.here().ran(number)
 
 
-def mixed(number: int, stretch: int = 1) -> None:
-    """Record the start time, then wait 1 ms, or seconds if in `LONG`. ``stretch`` multiplies its numbers."""
+def mixed(number: int) -> None:
+    """Record the start time, then wait 1 ms, or seconds if in `LONG`."""
     marks.here().started(number)
-    time.sleep(0.001 if number % stretch else LONG.get(number // stretch, 0.001))
+    time.sleep(LONG.get(number, 0.001))
     marks.here().ran(number)
 
 
