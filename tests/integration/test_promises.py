@@ -392,6 +392,7 @@ def test_chord_finishes_when_the_process_of_its_last_part_dies(app: Celery, stor
     failing = sent("default", "chord_error_from_stack", fails=True)
     for step, whole in chords:
         assert whole.get(timeout=WAIT_TIMEOUT) == [step]
-        assert len(runs(store, whole.parent.results[0])) == 1, "its result was stored"
+        is_stored = step == "restore_group"  # the result is stored together with the count
+        assert len(runs(store, whole.parent.results[0])) == (1 if is_stored else 2)
     with pytest.raises(ChordError, match="chord_error_from_stack"):
         AsyncResult(failing.id, app=app).get(timeout=WAIT_TIMEOUT)
