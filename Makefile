@@ -21,7 +21,7 @@ COMMANDS := \
   task-show task-costs failed-list failed-show failed-retry failed-drop \
   queue-dump queue-load queue-remove secrets-list \
   queue-list queue-pause queue-resume schedule-list schedule-run \
-  producer-list producer-export producer-rotate worker-export worker-rotate \
+  producer-list producer-export producer-rotate app-export app-rotate app-remove worker-export worker-rotate \
   lab-up lab-status lab-ssh lab-destroy compose-up compose-status compose-down \
   init check schema drill dev submit flower compare bundle
 .PHONY: targets help $(COMMANDS) test test-integration test-hosts test-long mutants newest bench bench-deploy lint format docs reference requirements

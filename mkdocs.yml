@@ -77,6 +77,7 @@ nav:
       - howto/revoke.md
   - Deploy:
       - howto/hosts.md
+      - howto/existing-servers.md
       - howto/external-workers.md
       - howto/gpus.md
       - howto/compose.md

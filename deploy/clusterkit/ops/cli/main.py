@@ -15,6 +15,7 @@ import typer
 
 from clusterkit.ops.build.images import RELEASES, Release
 from clusterkit.ops.cli import (
+    apps,
     backup,
     broker,
     check,
@@ -137,6 +138,7 @@ app.add_typer(queue.commands, name="queue")
 app.add_typer(schedule.commands, name="schedule")
 app.add_typer(secrets.commands, name="secrets")
 app.add_typer(producer.commands, name="producer")
+app.add_typer(apps.commands, name="app")
 app.add_typer(worker.commands, name="worker")
 app.add_typer(tls_commands, name="tls")
 app.add_typer(lab.commands, name="lab")
@@ -437,7 +439,7 @@ def renew(
     views.show_certificates(certs.expires(), stdout)
     if new_ca or finish:
         print_rotation(
-            "export each producer and external node again",
+            "export each producer, external node and app again",
             loaded.command("tls renew --finish") if certs.step == "trust" else "",
             finish=finish,
         )
@@ -473,6 +475,9 @@ def destroy(
         bool,
         typer.Option("--keep-servers", help="Delete nothing on the servers of broker_url and result_url."),
     ] = False,
+    with_apps: Annotated[
+        bool, typer.Option("--with-apps", help="Also delete the queues and tasks of further `apps`.")
+    ] = False,
 ) -> None:
     """Stop all services and delete the cluster's data.
 
@@ -495,7 +500,7 @@ def destroy(
         question = f"Remove cluster {loaded.name!r} with its messages, results and secrets in {loaded.home}?"
         confirm(question, refusal, "nothing was removed")
     had_vault = keystore.belongs_in_git(loaded) and keystore.path_of(loaded).exists()
-    down.destroy(loaded, stderr, keep_servers=keep_servers)
+    down.destroy(loaded, stderr, keep_servers=keep_servers, with_apps=with_apps)
     print_line(f"cluster {loaded.name} was destroyed")
     if had_vault:
         print_line(f"commit the deletion of {keystore.path_of(loaded)}")

@@ -92,9 +92,9 @@ def exposure(cluster: Cluster) -> str:
     """Return who can reach the servers besides the cluster's hosts and operators, or "" if nobody can."""
     if not cluster.on_hosts:
         return "" if ipaddress.ip_address(cluster.bind_address).is_loopback else "other machines"
-    return (
-        ", ".join(cluster.client_networks + cluster.worker_networks) if cluster.firewall else "every network"
-    )
+    of_apps = (network for app in cluster.apps for network in app.networks)
+    networks = (*cluster.client_networks, *cluster.worker_networks, *of_apps)
+    return ", ".join(networks) if cluster.firewall else "every network"
 
 
 def of_installed(cluster: Cluster, hosts: Mapping[str, HostFacts]) -> Iterator[Affected]:

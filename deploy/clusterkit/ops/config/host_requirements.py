@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass, field, fields
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from clusterkit.ops.config import network
+from clusterkit.ops.config import apps, network
 from clusterkit.ops.state import servers
 
 if TYPE_CHECKING:
@@ -76,6 +76,15 @@ def ports(cluster: Cluster) -> dict[str, list[dict[str, Any]]]:
                 "variable": f"ports.{one.name}",
             }
             for one in network.listeners(cluster, host)
+        ]
+        + [
+            {
+                "port": app.results_port,
+                "address": cluster.listen_address(name),
+                "service": f"the result store of app {app.name}",
+                "variable": f"apps[{cluster.apps.index(app)}].results_port",
+            }
+            for app in apps.stores_on(cluster, name)
         ]
         for name, host in cluster.hosts.items()
     }

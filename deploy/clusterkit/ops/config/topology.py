@@ -249,7 +249,9 @@ def definitions(cluster: Cluster, secrets: Secrets) -> dict[str, Any]:
     users = {user: one for one in matrix(cluster, secrets.scope) for user in servers.users(one.role)}
     return {
         "vhosts": [{"name": vhost}],
-        "users": [_user(user, servers.users(one.role)[user], one.tags) for user, one in users.items()],
+        "users": [
+            user_definition(user, servers.users(one.role)[user], one.tags) for user, one in users.items()
+        ],
         "permissions": [
             {"user": user, "vhost": vhost, "configure": one.configure, "write": one.write, "read": one.read}
             for user, one in users.items()
@@ -344,7 +346,8 @@ def consumer_timeout_ms(cluster: Cluster, queue: str = "") -> int:
     return max((longest + CONSUMER_TIMEOUT_MARGIN) * 1_000, DEFAULT_CONSUMER_TIMEOUT)
 
 
-def _user(name: str, password: str, tags: Iterable[str]) -> dict[str, Any]:
+def user_definition(name: str, password: str, tags: Iterable[str]) -> dict[str, Any]:
+    """Return a broker user in RabbitMQ's definitions format."""
     return {
         "name": name,
         "password_hash": password_hash(name, password),

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 def owners(cluster: Cluster) -> dict[str, tuple[str, str]]:
     """Return, for each account that can be exported, its commands' noun and its name: ("worker", "gpu")."""
     found = {one.user: ("producer", one.name) for one in cluster.all_producers}
+    found |= {one.user: ("app", one.name) for one in cluster.apps}
     for role in cluster.external_users:
         found[role] = "worker", role.removeprefix(NODE if role.startswith(NODE) else SCALER)
     return found

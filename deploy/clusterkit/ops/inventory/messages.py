@@ -9,6 +9,7 @@ from clusterkit.ops.inventory.autoscale import Autoscale
 from clusterkit.ops.inventory.hooks import Hooks
 from clusterkit.ops.inventory.model import (
     Alerts,
+    GuestApp,
     Ports,
     Producer,
     QueueSettings,
@@ -80,6 +81,8 @@ def _model_at(path: KeyPath) -> type[BaseModel]:
             model = WorkerNode
         case ("producers", *_):
             model = Producer
+        case ("apps", *_):
+            model = GuestApp
         case ("queues", _):
             model = QueueSettings
         case (str(key),):

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from clusterkit.ops.build import release
 from clusterkit.ops.common import resources
-from clusterkit.ops.config import footprint, topology
+from clusterkit.ops.config import apps, footprint, topology
 from clusterkit.ops.config.host_requirements import HostFacts
 from clusterkit.ops.health import services
 from clusterkit.ops.health.models import RETIRING, Hosts
@@ -278,6 +278,8 @@ def _broker_state(cluster: Cluster) -> list[str]:
         section: [one for one in found[section] if one.get("vhost") == broker.vhost]
         for section in (*_SECTIONS, "bindings")
     }
+    of_apps = {apps.vhost(cluster, app.name) for app in cluster.apps}
+    definitions["permissions"] += [one for one in found["permissions"] if one["vhost"] in of_apps]
     users = {one["user"] for one in definitions["permissions"]}
     definitions["users"] = [one for one in found["users"] if one["name"] in users]
     nodes = broker.items("nodes", "name", "being_drained")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 from typing import TYPE_CHECKING
 
-from clusterkit.ops.operations import existing_servers
+from clusterkit.ops.operations import apps, existing_servers
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state import keystore, shared
 from clusterkit.ops.state.lock import cluster_lock, locked_progress
@@ -22,13 +22,20 @@ def down(cluster: Cluster, console: Console) -> None:
     _run(cluster, "down", console)
 
 
-def destroy(cluster: Cluster, console: Console, *, keep_servers: bool = False) -> None:
+def destroy(
+    cluster: Cluster, console: Console, *, keep_servers: bool = False, with_apps: bool = False
+) -> None:
     """Stop all services and delete the cluster's files, including its messages and secrets.
 
     Unless ``keep_servers`` is set, also delete what the cluster has created on existing servers.
+
+    Raises:
+        PreflightError: further apps may have tasks on the servers, and ``with_apps`` is false.
     """
     if cluster.on_hosts or cluster.state_dir.exists() or cluster.home.exists():
         with cluster_lock(cluster):
+            if not with_apps:
+                apps.refuse_destroy(cluster)
             _run(cluster, "destroy", console, cleans_servers=not keep_servers)
             shared.clear(cluster)
     if not cluster.on_hosts:  # the playbook removes the home on hosts, but here Ansible was working in it

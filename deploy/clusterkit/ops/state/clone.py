@@ -175,7 +175,7 @@ def _summary(cluster: Cluster) -> dict[str, str]:
     for key, value in loader.settings(cluster).items():
         if isinstance(value, dict):
             values |= {f"{key}.{name}": one for name, one in value.items()}
-        elif key in {"worker_nodes", "producers"} and value:
+        elif key in {"worker_nodes", "producers", "apps"} and value:
             values |= {f"{key}.{one['name']}": one for one in value}
         else:
             # The hosts get the digest, from which a weak password could be guessed.

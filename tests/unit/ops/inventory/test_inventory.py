@@ -372,7 +372,7 @@ MISTAKES = {
             " writable, working_directory,"
             " hooks, canary, autoscale, service_backend, home, bind_address, port_base, ports,"
             " broker_url, broker_api_url, broker_ca_file, result_url, result_ca_file, max_message_size,"
-            " default_queue, queues, worker_nodes, external_scheduler, producers,"
+            " default_queue, queues, worker_nodes, external_scheduler, producers, apps,"
             " app_queues, app_exchanges, stop_timeout,"
             " serializers, result_backend,"
             " beat_scheduler, schedule_from_tasks, result_expires, unknown_task_timeout,"

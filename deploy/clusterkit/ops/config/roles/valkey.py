@@ -6,16 +6,19 @@ The role elects the first master among the hosts, so it runs on all of them or o
 from __future__ import annotations
 
 import hashlib
+import hmac
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.ops.config import result_acl
+from clusterkit.ops.config import apps, result_acl
 from clusterkit.ops.config.roles import shapes
 from clusterkit.ops.state import servers
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from clusterkit.ops.config.roles.shapes import Directory, File, Service, ServiceSet
-    from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.ops.inventory.model import Cluster, GuestApp
     from clusterkit.ops.state.pki import Pki
     from clusterkit.ops.state.secrets import Secrets
 
@@ -58,6 +61,9 @@ def entries(cluster: Cluster, secrets: Secrets, pki: Pki | None) -> dict[str, di
                 "directory": f"{cluster.home}/valkey",
                 "log_directory": f"{cluster.home}/log",
             },
+            "apps": {
+                app.name: _app(cluster, secrets, pki, host, app) for app in apps.stores_on(cluster, host)
+            },
         }
         for host, address in hosts.items()
     }
@@ -65,7 +71,6 @@ def entries(cluster: Cluster, secrets: Secrets, pki: Pki | None) -> dict[str, di
 
 def _service_set(cluster: Cluster, secrets: Secrets, address: str, tls: dict[str, str]) -> ServiceSet:
     directory, passwords = f"{cluster.home}/valkey", secrets.results
-    known = servers.programs(cluster).get("valkey-server")
     acls = {
         user: acl
         for acl in result_acl.matrix(cluster, secrets.scope.database)
@@ -81,9 +86,8 @@ def _service_set(cluster: Cluster, secrets: Secrets, address: str, tls: dict[str
         replicated=cluster.sentinel,
         master_name=_MASTER_NAME,
         passwords=passwords,
-        hashes={user: hashlib.sha256(password.encode()).hexdigest() for user, password in logins.items()},
-        # Debian 12 has only Redis. The scripts choose, because the package may not be installed yet.
-        programs=[known] if known else servers.SYSTEM_PATHS["valkey-server"],
+        hashes=_hashes(logins),
+        programs=_programs(cluster),
     )
     settings, start = render("valkey.conf.j2"), render("start.sh.j2")
     texts = {"settings.conf": settings, "start.sh": start}
@@ -135,6 +139,66 @@ def _service_set(cluster: Cluster, secrets: Secrets, address: str, tls: dict[str
     return shapes.service_set(
         cluster, "valkey", services, user="clusterkit-results", directories=directories, files=files
     )
+
+
+def _app(cluster: Cluster, secrets: Secrets, pki: Pki | None, host: str, app: GuestApp) -> dict[str, Any]:
+    """Return the service set and the module's arguments for the store of a further ``app``."""
+    parent, address = f"{cluster.home}/{apps.STORES}", cluster.listen_address(host)
+    directory = f"{parent}/{app.user}"
+    # The app's server sees this password, so it must not open any other.
+    operator = hmac.new(secrets.results["operator"].encode(), app.user.encode(), "sha256").hexdigest()
+    logins = secrets.accepted("results", app.user)
+    render = partial(
+        _render,
+        directory=directory,
+        address=address,
+        ports={"results": app.results_port},
+        tls=bool(pki),
+        replicated=False,
+        users={"operator": "~* &* +@all", **dict.fromkeys(logins, apps.STORE_RULES)},
+        hashes=_hashes({"operator": operator, **logins}),
+        programs=_programs(cluster),
+    )
+    settings, start = render("valkey.conf.j2"), render("start.sh.j2")
+    texts = {"settings.conf": settings, "start.sh": start, "users.acl": render("users.acl.j2")}
+    service: Service = {
+        "name": f"valkey-{app.user}",
+        "command": f"/bin/sh {directory}/start.sh server",
+        "working_directory": directory,
+        "priority": 100,
+        "stop_timeout": 30,
+        "fingerprint": shapes.fingerprint(settings, start, operator),
+        "reads": [f"{directory}/{name}" for name in texts],
+    }
+    directories: list[Directory] = [{"path": parent, "owner": "root", "mode": "0755"}, {"path": directory}]
+    if pki:
+        directories.append({"path": f"{directory}/tls"})
+        texts |= {f"tls/{name}": text for name, text in shapes.certificates(pki, host).items()}
+    files = shapes.files_in(directory, texts)
+    return {
+        "service_set": shapes.service_set(
+            cluster, app.user, [service], user=f"clusterkit-{app.user}", directories=directories, files=files
+        ),
+        "server": {
+            "address": address,
+            "port": app.results_port,
+            "addresses": [address],
+            "password": operator,
+            "ca": pki.ca if pki else "",
+            "directory": directory,
+            "log_directory": f"{cluster.home}/log",
+        },
+    }
+
+
+def _hashes(logins: dict[str, str]) -> dict[str, str]:
+    return {user: hashlib.sha256(password.encode()).hexdigest() for user, password in logins.items()}
+
+
+def _programs(cluster: Cluster) -> Sequence[str]:
+    # Debian 12 has only Redis. The scripts choose, because the package may not be installed yet.
+    known = servers.programs(cluster).get("valkey-server")
+    return [known] if known else servers.SYSTEM_PATHS["valkey-server"]
 
 
 def _first_files(cluster: Cluster, addresses: list[str], address: str, master: str) -> list[File]:

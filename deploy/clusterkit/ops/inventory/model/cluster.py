@@ -134,7 +134,7 @@ class Cluster(Settings):
     @property
     def own_users(self) -> list[str]:
         """The names of the users that the inventory adds to the built-in ones."""
-        return [*(one.user for one in self.producers), *self.external_users]
+        return [*(one.user for one in self.producers), *self.external_users, *(one.user for one in self.apps)]
 
     @property
     def servers_only(self) -> bool:
