@@ -120,7 +120,7 @@ class ReplicatedBackend(BaseBackend):
     def check_confirmation(self, replies: list[Any]) -> None:
         """Raise `NotConfirmedError` if WAIT's reply, ``replies[1]``, shows that no replica has the write."""
         if self.cluster.store_is_replicated and not replies[1]:
-            if not self.cluster.store_is_replicated:
+            if not self.cluster.result_master:
                 # The store's name may have moved to a new primary. Only a new connection finds out.
                 self.client.connection_pool.disconnect(inuse_connections=False)
             raise NotConfirmedError(
