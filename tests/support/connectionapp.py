@@ -83,7 +83,7 @@ def shared_sockets() -> list[int]:
         {
             one.laddr.port
             for one in psutil.Process(pid).net_connections()
-            if one.raddr and one.raddr.port == port
+            if one.laddr and one.raddr and one.raddr.port == port
         }
         for pid in (os.getpid(), os.getppid())
     )

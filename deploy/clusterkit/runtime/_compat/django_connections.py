@@ -79,7 +79,8 @@ def _handler() -> Any:
 def _pools() -> dict[str, Any]:
     """Return Django's psycopg pools by database alias."""
     backend = sys.modules.get("django.db.backends.postgresql.base")
-    return getattr(backend.DatabaseWrapper, "_connection_pools", {}) if backend else {}
+    pools: dict[str, Any] = getattr(backend.DatabaseWrapper, "_connection_pools", {}) if backend else {}
+    return pools
 
 
 def _before_task(sender: Any, **_: Any) -> None:
@@ -155,8 +156,9 @@ def _abandon() -> None:
     _inherited.extend([*raws, *_pools().values()])
     for connection in connections:
         connection.connection = None
-    for emptied in (_pools(), *_idle.values()):
-        emptied.clear()
+    _pools().clear()
+    for idle in _idle.values():
+        idle.clear()
     # An open socket would keep a transaction alive after the parent's death. The driver still owns the
     # descriptor's number, so replace the socket instead of closing it.
     with open(os.devnull, "rb") as null:  # noqa: PTH123
