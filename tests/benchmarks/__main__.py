@@ -82,7 +82,7 @@ def read_options(arguments: Sequence[str] | None = None) -> argparse.Namespace:
         "--against", type=Path, help="another checkout of the kit, for everyday to measure too"
     )
     parser.add_argument("--port-base", type=int, default=22_000, help="the first of everyday's 2,000 ports")
-    parser.add_argument("--repeats", type=int, help="paired runs per system [5; for everyday 2]")
+    parser.add_argument("--repeats", type=int, help="paired runs per system [5; for everyday 1]")
     parser.add_argument("--quick", action="store_true", help="smoke test with minimal sizes")
     parser.add_argument("--write", action="store_true", help="update docs/benchmarks.md and its charts")
     parser.add_argument("--json", action="store_true", help="print JSON instead of tables")
@@ -102,7 +102,7 @@ def read_options(arguments: Sequence[str] | None = None) -> argparse.Namespace:
         if options.against == ROOT or not (options.against / "clusterkit").is_file():
             parser.error(f"AGAINST has to be another checkout of the kit, not {options.against}")
     if options.repeats is None:
-        options.repeats = 2 if is_everyday else 5
+        options.repeats = 1 if is_everyday else 5
     if options.repeats < 1:
         parser.error(f"REPEATS has to be at least 1, not {options.repeats}")
     return options
@@ -135,7 +135,8 @@ def run(names: list[str], options: argparse.Namespace, console: Console, errors:
 
 def run_everyday(options: argparse.Namespace, console: Console, errors: Console) -> None:
     """Run the workloads of `everyday`. Save each result at once, and print the tables at the end."""
-    there, results = machine.hardware(ROOT), []
+    there = machine.hardware(ROOT)
+    results: list[everyday.Result] = []
     if options.against:
         there["other checkout"] = machine.hardware(options.against)["kit"]
     found: dict[str, Any] = {"bench": everyday.NAME, "machine": there, "results": []}

@@ -141,7 +141,7 @@ def markdown(results: Sequence[Result]) -> str:
     by_process = [
         [
             f"{work}: {system}",
-            " to ".join(dict.fromkeys(_time(pick(one.seconds for one in own)) for pick in (min, max))),
+            _range([one.seconds for one in own]),
             number(statistics.median(one.total for one in own)),
             *(number(statistics.median(one.cpu[kind] for one in own)) for kind in kinds),
         ]
@@ -158,6 +158,10 @@ def _comparison(work: str, own: Sequence[Result], peer: Sequence[Result]) -> lis
         *(*map(_time, times), f"{times[0] / times[1]:.2f}"),
         *(*map(number, totals), f"{totals[0] / totals[1]:.2f}"),
     ]
+
+
+def _range(times: Sequence[float]) -> str:
+    return " to ".join(dict.fromkeys([_time(min(times)), _time(max(times))]))
 
 
 def _time(seconds: float) -> str:
