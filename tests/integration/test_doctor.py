@@ -13,6 +13,7 @@ from harness import WAIT_TIMEOUT, eventually
 
 from clusterkit.ops.operations import schedule
 from clusterkit.ops.operations.schedule import ScheduleEntry
+from clusterkit.ops.remote.replies import listening
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime.contract.schedule_keys import PREFIX
 
@@ -56,12 +57,8 @@ def misconfigured(cluster: LocalCluster, writable: Path) -> Iterator[LocalCluste
         store.config_set("maxmemory-policy", "volatile-lru")
         limit(app, 90_000)
         cluster.settings(worker_nodes=CHANGED, writable=[str(no_directory)])
-        # The HTTP API shows a queue's policy with its statistics, which update every 5 s.
-        eventually(
-            lambda: "ours" in {queue.policy for queue in broker.queues().values()},
-            what="the policy counts",
-            every=0.5,
-        )
+        # The doctor finds the nodes in the broker's statistics, which update every 5 s.
+        eventually(lambda: len(listening(broker.queues())) == 3, what="the broker lists the nodes", every=0.5)
         yield cluster
     finally:
         cluster.variables.write_text(inventory)
@@ -99,14 +96,17 @@ def test_doctor_finds_only_the_advisories_of_the_pinned_servers_on_a_healthy_clu
 def test_doctor_reports_each_misconfiguration(misconfigured: LocalCluster) -> None:
     found = findings(misconfigured, code=7)
     assert {finding["rule"] for finding in found} == {
-        "foreign-policy",
         "foreign-permissions",
         "preflight-fails",
         "schedule-target-missing",
         "server-vulnerable",
         "settings-not-applied",
-        "store-not-durable",
         "time-limit-too-long",
         "unknown-node",
+        "unsafe-server",
     }
+    assert [one["seen"] for one in found if one["rule"] == "unsafe-server"] == [
+        "policies: refused",
+        "no-eviction: refused",
+    ]
     assert all(finding[key] for finding in found for key in ("what", "seen", "source", "fix"))

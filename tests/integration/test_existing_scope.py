@@ -21,6 +21,7 @@ from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import cluster_files, plain_celery
 from clusterkit.ops.config.servers import Servers
+from clusterkit.ops.health import checks
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import Cluster
 from clusterkit.ops.operations import existing_servers, producers
@@ -94,6 +95,7 @@ def up(cluster: Cluster, *, force: bool = False) -> tuple[int, str]:
     cluster = existing_servers.resolved(cluster, force=force)
     with Progress("up", [], Console(file=(output := io.StringIO()))) as progress:
         existing_servers.converge(cluster, progress)
+        progress.notify(*map(str, checks.of_servers(cluster, own=False).flaws))
     Credentials.load(cluster).write_cluster_files(cluster, {})
     Record.load(cluster).deployed("0123456789ab", "up", ".", {})
     return progress.changes, output.getvalue()

@@ -151,9 +151,10 @@ app.command()(init.schema)
 # The help shows the first sentence of each docstring. For the order of commands, see `headings`.
 @cluster_commands.command()
 def preflight(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:
-    """Check that all hosts meet the cluster's requirements.
+    """Check that the hosts and servers meet the cluster's requirements.
 
-    Changes nothing.
+    Ends with the guarantees that hold, are weaker or are unknown. Changes nothing, but tests an existing
+    broker with temporary queues.
 
     \b
     Examples:
@@ -163,11 +164,14 @@ def preflight(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> 
     from clusterkit.ops.operations import prepare
 
     loaded = load(cluster)
-    found = prepare.preflight(loaded, stderr)
+    hosts, servers = prepare.preflight(loaded, stderr)
     if as_json:
-        print_json({name: facts.to_ansible() for name, facts in found.items()})
+        print_json(
+            {"hosts": {name: facts.to_ansible() for name, facts in hosts.items()}, **servers.to_json()}
+        )
     else:
-        views.show_preflight(loaded, found, stdout)
+        views.show_preflight(loaded, hosts, servers, stdout)
+    servers.refuse()
 
 
 @cluster_commands.command()

@@ -14,6 +14,7 @@ from clusterkit.ops.common import resources
 from clusterkit.ops.common.tables import new_table
 from clusterkit.ops.config import urls
 from clusterkit.ops.health.models import RETIRING
+from clusterkit.ops.health.preflight.report import Verdict
 from clusterkit.runtime._util.durations import duration
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.config.host_requirements import HostFacts
     from clusterkit.ops.health.findings import Finding
     from clusterkit.ops.health.models import NodeStatus
+    from clusterkit.ops.health.preflight.report import Report
     from clusterkit.ops.health.probes import Probes
     from clusterkit.ops.health.status import Status
     from clusterkit.ops.inventory.model import Cluster
@@ -39,6 +41,7 @@ _UNKNOWN: Final = "unknown"
 _SAMPLE: Final = "tasks.hello.add"
 #: Rich style for each severity of a finding. Problems come last, where they stay on the screen.
 _STYLES: Final = {"danger": "red", "warning": "yellow", "note": "bold", "remark": "yellow", "problem": "red"}
+_VERDICTS: Final = {Verdict.HOLDS: "green", Verdict.REFUSED: "red"}
 
 
 def show(status: Status, console: Console) -> None:
@@ -226,8 +229,8 @@ def brief(seconds: float) -> str:
     return f"{seconds:.3g} s" if seconds < 100 else duration(int(seconds))  # noqa: PLR2004 - three digits
 
 
-def show_preflight(cluster: Cluster, found: dict[str, HostFacts], console: Console) -> None:
-    """Print each host's groups, address, Python version and missing packages after a successful preflight."""
+def show_preflight(cluster: Cluster, found: dict[str, HostFacts], servers: Report, console: Console) -> None:
+    """Print each host's groups, address, Python version and missing packages, then the servers' checks."""
     table = new_table(
         f"Hosts of cluster {cluster.name}", "host", "groups", "address", "Python", "machine", "to install"
     )
@@ -236,7 +239,28 @@ def show_preflight(cluster: Cluster, found: dict[str, HostFacts], console: Conso
         host = cluster.hosts[name]
         table.add_row(name, ", ".join(host.groups), host.address, facts.python, facts.machine, missing)
     console.print(table)
-    console.print("[green]ready[/]     all checks passed; nothing was changed", highlight=False)
+    show_guarantees(servers, console)
+    if not servers.refused:
+        unknown = sum(one.verdict is Verdict.UNKNOWN for one in servers.checks)
+        outcome = f"no check failed, but {unknown} could not be made" if unknown else "all checks passed"
+        _print(console, "ready", f"{outcome}; nothing was changed", "green")
+
+
+def show_guarantees(servers: Report, console: Console) -> None:
+    """Print what the cluster needs of its broker, then the guarantees, the best first."""
+    if servers.budget:
+        numbers = ("needed", "at peak", "limit")
+        table = new_table("Budget on the broker", "resource", *numbers, right=numbers)
+        for need in servers.budget:
+            limit = "none reported" if need.limit is None else str(need.limit)
+            table.add_row(need.resource, str(need.needed), str(need.peak), limit)
+        console.print(table)
+        console.print("Each producer, and each pool process that sends tasks, needs one more connection.")
+    if servers.checks:
+        table = new_table("Guarantees", "guarantee", "verdict", "evidence", whole=("guarantee", "verdict"))
+        for one in sorted(servers.checks, key=lambda one: list(Verdict).index(one.verdict)):
+            table.add_row(one.name, Text(one.verdict, _VERDICTS.get(one.verdict, "yellow")), Text(str(one)))
+        console.print(table)
 
 
 def show_certificates(expiry: dict[str, datetime], console: Console) -> None:
@@ -303,6 +327,7 @@ def show_probes(probes: Probes, console: Console) -> None:
 
 def show_deployed(cluster: Cluster, deployed: Deployed, console: Console) -> None:
     """Print the deployed worker nodes, the cluster's URLs and suggested next commands."""
+    show_guarantees(deployed.servers, console)
     table = new_table(
         f"Cluster {cluster.name}", "node", "pool", "slots", "queues", "probes answered in", right=("slots",)
     )

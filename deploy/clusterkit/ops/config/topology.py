@@ -43,6 +43,8 @@ DELAY_BITS: Final = 28
 DELAY_EXCHANGE: Final = "celery_delayed_delivery"
 #: The exchange that delayed messages are published to.
 DELAY_ENTRY: Final = f"celery_delayed_{DELAY_BITS - 1}"
+#: The start of the names of the temporary queues, and the policy, that test a broker (`health.preflight`).
+PROBE_PREFIX: Final = "celery.preflight."
 
 #: Redelivery delay in ms, multiplied by the number of failed deliveries. A task that kills its process uses
 #: up its 21 deliveries in 53 s instead of 0.3 s (RabbitMQ 4.3.6).

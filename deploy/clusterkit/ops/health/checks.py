@@ -14,8 +14,11 @@ from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.config import routes
+from clusterkit.ops.config.servers import Servers
+from clusterkit.ops.health.preflight.report import Report
 from clusterkit.ops.health.services import TIMEOUT, of_supervisor, of_systemd, timed_out
 from clusterkit.ops.remote import replies, session
+from clusterkit.ops.state import secrets
 from clusterkit.runtime._deploy.rules import delivery
 from clusterkit.runtime.errors import ClusterUnreachableError
 
@@ -93,6 +96,22 @@ def status_of(
 
     hosts = query_hosts or partial(_hosts, cluster, TIMEOUT)
     return status.judge(facts.query(cluster, hosts, deadline=deadline, report=report))
+
+
+def of_servers(cluster: Cluster, *, own: bool, probe: bool = False) -> Report:
+    """Check the servers that clusterkit installs (``own``), or else the existing ones: `preflight.check`."""
+    if own not in {cluster.own_broker, cluster.own_store}:
+        return Report()
+    from clusterkit.ops.health.preflight import preflight
+
+    return preflight.check(Servers(cluster, secrets.of(cluster)), own=own, probe=probe)
+
+
+def require(cluster: Cluster, *, own: bool, probe: bool = False) -> Report:
+    """Return `of_servers`. Raise `PreflightError` if a check is refused."""
+    report = of_servers(cluster, own=own, probe=probe)
+    report.refuse()
+    return report
 
 
 def priority_notes(cluster: Cluster, manifest: Manifest) -> list[str]:

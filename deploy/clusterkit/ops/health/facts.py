@@ -16,9 +16,12 @@ from redis.exceptions import RedisError
 
 from clusterkit.ops.health import certificates, rotation, schedule_problems
 from clusterkit.ops.health.models import RETIRING
+from clusterkit.ops.health.preflight import broker as broker_checks
+from clusterkit.ops.health.preflight import store as store_checks
 from clusterkit.ops.remote import session
 from clusterkit.ops.remote.management import STATS_DELAY
 from clusterkit.ops.remote.replies import listening
+from clusterkit.ops.state import existing
 from clusterkit.runtime import client
 from clusterkit.runtime._publish import connecting
 from clusterkit.runtime._setup import configure, join, set_publish_deadline
@@ -42,6 +45,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.health.certificates import Certificates
     from clusterkit.ops.health.findings import Finding
     from clusterkit.ops.health.models import Hosts
+    from clusterkit.ops.health.preflight.report import Check, Verdict
     from clusterkit.ops.inventory.model import Cluster, Group, WorkerNode
     from clusterkit.ops.remote.management import Broker, Node, Queue
 
@@ -106,6 +110,9 @@ class Facts:
     """Queue -> the number of dead letters that cannot leave it."""
     unchecked: ClusterUnreachableError | None = None
     """Why ``members_down`` and ``blocked`` are unknown, although the broker listed its queues."""
+    broker_checks: tuple[Check, ...] = ()
+    store_checks: tuple[Check, ...] = ()
+    """Those of the preflight's checks whose result can change while the cluster runs."""
     workers: Replies = field(default_factory=Replies)
     write_error: str = ""
     """The result store's reply to a test write that it rejected."""
@@ -126,7 +133,7 @@ class Facts:
     """The broker's definitions, which include its users and permissions."""
     expected_access: dict[str, list[Response]] = field(default_factory=dict)
     store: Response = field(default_factory=dict)
-    """The version, used memory (bytes) and selected settings of the result store's master."""
+    """The `INFO` of the result store's master."""
     schedule: list[Response] = field(default_factory=list)
     """The definitions of the schedule's entries."""
     tasks: Mapping[str, str | None] = field(default_factory=dict)
@@ -153,14 +160,9 @@ class Facts:
             if self.workers["active_queues"].get(name)
         )
 
-    def on_host(self, group: Group, command: str) -> str:
-        """Return text that tells the user how to run ``command`` on the hosts of an inventory group."""
-        program = f"{self.cluster.home}/bin/{command}"
-        return (
-            f"on {' and '.join(self.cluster.group(group))}: sudo {program}"
-            if self.cluster.on_hosts
-            else program
-        )
+    def findings(self, *verdicts: Verdict) -> list[Finding]:
+        """Return a finding for each check of the servers that has one of the ``verdicts``."""
+        return [one.finding for one in (*self.broker_checks, *self.store_checks) if one.verdict in verdicts]
 
     def queue_of(self, task: str) -> str:
         """Return the queue to which the deployed app routes the task named ``task``."""
@@ -251,7 +253,7 @@ def collect(  # noqa: PLR0913 - one client for each component
 
     with ThreadPoolExecutor() as pool, contextlib.nullcontext() if doctor else broker.within(seconds):
         brokers = submit(broker.nodes)
-        queues = submit(_query_queues, broker, brokers, doctor=doctor)
+        queues = submit(_query_queues, cluster, broker, brokers, doctor=doctor)
         stored = submit(_query_store, cluster, store, doctor=doctor)
         if doctor:
             workers, served = submit(_query_all_workers, app, brokers, queues), None
@@ -307,9 +309,10 @@ def _alarmed(brokers: tuple[Node, ...]) -> bool:
     return any(node.memory_alarm or node.disk_alarm for node in brokers)
 
 
-def _query_queues(broker: Broker, brokers: Future[Any], *, doctor: bool) -> Response:
+def _query_queues(cluster: Cluster, broker: Broker, brokers: Future[Any], *, doctor: bool) -> Response:
     brokers.result()  # selects the broker node that further requests go to
-    found = {"version": broker.version(), "queues": broker.queues()}
+    found: Response = {"version": broker.version(), "queues": broker.queues()}
+    found["broker_checks"] = broker_checks.check(cluster, broker, found["queues"]).checks
     return found | ({"access": broker.definitions()} if doctor else {"declared": broker.declared()})
 
 
@@ -364,20 +367,19 @@ def _query_store(cluster: Cluster, store: Any, *, doctor: bool) -> Response:
             "outbox": backlog.read(store) if cluster.outbox else None,
             "store_master": session.master_of(cluster, store) if cluster.sentinel else "",
             "schedule_problems": tuple(schedule_problems.check(cluster, store)),
+            "store_checks": store_checks.check(
+                cluster, store, existing.recorded(cluster).store_replicas
+            ).checks,
             "failed_runs": timetable.failures(store),
             "paused": pauses.read(store, cluster.queues),
             "reports": {node: one for node, one in counters.read(store).items() if not one.final},
         }
         found["clocks"] = _clocks(store, found["reports"])
         if doctor:
-            settings = store.config_get("maxmemory", "maxmemory-policy", "appendonly")
             keys = (key for key in store.scan_iter(f"{PREFIX}*") if not key.startswith(f"{PREFIX}:".encode()))
             # An entry has no definition if only RedBeat's record of its last run is left.
             entries = [json.loads(one) for key in sorted(keys) if (one := store.hget(key, "definition"))]
-            return found | {
-                "store": store.info("server") | store.info("memory") | settings,
-                "schedule": entries,
-            }
+            return found | {"store": store_checks.info_of(store), "schedule": entries}
     except RedisError as error:
         raise ClusterUnreachableError(f"the result store did not answer: {error}") from error
     try:  # a store that is out of memory still answers reads, but tasks cannot save their results

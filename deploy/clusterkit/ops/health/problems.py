@@ -50,6 +50,12 @@ def up(cluster: Cluster) -> str:
     return "clusterkit compose up" if cluster.service_backend == "compose" else cluster.command("cluster up")
 
 
+def on_host(cluster: Cluster, group: Group, command: str) -> str:
+    """Return text that tells the user how to run ``command`` on the hosts of an inventory group."""
+    program = f"{cluster.home}/bin/{command}"
+    return f"on {' and '.join(cluster.group(group))}: sudo {program}" if cluster.on_hosts else program
+
+
 def _restart_cluster(cluster: Cluster) -> str:
     down = (
         "clusterkit compose down" if cluster.service_backend == "compose" else cluster.command("cluster down")

@@ -25,9 +25,10 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.remote.management import Queue
 
-#: Celery's queues for delays, control commands and events, dead-letter notifications, and failed tasks.
+#: Queues for delays, control commands, events, dead-letter notifications, failed tasks and probes.
 INTERNAL_QUEUES: Final = re.compile(
     rf"celery_delayed_|celeryev|.*pidbox|amq\.gen-|{re.escape(NOTIFICATIONS)}|{re.escape(FAILED)}$"
+    rf"|{re.escape(topology.PROBE_PREFIX)}"
 )
 
 Declared = dict[str, list[dict[str, Any]]]
@@ -98,15 +99,15 @@ def _missing(
         and one["source"] in exchanges
         and one["destination"] in (queues if one["destination_type"] == "queue" else exchanges)
     ]
-    policies = {policy["name"]: policy["definition"] for policy in declared["policies"]}
-    different = [
-        f"policy {one['name']}"
-        for one in wanted["policies"]
-        if policies.get(one["name"]) != one["definition"]
-    ]
+    policies = [_policy_key(policy) for policy in declared["policies"]]
+    different = [f"policy {one['name']}" for one in wanted["policies"] if _policy_key(one) not in policies]
     problems = [Finding(f"{health.subject(missing)} not declared", up(cluster))] if missing else []
     outdated = Finding(f"{health.subject(different)} different from the inventory", up(cluster))
     return problems + ([outdated] if different else [])
+
+
+def _policy_key(policy: dict[str, Any]) -> list[Any]:
+    return [policy[key] for key in ("name", "pattern", "apply-to", "definition")]
 
 
 def _binding_key(binding: dict[str, Any]) -> tuple[str, ...]:

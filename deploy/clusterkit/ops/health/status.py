@@ -12,6 +12,7 @@ from clusterkit.ops.health import problems, queue_problems, schedule_problems
 from clusterkit.ops.health.facts import query_workers
 from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.ops.health.models import NO_REPLICA, STRAY, UNRESPONSIVE, NodeStatus
+from clusterkit.ops.health.preflight.report import Verdict
 from clusterkit.ops.remote.replies import from_all
 from clusterkit.ops.state import audit, drain_marks
 from clusterkit.runtime.contract.node_name import logical, pool_of
@@ -124,6 +125,7 @@ def judge(facts: Facts) -> Status:
         *problems.of_disks(hosts.full_disks),
         *problems.of_clocks(hosts.clocks | elsewhere),
         *(() if "queues" in facts.unknown else queue_problems.check(facts, {*consumed, *paused})),
+        *facts.findings(Verdict.REFUSED, Verdict.WEAKER, Verdict.UNKNOWN),
         *(problems.of_release(cluster) or problems.of_deployment(cluster)),
         *problems.of_skipped(cluster, found),
         *problems.of_store(facts.write_error),

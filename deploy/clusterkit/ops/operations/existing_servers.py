@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config import cluster_files
 from clusterkit.ops.config.servers import Servers
+from clusterkit.ops.health import checks
 from clusterkit.ops.inventory.model.existing import GUIDE, Existing
 from clusterkit.ops.operations.existing_vhost import MARKER, VirtualHost
 from clusterkit.ops.remote import session
@@ -78,6 +79,13 @@ def resolved(cluster: Cluster, *, force: bool = False) -> Cluster:
     return cluster
 
 
+def checked(cluster: Cluster) -> Cluster:
+    """Return ``cluster`` with the store's replicas. Raise `PreflightError` if a server is unsafe."""
+    with vault.read_only():
+        report = checks.require(cluster, own=False)
+    return cluster if cluster.own_store else cluster.with_existing(store_replicas=report.store_replicas)
+
+
 def converge(cluster: Cluster, progress: Progress) -> None:
     """Record and claim the servers that `resolved` has checked, and declare the cluster's users and queues.
 
@@ -103,7 +111,6 @@ def converge(cluster: Cluster, progress: Progress) -> None:
             f"claimed {' and '.join(_place(cluster.existing, one) for one in unclaimed)}", changed=True
         )
     declare(cluster, servers.secrets, progress)
-    progress.notify(*servers.lost_separation(), *_exposed(cluster.existing))
 
 
 def declare(cluster: Cluster, passwords: Secrets, progress: Progress) -> None:
@@ -167,12 +174,15 @@ def _store(servers: Servers) -> Iterator[Any]:
         with contextlib.closing(store_client(file, retry_for=0, timeout=_STORE_TIMEOUT)) as client:
             yield client
     except RedisError as error:
-        is_sharded = "cluster mode" in str(error) or "MOVED" in repr(error).upper()
+        from clusterkit.ops.health.preflight import store  # noqa: PLC0415
+
+        if store.is_sharded(error):
+            store.SHARDED.refuse()
         raise ClusterUnreachableError(
             f"cannot use the result store at {servers.secrets.existing.store.place}: {error}",
-            next_step="cluster mode is not supported: use a store without it"
-            if is_sharded
-            else f"check result_url, result_ca_file, and that this machine can reach the store; see {GUIDE}",
+            next_step="use a database that the store has; a store in cluster mode is not supported"
+            if "DB index" in str(error)
+            else f"check result_url, result_ca_file and the network; see {GUIDE}",
         ) from error
 
 
@@ -219,6 +229,7 @@ def _is_administrator(cluster: Cluster) -> bool:
     vhost, url = _vhost(servers), servers.secrets.existing.broker
     login = f"the login {url.user!r} of broker_url"
     try:
+        vhost.broker.version()  # first, because it refuses other brokers than RabbitMQ
         tags = vhost.broker.get("whoami")["tags"]
         if not ("administrator" in tags or "policymaker" in tags):
             raise PreflightError(
@@ -283,10 +294,3 @@ def _moved(cluster: Cluster, what: str, *, can_force: bool = False) -> Preflight
         next_step="undo that change. To switch servers, deploy a second cluster and import this one into it"
         f" (docs/howto/move.md){force if can_force else ''}",
     )
-
-
-def _exposed(given: Existing) -> Iterator[str]:
-    urls = {"broker_url": given.broker, "broker_api_url": given.api} if given.broker_url else {}
-    for key, url in (urls | ({"result_url": given.store} if given.result_url else {})).items():
-        if url.is_exposed:
-            yield f"{key} does not use TLS, so the password and the data cross the network unencrypted"

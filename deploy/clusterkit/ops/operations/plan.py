@@ -63,7 +63,7 @@ def plan(cluster: Cluster, console: Console, *, allow_missing: bool = False) -> 
     """
     environment = app_environment.load(cluster)
     # Checking `rabbitmq_packages` would upload them to new brokers.
-    cluster = existing_servers.resolved(addresses.resolved(cluster)).model_copy(
+    cluster = existing_servers.checked(existing_servers.resolved(addresses.resolved(cluster))).model_copy(
         update={"rabbitmq_packages": ""}
     )
     record = Record.load(cluster)

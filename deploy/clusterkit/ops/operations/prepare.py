@@ -15,13 +15,14 @@ from clusterkit.ops.config import addresses, advisories, cluster_files, operator
 from clusterkit.ops.config.host_requirements import HostFacts
 from clusterkit.ops.config.roles import preflight as preflight_role
 from clusterkit.ops.config.roles import worker
+from clusterkit.ops.health import checks
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.operations import broker_versions, existing_servers, extra_vars
 from clusterkit.ops.operations.broker_versions import Offer
 from clusterkit.ops.operations.credentials import Credentials
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.remote.hooks import ReleaseHooks
-from clusterkit.ops.state import app_environment, broker_upgrade, snapshot, takeover, variable_changes
+from clusterkit.ops.state import app_environment, broker_upgrade, snapshot, takeover, variable_changes, vault
 from clusterkit.ops.state.releases import Record
 from clusterkit.runtime.errors import ClusterUnreachableError
 
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
 
     from rich.console import Console
 
+    from clusterkit.ops.health.preflight.report import Report
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.state.app_environment import AppEnvironment
     from clusterkit.ops.state.releases import How
@@ -191,8 +193,10 @@ def hooks(cluster: Cluster, ready: Prepared, record: Record, how: How, progress:
     )
 
 
-def preflight(cluster: Cluster, console: Console) -> dict[str, HostFacts]:
-    """Check the hosts for anything that would prevent a deployment, without changing them.
+def preflight(cluster: Cluster, console: Console) -> tuple[dict[str, HostFacts], Report]:
+    """Check the hosts and servers for anything that would prevent a deployment, without changing them.
+
+    Return the hosts' facts, and the servers' checks, which the caller shows before it refuses any.
 
     Raises:
         PreflightError: lists every problem on every host, each with its fix.
@@ -202,7 +206,11 @@ def preflight(cluster: Cluster, console: Console) -> dict[str, HostFacts]:
     with Progress(f"cluster {cluster.name}: preflight", [PREFLIGHT], console) as progress:
         hosts = check_hosts(cluster, progress)
         _warn_of_advisories(cluster, hosts, progress)
-        return hosts
+        with vault.read_only():
+            report = checks.of_servers(cluster, own=False, probe=True)
+            if (cluster.state_dir / "operator.json").exists() and any(one.running for one in hosts.values()):
+                report += checks.of_servers(cluster, own=True)
+        return hosts, report
 
 
 def _warn_of_advisories(cluster: Cluster, hosts: Mapping[str, HostFacts], progress: Progress) -> None:

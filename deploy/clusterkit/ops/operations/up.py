@@ -13,6 +13,7 @@ from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.config import addresses, routes, urls
 from clusterkit.ops.health import checks, problems
 from clusterkit.ops.health.models import Hosts
+from clusterkit.ops.health.preflight.report import Report
 from clusterkit.ops.operations import baseline, existing_servers, membership, prepare, rollout
 from clusterkit.ops.operations.baseline import Baseline
 from clusterkit.ops.operations.rollout import APP_ROLES, Rollout
@@ -56,6 +57,8 @@ class Deployed:
     probes: Probes
     changed_hosts: tuple[str, ...]
     ran: tuple[TaskRun, ...]
+    servers: Report
+    """The checks of the existing servers."""
 
     def to_json(self, cluster: Cluster) -> dict[str, Any]:
         """Return the result as a JSON-serializable dict."""
@@ -68,6 +71,7 @@ class Deployed:
             "probes_ms": self.probes.answers,
             "busy": self.probes.busy,
             "urls": urls.pages(cluster),
+            **(self.servers.to_json() if self.servers.checks else {}),
         }
 
 
@@ -128,12 +132,13 @@ def up(  # noqa: PLR0913, PLR0915 - the options and the steps of the command
     """Deploy or update the cluster, then send a probe task through each queue of each worker node.
 
     ``bundle_path`` is an archive of Debian packages for offline hosts. ``keep_release`` deploys the current
-    release even if the app's source has changed. A role runs only on the hosts where its data or the host
-    has changed since the last deployment, unless ``full`` is set.
+    release even if the app's source has changed, and skips the servers' checks, which must not hold back a
+    drain. A role runs only on the hosts where its data or the host has changed since the last deployment,
+    unless ``full`` is set.
     ``allow_missing`` and the other options are those of `RolloutOptions`.
 
     Raises:
-        PreflightError: a host failed a check, or this clone is outdated; nothing was changed.
+        PreflightError: a host or server failed a check, or this clone is outdated; the app was not changed.
         ReleaseError: a release hook or a new worker node failed. Also raised, before any service is changed,
             if the app cannot be built or imported, or can break a waiting call.
         DeployError: a step failed.
@@ -144,6 +149,7 @@ def up(  # noqa: PLR0913, PLR0915 - the options and the steps of the command
         cluster = cluster.model_copy(update={"rabbitmq_packages": ""})  # the bundle provides RabbitMQ too
     environment = app_environment.load(cluster)
     cluster = existing_servers.resolved(addresses.resolved(cluster), force=force)
+    cluster = cluster if keep_release else existing_servers.checked(cluster)
     with (
         locked_progress(cluster, "up", rollout.phases(cluster, "up"), console) as progress,
         membership.offering_to_skip(cluster, "up"),
@@ -188,11 +194,13 @@ def up(  # noqa: PLR0913, PLR0915 - the options and the steps of the command
         if plays:
             baseline.forget(cluster)
         existing_servers.converge(cluster, progress)
+        servers = Report() if keep_release else checks.require(cluster, own=False, probe=bool(plays))
         hooks = prepare.hooks(cluster, ready, record, restoring.how, progress)
         with contextlib.nullcontext() if kept else hooks.around():
             membership.stop_leaving(cluster, progress)
             shared.record_brokers(cluster)
             step.run("converge", {role: plays[role] for role in plays.keys() - {"packages", *APP_ROLES}})
+            progress.notify(*map(str, () if keep_release else checks.require(cluster, own=True).flaws))
             restoring.before_app(cluster)
             is_new = restoring.pins or not (kept or record.runs(ready.built.id))
             _activate(step, is_new=is_new, pinned=restoring.pins)
@@ -210,6 +218,7 @@ def up(  # noqa: PLR0913, PLR0915 - the options and the steps of the command
             probes,
             step.outcome.changed_hosts(),
             tuple(step.outcome.ran),
+            servers,
         )
 
 

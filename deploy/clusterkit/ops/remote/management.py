@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal
 from urllib.parse import quote
 
+from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory.model.existing import GUIDE
 from clusterkit.runtime._queues.statistics import Node, Queue
 from clusterkit.runtime._util import quorum_members
@@ -85,8 +86,16 @@ class Broker:
         return f"{kind}/{quote(self.vhost, safe='')}"
 
     def version(self) -> str:
-        """Return RabbitMQ's version."""
-        return str(self.get("overview")["rabbitmq_version"])
+        """Return RabbitMQ's version. Raise `PreflightError` if the broker only imitates RabbitMQ's API."""
+        overview = self.get("overview")
+        if "lavinmq_version" in overview or "rabbitmq_version" not in overview:
+            name = "LavinMQ" if "lavinmq_version" in overview else "not RabbitMQ"
+            raise PreflightError(
+                f"the broker at {self._nodes[0].url} is {name}; clusterkit needs RabbitMQ's quorum queues"
+                " and at-least-once dead-lettering to lose no task",
+                next_step="use a RabbitMQ broker, or remove `broker_url` to let clusterkit install one",
+            )
+        return str(overview["rabbitmq_version"])
 
     def queues(self) -> dict[str, Queue]:
         """Return every queue of the virtual host by name."""
@@ -141,6 +150,13 @@ class Broker:
         try:
             return self._nodes[0].query(path, self._limit())
         except ERRORS:
+            return None
+
+    def listing(self, path: str) -> list[dict[str, Any]] | None:
+        """GET the list at ``path``. Return None if the broker answers, but does not show it to this user."""
+        try:
+            return list(self.get(path))
+        except ApiError:
             return None
 
     def items(self, path: str, *names: str) -> list[dict[str, Any]]:

@@ -90,6 +90,19 @@ class App:
         return Connection(self.broker, **options)
 
 
+class Pipeline(contextlib.AbstractContextManager["Pipeline"], list[object]):
+    """The replies of a store with clusterkit's settings. test_preflight.py checks real ones."""
+
+    def __exit__(self, *_: object) -> None:
+        pass
+
+    def execute_command(self, *_: object) -> None:
+        self.append({"maxmemory_policy": "noeviction", "aof_enabled": 1})
+
+    def execute(self, **_: object) -> list[object]:
+        return self
+
+
 class Store(dict[str, str | None]):
     """A result store that contains only the outbox backlog."""
 
@@ -104,6 +117,9 @@ class Store(dict[str, str | None]):
 
     def mget(self, keys: list[str]) -> list[str | None]:
         return [self.get(key) for key in keys]
+
+    def pipeline(self, **_: Any) -> Pipeline:
+        return Pipeline()
 
     def zrange(self, *_: Any) -> list[Any]:
         return []
@@ -129,6 +145,8 @@ class UnreachableStore(Store):
 class FakeBroker:
     """Canned replies of the HTTP API; the integration tests use a real broker."""
 
+    vhost = "/"
+
     def __init__(self, queues: dict[str, Queue], nodes: tuple[Node, ...], declared: Declared) -> None:
         self._queues, self._nodes, self._declared = queues, nodes, declared
 
@@ -146,6 +164,12 @@ class FakeBroker:
 
     def declared(self) -> Declared:
         return self._declared
+
+    def scoped(self, kind: str) -> str:
+        return kind
+
+    def listing(self, path: str) -> list[dict[str, Any]]:
+        return self._declared.get(path, [])
 
     def within(self, _: float) -> contextlib.nullcontext[None]:
         return contextlib.nullcontext()
@@ -394,6 +418,10 @@ def test_reports_missing_queues_exchanges_bindings_and_policies() -> None:
         (without("exchanges", "celery.dead"), "exchange celery.dead is not declared"),
         ({**DECLARED, "bindings": DECLARED["bindings"][1:]}, "binding celery.dead -> celery.dead is not"),
         (without("policies", "cpu"), "policy cpu is different from the inventory"),
+        (
+            {**DECLARED, "policies": [one | {"apply-to": "exchanges"} for one in DECLARED["policies"]]},
+            "different from the inventory",
+        ),
         ({**DECLARED, "exchanges": []}, "exchange celery.failed and 30 more are not declared"),
     ):
         (problem,) = collect(declared=declared).problems

@@ -1,4 +1,4 @@
-"""Diagnostic rules that check RabbitMQ's limits, policies and permissions."""
+"""Diagnostic rules that check RabbitMQ's limits and permissions."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from datetime import UTC, date, datetime
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.config import advisories
-from clusterkit.ops.health import queue_problems
+from clusterkit.ops.health import problems, queue_problems
 from clusterkit.ops.health.doctor.rules import NEARLY, rule
 from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.runtime.contract.failure_record import FAILED
-from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
+from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -24,37 +24,8 @@ if TYPE_CHECKING:
 _DISK_FACTOR: Final = 2
 #: Maximum length of a value in a finding.
 _MAX_LENGTH: Final = 80
-_DELAYED: Final = "celery_delayed_"
 #: RabbitMQ uses decimal megabytes.
 _MB: Final = 10**6
-
-
-@rule(Severity.DANGER, "https://www.rabbitmq.com/docs/policies")
-def foreign_policy(facts: Facts) -> Iterator[Finding]:
-    """Report RabbitMQ policies that override clusterkit's. They can lose dead letters or delayed tasks.
-
-    RabbitMQ applies only the matching policy with the highest priority. Operator policies are reported too:
-    an operator policy applies in addition to the regular policy, and `cluster up` does not remove it.
-    """
-    kept = (*facts.cluster.queues, DEAD_LETTERS, NOTIFICATIONS, FAILED)
-    foreign: dict[tuple[str, str], list[str]] = {}
-    for name, queue in facts.queues.items():
-        is_delay = name.startswith(_DELAYED)
-        if name not in kept and not is_delay:
-            continue
-        if queue.policy and (is_delay or queue.policy != name):
-            foreign.setdefault(("policy", queue.policy), []).append(name)
-        if queue.operator_policy:
-            foreign.setdefault(("operator policy", queue.operator_policy), []).append(name)
-    for (kind, policy), names in foreign.items():
-        more = f" and {len(names) - 1} more" if len(names) > 1 else ""
-        yield Finding(
-            f"the {kind} {policy!r} overrides clusterkit's settings for queue {names[0]}{more}",
-            seen=f"{names[0]}: {json.dumps(facts.queues[names[0]].settings)}",
-            fix=facts.cluster.command("cluster up") + " removes it"
-            if kind == "policy"
-            else facts.on_host("brokers", f"rabbitmqctl clear_operator_policy -p {_vhost(facts)} {policy}"),
-        )
 
 
 @rule(Severity.DANGER, "https://www.rabbitmq.com/docs/quorum-queues#availability")
@@ -146,7 +117,9 @@ def foreign_permissions(facts: Facts) -> Iterator[Finding]:
                 fix=f"{up} restores it",
             )
         elif other and facts.cluster.own_broker and (name not in tenants or "administrator" in have["tags"]):
-            delete = facts.on_host("brokers", f"rabbitmqctl delete_user {shlex.quote(name)}")
+            delete = problems.on_host(
+                facts.cluster, "brokers", f"rabbitmqctl delete_user {shlex.quote(name)}"
+            )
             yield Finding(
                 f"broker user {name!r} is not managed by clusterkit",
                 seen="; ".join(other),

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 from clusterkit.ops.health import problems
 from clusterkit.ops.health.doctor.rules import NEARLY, rule
 from clusterkit.ops.health.findings import Finding, Severity
+from clusterkit.ops.health.preflight.report import Verdict
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -15,12 +16,8 @@ if TYPE_CHECKING:
     from clusterkit.ops.health.facts import Facts
     from clusterkit.ops.inventory.model import Group
 
+_CHECKS: Final = "docs/howto/existing-servers.md#what-is-checked"
 _MIB: Final = 1024 * 1024
-#: Setting -> (the value that the `valkey` role sets, the consequence of any other value).
-_SETTINGS: Final = {
-    "maxmemory-policy": ("noeviction", "evicts results when it is full, so callers wait forever"),
-    "appendonly": ("yes", "loses all results and the schedule when it restarts"),
-}
 #: Prefix of Celery's built-in tasks.
 _BUILTIN_PREFIX: Final = "celery."
 #: Number of brokers or result store hosts needed to survive the loss of one.
@@ -28,22 +25,22 @@ _REPLICAS: Final = 3
 _STORED_DATA: Final[dict[Group, str]] = {"brokers": "queued tasks", "results": "results and schedule entries"}
 
 
-@rule(Severity.DANGER, "https://valkey.io/topics/lru-cache, https://valkey.io/topics/persistence")
-def store_not_durable(facts: Facts) -> Iterator[Finding]:
-    """Report a result store that is configured to evict results, or to lose them on restart."""
-    for name, (wanted, consequence) in _SETTINGS.items():
-        if facts.store[name] != wanted:
-            yield Finding(
-                f"the result store {consequence}",
-                seen=f"{name} {facts.store[name]}; expected {wanted}",
-                fix=facts.on_host("results", f"valkey-cli config set {name} {wanted}"),
-            )
+@rule(Severity.DANGER, _CHECKS)
+def unsafe_server(facts: Facts) -> Iterator[Finding]:
+    """Report policies, limits and result store settings that can lose tasks or results."""
+    yield from facts.findings(Verdict.REFUSED)
+
+
+@rule(Severity.NOTE, _CHECKS)
+def weaker_guarantee(facts: Facts) -> Iterator[Finding]:
+    """Report settings of the broker or result store that weaken a guarantee, or that cannot be read."""
+    yield from facts.findings(Verdict.WEAKER, Verdict.UNKNOWN)
 
 
 @rule(Severity.WARNING, "https://valkey.io/topics/lru-cache")
 def store_nearly_full(facts: Facts) -> Iterator[Finding]:
     """Report a result store close to its memory limit. At the limit, tasks cannot store their results."""
-    used, limit = facts.store["used_memory"], int(facts.store["maxmemory"])
+    used, limit = facts.store.get("used_memory", 0), int(facts.store.get("maxmemory", 0))
     if limit and used > NEARLY * limit:
         yield Finding(
             "the result store has used most of its memory",

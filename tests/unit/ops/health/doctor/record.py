@@ -35,7 +35,7 @@ def shortened(found: Facts) -> dict[str, Any]:
     """Return the facts as JSON-compatible values, without the inventory and unused values."""
     answers = {name: getattr(found, name) for name in RECORDED}
     answers |= {"brokers": [asdict(node) for node in found.brokers], "refused": found.hosts.refused}
-    answers["store"] = _only(("used_memory", "maxmemory", "maxmemory-policy", "appendonly"), found.store)
+    answers["store"] = _only(("used_memory", "maxmemory"), found.store)
     for name in ("access", "expected_access"):
         answers[name] = _only(("users", "permissions", "topic_permissions"), getattr(found, name))
     for user in (*found.access["users"], *found.expected_access["users"]):

@@ -20,6 +20,7 @@ from clusterkit.ops.health.doctor.doctor import RULES, judge
 from clusterkit.ops.health.facts import Facts
 from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.ops.health.models import Hosts
+from clusterkit.ops.health.preflight.broker import of_policies
 from clusterkit.ops.remote.management import Node, Queue
 from clusterkit.runtime.contract.pauses import Pause
 
@@ -54,10 +55,8 @@ CHANGED: dict[str, Any] = {**DEPLOYED, "stop_timeout": 10, "prefetch": 2, "io": 
 
 #: Rule -> expected fragments of `what` and `seen` for the faulty cluster.
 FOUND = {
-    "foreign-policy": (
-        "policy 'ours' overrides clusterkit's settings for queue celery_delayed_3 and 1 more",
-        '{"max-length": 5000}',
-    ),
+    "unsafe-server": ("the operator policy 'short' sets `message-ttl` to 60000 for queue io", "refused"),
+    "weaker-guarantee": ("whether any policy removes messages", "unknown"),
     "foreign-permissions": ("user 'guest' is not managed by clusterkit", 'tags ["administrator"]'),
     "broker-near-limit": ("the disk of broker node rabbit-doc@localhost is nearly full", "MB free"),
     "queue-nearly-full": ("queue celery.dead is nearly full", "8 of 10 messages"),
@@ -76,7 +75,6 @@ FOUND = {
     "child-memory-too-low": ("io@localhost replaces its pool processes", "12 processes replaced"),
     "settings-not-applied": ("settings of cpu@localhost differ", "prefetch_multiplier 4, inventory 2"),
     "priority-without-effect": ("RabbitMQ 3.10.8 ignores the priority of these tasks", "3.10.8"),
-    "store-not-durable": ("the result store evicts results", "maxmemory-policy volatile-lru"),
     "store-nearly-full": ("the result store has used most of its memory", "MiB"),
     "schedule-target-missing": ("schedule entry 'old-report'", "task shop.monthly"),
     "schedule-overdue": ("scheduled tasks are not sent", "overdue by 60 min"),
@@ -118,7 +116,10 @@ def healthy(inventory: Inventory) -> Facts:
 @pytest.fixture
 def ill(inventory: Inventory) -> Facts:
     overdue = Finding("the schedule is overdue by 60 min (poll), and no scheduler is active", "restart it")
-    return replace(recorded("ill", inventory, **CHANGED), schedule_problems=(overdue,))
+    facts = recorded("ill", inventory, **CHANGED)
+    short = {"name": "short", "pattern": "^io$", "apply-to": "queues", "priority": 0}
+    found = of_policies(facts.cluster, "/", {}, None, [short | {"definition": {"message-ttl": 60_000}}])
+    return replace(facts, schedule_problems=(overdue,), broker_checks=tuple(found))
 
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.name)
