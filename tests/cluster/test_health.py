@@ -78,7 +78,7 @@ def test_the_doctor_reports_a_broker_connection_that_fails_mid_query(cluster: La
         while not query.done() and not any('"stats"' in command for command in commands):
             with contextlib.suppress(TimeoutError):
                 connection.drain_events(timeout=1)
-        broker.request("DELETE", f"connections/username/{broker.vhost}.operator", timeout=WAIT_TIMEOUT)
+        broker.request("DELETE", f"connections/username/{broker.vhost}.operator")
     with pytest.raises(ClusterUnreachableError, match="cannot query the worker nodes through the broker"):
         query.result()
 

@@ -172,6 +172,7 @@ def test_a_reset_needs_no_old_password_and_locks_out_old_clones(
             "scope",
             "names",
             "old",
+            "existing",
         ]
     for command in (read, deploy):
         with pytest.raises(PreflightError, match="does not match the hosts"):
