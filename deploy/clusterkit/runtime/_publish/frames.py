@@ -264,7 +264,7 @@ class _Template:
         marked = amqp_dumps("F", [{**headers, **marks}])[4:]
         self._first, rest = marked.split(_long_string(marks["argsrepr"]))
         self._second, self._third = rest.split(_long_string(marks["kwargsrepr"]))
-        self._index = options.get("group_index")
+        self._index: Any = options.get("group_index")
 
     def message(
         self, number: int, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any], index: Any

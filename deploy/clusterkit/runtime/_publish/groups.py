@@ -238,7 +238,7 @@ class _Group(CapturingProducer):
         self._last = len(self.results)
         return producer
 
-    def send(self, body: Any, *args: Any) -> None:  # type: ignore[override]
+    def send(self, body: Any, *args: Any) -> None:
         """Write a serialized message to the broker, without waiting for its confirm."""
         super().send(body, *args)
         captured = self.captured.pop()

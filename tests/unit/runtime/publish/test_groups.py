@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import json
 import logging
@@ -12,6 +13,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
+from unittest import mock
 
 import pytest
 from amqp import ChannelError
@@ -133,10 +135,9 @@ def test_similar_members_are_copied_from_a_template(
     faults: Faults, app: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(frames, "_MAX_AGE", WAIT_TIMEOUT)
-    built, create = [], app.amqp.create_task_message
-    app.amqp.create_task_message = lambda *args, **options: built.append(1) or create(*args, **options)
+    built = app.amqp.create_task_message = mock.Mock(wraps=app.amqp.create_task_message)
     chord(members(app, 100), app.tasks["other"].s()).delay()
-    assert len(built) < SIZE
+    assert built.call_count < SIZE
     assert numbers(faults) == [*range(100)]
 
 
@@ -180,12 +181,15 @@ def test_a_chord_that_is_not_confirmed_raises_and_the_next_is_sent(
 
 
 def test_a_queue_that_fills_up_raises_with_the_members_that_were_sent(faults: Faults, app: Any) -> None:
+    def has_sent(count: int) -> bool:
+        return faults.tap.events.count("publish") >= count
+
     def filling() -> Iterator[Any]:
         for number in range(500):
             yield app.tasks["one"].s(number).set(queue="io")
             if "nack" in faults.tap.events:
                 return
-            eventually(lambda n=number: faults.tap.events.count("publish") >= n - 2, what="sent", every=0.01)
+            eventually(functools.partial(has_sent, number - 2), what="the members are sent", every=0.01)
 
     with app.producer_or_acquire() as producer:
         producer.deadline = 5
@@ -262,7 +266,7 @@ def test_a_soft_time_limit_does_not_wait_for_confirms(faults: Faults, app: Any) 
 
     with faults.withheld_confirm(), pytest.raises(SoftTimeLimitExceeded) as raised:
         group(interrupted()).delay()
-    assert raised.value.unknown  # type: ignore[attr-defined]
+    assert vars(raised.value)["unknown"]
 
 
 @contextlib.contextmanager

@@ -19,7 +19,7 @@ from clusterkit.runtime._store.connection import describe_store, store_client
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from clusterkit.ops.config.servers import Servers
 
@@ -37,7 +37,7 @@ def check(servers: Servers, *, own: bool, probe: bool = False) -> Report:
         PreflightError: the broker is not RabbitMQ.
     """
     cluster, report = servers.cluster, Report()
-    parts = (
+    parts: tuple[tuple[str, bool, Callable[[], Report]], ...] = (
         ("broker", cluster.own_broker, lambda: _of_broker(servers, probe=probe)),
         ("store", cluster.own_store, lambda: _of_store(servers)),
     )
