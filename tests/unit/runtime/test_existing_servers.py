@@ -168,8 +168,8 @@ def test_events_are_split_to_fit_the_limit(live: LiveCluster, caplog: pytest.Log
     arrived: list[Any] = []
     with app.connection_for_write() as connection:
         channel: Any = connection.channel()
-        events = BufferedDispatcher(connection, app=app, buffer_group=["task"])
-        events.send("worker-online")  # declares the exchange
+        events = BufferedDispatcher(connection, app=app, buffer_group=["task"], buffer_while_offline=False)
+        events.send("worker-online", retry=True)  # as Celery does; this declares the exchange
         channel.queue_declare("events", exclusive=True)
         channel.queue_bind("events", events.exchange.name, "task.#")
         channel.basic_consume("events", no_ack=True, callback=arrived.append)

@@ -67,7 +67,8 @@ class _Dispatcher(celery.events.dispatcher.EventDispatcher):
     def enable(self) -> None:
         super().enable()
         if (limit := size_limits.largest(self.app)) < size_limits.LARGEST_MESSAGE:
-            self.producer._publish = functools.partial(_publish_in_parts, self.producer._publish, limit)
+            in_parts = functools.partial(_publish_in_parts, self.producer._publish, limit)
+            self.producer._publish = functools.wraps(_publish_in_parts)(in_parts)  # a retry reads its name
 
 
 def _publish_in_parts(publish: Callable[..., Any], limit: int, body: str, *args: Any) -> None:
