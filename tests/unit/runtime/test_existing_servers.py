@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import socket
+import ssl
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -84,6 +85,34 @@ def test_a_write_follows_the_address_after_readonly(store: provider.Store) -> No
 
         eventually(was_refused, what="the old primary has refused a write")
     assert is_stored(store, "failed")
+
+
+@pytest.mark.parametrize("size", [10, 2_000, 100_000])
+def test_a_result_is_stored_and_published_through_a_load_balancer(store: provider.Store, size: int) -> None:
+    with store.admin() as client, client.pubsub() as listener:
+        listener.subscribe(f"celery-task-meta-large{size}")
+        listener.get_message(timeout=WAIT_TIMEOUT)
+        results(store).mark_as_done(f"large{size}", "x" * size)
+        assert json.loads(listener.get_message(timeout=WAIT_TIMEOUT)["data"])["result"] == "x" * size
+    assert is_stored(store, f"large{size}", replica=True)
+
+
+def test_no_long_request_has_a_command_after_wait(
+    store: provider.Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    worker, requests = results(store), list[bytes]()
+    send = ssl.SSLSocket.sendall
+
+    def record(sock: ssl.SSLSocket, data: bytes) -> None:
+        requests.append(bytes(data))
+        send(sock, data)
+
+    monkeypatch.setattr(ssl.SSLSocket, "sendall", record)
+    for size in (2_000, 100_000):
+        worker.mark_as_done("long", "x" * size)
+    waits = [one for one in requests if b"WAIT" in one]
+    assert len(waits) >= 2
+    assert [one for one in waits if not one.endswith(b"WAIT\r\n$1\r\n1\r\n$4\r\n2000\r\n")] == []
 
 
 def test_a_producer_gets_an_error_while_the_store_has_no_replica(store: provider.Store) -> None:

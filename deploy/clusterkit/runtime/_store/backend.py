@@ -397,10 +397,13 @@ class Backend(EncodingBackend):
         """Store ``value`` and publish it on ``channel``, which defaults to ``key``."""
         with self.client.pipeline(transaction=False) as pipe:
             pipe.set(key, value, ex=(self.expires if expires is None else expires) or None)
-            self.request_confirmation(pipe)
-            # Published after the confirmation, so a result that a client has seen survives a failover.
+            if self.cluster.store_is_replicated:
+                # Published after the confirmation, so a result that a client has seen survives a failover.
+                # Not in the same request: see `replication._ONE_SEGMENT`.
+                self.request_confirmation(pipe)
+                self.check_confirmation(pipe.execute())
             pipe.publish(channel or key, value)
-            self.check_confirmation(pipe.execute())
+            pipe.execute()
 
     def publish_result(self, request: Any, result: str, channel: str) -> None:
         """Store the JSON text ``result`` as the task's success, and publish it on the Redis ``channel``."""

@@ -28,6 +28,9 @@ _CONFIRM_TIMEOUT = 2_000
 _REPLICA_TIMEOUT_MS = 4_000
 #: The size limit of `try_together`, which copies the value several times.
 SMALL_VALUE = 65_536
+#: Bytes of arguments that fit in one TCP segment. Only so short a request may have a command after WAIT:
+#: Valkey 9.0 and 9.1 never answer one that arrives in parts while the client waits (valkey #4531).
+_ONE_SEGMENT = 1_000
 
 
 def wait_for_replica(store: redis.Redis) -> None:
@@ -108,9 +111,13 @@ class ReplicatedBackend(BaseBackend):
             writes.insert(0, [b"SET", key, data, *([b"EX", b"%d" % self.expires] if self.expires else [])])
             notices.append([b"PUBLISH", key, data])
         wait = [[b"WAIT", b"1", b"%d" % _CONFIRM_TIMEOUT]] if self.cluster.store_is_replicated else []
+        commands = [*writes, *wait, *notices]
+        is_split = wait and notices and sum(len(word) for one in commands for word in one) > _ONE_SEGMENT
         with server_waits.request():
-            replies: list[bytes] | None = self.client.try_once([*writes, *wait, *notices])
-        return replies[len(writes) - 1] if replies and not (wait and replies[len(writes)] == b":0") else None
+            replies: list[bytes] | None = self.client.try_once(commands[:-1] if is_split else commands)
+            if not replies or (wait and replies[len(writes)] == b":0"):
+                return None
+            return None if is_split and not self.client.try_once(notices) else replies[len(writes) - 1]
 
     def request_confirmation(self, pipe: Any) -> None:
         """Add a WAIT for one replica to ``pipe``, if the store is replicated."""
