@@ -47,9 +47,8 @@ AMAZON: dict[str, object] = {
 }
 #: Seconds after which HAProxy closes a silent connection. A worker's heartbeats are 15 s apart.
 IDLE = 20
-#: The other tenant's database, and its virtual hosts. Its users have names that the kit also likes.
+#: The other tenant's database. Its virtual host is `/`, and its users have names that the kit also likes.
 TENANT_DATABASE = 9
-_TENANT_HOSTS = ("/", "tenant")
 _TENANT_USERS = ("worker", "monitor", "operator", "tenant")
 
 
@@ -167,7 +166,7 @@ class Broker(_Site):
         """Return all that the kit must not change: what is outside `vhosts`, and the tenant's messages."""
         found = self.api.request("GET", "definitions")
         kept: dict[str, Any] = {
-            kind: sorted((one for one in found[kind] if one["vhost"] in _TENANT_HOSTS), key=str)
+            kind: sorted((one for one in found[kind] if one["vhost"] == "/"), key=str)
             for kind in ("permissions", "policies", "parameters", "queues", "exchanges", "bindings")
         }
         theirs = {one["user"] for one in kept["permissions"]} | {f"login-{name}" for name in self.vhosts}
@@ -175,7 +174,7 @@ class Broker(_Site):
         kept["vhosts"] = sorted(one["name"] for one in found["vhosts"])
         kept["cluster_name"] = self.api.request("GET", "cluster-name")
         peek = {"count": 10, "ackmode": "ack_requeue_true", "encoding": "auto"}
-        messages = self.api.request("POST", "queues/tenant/default/get", peek)
+        messages = self.api.request("POST", "queues/%2F/default/get", peek)
         kept["messages"] = sorted(one["payload"] for one in messages)
         return kept
 
@@ -243,17 +242,16 @@ class Broker(_Site):
 
     def _add_tenant(self) -> None:
         put = self.api.request
-        put("PUT", "vhosts/tenant", {})
         for user in _TENANT_USERS:
             put("PUT", f"users/{user}", {"password": self.new_password(), "tags": "management"})
-            put("PUT", f"permissions/tenant/{user}", dict.fromkeys(("configure", "write", "read"), ".*"))
+            put("PUT", f"permissions/%2F/{user}", dict.fromkeys(("configure", "write", "read"), ".*"))
         amazon = {"pattern": ".*", "priority": 1, "definition": {"overflow": "reject-publish"}}
         put("PUT", "policies/%2F/AWS-DEFAULT-POLICY-CLUSTER-MULTI-AZ", amazon)
-        put("PUT", "policies/tenant/limit", {"pattern": "^default$", "definition": {"max-length": 100}})
-        put("PUT", "queues/tenant/default", {"durable": True, "arguments": {"x-queue-type": "quorum"}})
+        put("PUT", "policies/%2F/limit", {"pattern": "^default$", "definition": {"max-length": 100}})
+        put("PUT", "queues/%2F/default", {"durable": True, "arguments": {"x-queue-type": "quorum"}})
         for payload in ("one", "two", "three"):
             message = {"routing_key": "default", "payload": payload, "payload_encoding": "string"}
-            put("POST", "exchanges/tenant/amq.default/publish", message | {"properties": {}})
+            put("POST", "exchanges/%2F/amq.default/publish", message | {"properties": {}})
 
 
 @contextlib.contextmanager
