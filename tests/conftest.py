@@ -37,6 +37,7 @@ ALONE = {
     "integration/test_existing_scope.py",
     "integration/test_init.py",
     "integration/test_known_apps.py",
+    "integration/test_provider.py",
     "integration/test_pytest_plugin.py",
     "integration/test_quickstart.py",
     "integration/test_routing.py",

@@ -160,7 +160,7 @@ class LocalCluster:
         connected = {logical(name.removesuffix(PIDBOX)) for name in consumed if name.endswith(PIDBOX)}
         missing = {name for name, _ in model.expected_nodes()} - connected if nodes else set()
         return (
-            len(brokers) == len(model.group("brokers"))
+            (len(brokers) == len(model.group("brokers")) or not model.own_broker)
             and all(healthy)
             and consumed.issuperset(model.served_queues)
             and not missing
