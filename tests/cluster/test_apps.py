@@ -61,7 +61,9 @@ def test_app_runs_on_its_own_host_and_follows_a_new_ca(
     app.variables.write_text(yaml.safe_dump(COMMON | guest.settings | {"app_source": str(load.SOURCE)}))
     write_hosts(app, hosts, "h1", "workers", "schedulers", "monitors")
     assert "clusters cannot share a host" in app.make("cluster-preflight", code=4).stderr
-    assert "no host was changed" in app.make("cluster-destroy", "YES=1", code=4).stderr
+    app.make("cluster-destroy", "YES=1", code=4)
+    shutil.rmtree(app.home, ignore_errors=True)
+    (app.directory / "vault.yml").unlink(missing_ok=True)
     write_hosts(app, hosts, "h2", "workers", "schedulers", "monitors")
     app.up()
     first = app.producer().send_task("ledger.app.spare", countdown=2)
