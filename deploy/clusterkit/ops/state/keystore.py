@@ -556,7 +556,9 @@ def _restore_files(cluster: Cluster, sealed: _Sealed) -> bool:
     wanted = {name: _with_ca_files(name, text, state) for name, text in sealed.files.items()}
     if ca:
         wanted[_TRUSTED_CAS] = "".join(one["certificate"] for one in (ca["authority"], ca["other"]) if one)
-    obsolete = [path for name, path in _cached_paths(cluster).items() if sealed.files and name not in wanted]
+    # A deployment copies a new CA of the existing servers before it takes the lock, and uploads it later.
+    removable = {name: path for name, path in _cached_paths(cluster).items() if not name.startswith("ca-")}
+    obsolete = [path for name, path in removable.items() if sealed.files and name not in wanted]
     for path in obsolete:
         path.unlink()
     changed = {name: text for name, text in wanted.items() if _bytes_of(state / name) != text.encode()}
