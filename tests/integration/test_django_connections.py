@@ -99,7 +99,7 @@ def test_tasks_keep_their_connection_but_no_transaction_and_survive_a_restart(
         assert len({run(app, session) for _ in range(SIZES[kept] + 2)}) <= SIZES[kept]
         assert run(app, session, "brief") != run(app, session, "brief"), "its CONN_MAX_AGE is 0"
 
-        for how in ("atomic", "manual", "raw"):
+        for how in ("atomic", "manual", "raw", "driver"):
             run(app, f"{prefix}leave_open", how)
             eventually(
                 lambda: not sessions(server, "state <> 'idle'"), what=f"the {how} transaction has ended"

@@ -43,6 +43,10 @@ def leave_open(how: str) -> None:
         transaction.atomic().__enter__()
     elif how == "manual":
         transaction.set_autocommit(False)
+    elif how == "driver":
+        session()
+        connection.connection.autocommit = False
+        return
     else:
         value("BEGIN")
     value("SELECT pg_advisory_xact_lock(7)")

@@ -127,13 +127,15 @@ def _check(connection: Any) -> None:
 def _has_transaction(connection: Any) -> bool:
     """Return whether a transaction or query is open that Django does not know of, as after a raw ``BEGIN``.
 
-    Only PostgreSQL's drivers can tell. With other drivers, roll back a connection that has been used.
+    That includes the one that the next query would open, if a task has turned the driver's autocommit off.
+    Only PostgreSQL's drivers can tell. With other drivers, reset a connection that has been used.
     """
     raw = connection.connection
     if connection.vendor == "postgresql":
-        return bool(raw.info.transaction_status)  # 0 is idle
+        return bool(raw.info.transaction_status) or raw.autocommit != connection.autocommit  # 0 is idle
     if connection.health_check_done:
         raw.rollback()
+        connection._set_autocommit(connection.autocommit)
     return False
 
 
