@@ -22,6 +22,7 @@ from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import cluster_files, plain_celery
 from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.health import checks
+from clusterkit.ops.health.doctor import doctor
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import Cluster
 from clusterkit.ops.operations import existing_servers, producers
@@ -101,6 +102,10 @@ def up(cluster: Cluster, *, force: bool = False) -> tuple[int, str]:
     return progress.changes, output.getvalue()
 
 
+def diagnosis(cluster: Cluster) -> set[str]:
+    return {one.rule for one in doctor.judge(doctor.collect(cluster, dict, dict))}
+
+
 def destroy(cluster: Cluster) -> str:
     with Progress("destroy", [], Console(file=(output := io.StringIO()))) as progress:
         existing_servers.remove(cluster, progress)
@@ -110,11 +115,11 @@ def destroy(cluster: Cluster) -> str:
 def test_an_administrator_creates_users_and_its_virtual_host_and_removes_them(site: Site) -> None:
     keys, api = site.login("administrator"), site.broker.api
     site.broker.vhosts.append(vhost := f"{site.broker.vhosts[-1]}-new")
-    keys["broker_url"] += "-new"
+    keys |= site.store.settings(5) | {"broker_url": keys["broker_url"] + "-new"}
     cluster = site.cluster("shop", **keys, producers=[{"name": "web"}])
     assert "queue default in" in "".join(existing_servers.pending(existing_servers.resolved(cluster)))
     assert vhost not in {one["name"] for one in api.request("GET", "vhosts")}
-    assert "share" not in up(cluster)[1]
+    assert "no administrator" not in up(cluster)[1]
     own = Servers(cluster, secrets.of(cluster))
 
     def users() -> dict[str, list[str]]:
@@ -125,8 +130,10 @@ def test_an_administrator_creates_users_and_its_virtual_host_and_removes_them(si
     assert not any("administrator" in tags for tags in users().values())
     assert session.monitor(cluster).nodes()[0].usage
     assert up(cluster)[0] == 0
+    assert "foreign-permissions" not in diagnosis(cluster)  # although the broker has other users
 
     api.request("PUT", f"permissions/{vhost}/{own.user('producer')}", FULL)
+    assert "foreign-permissions" in diagnosis(cluster)
     restricted = {"exchange": "celery.failed", "write": "", "read": ""}
     api.request("PUT", f"topic-permissions/{vhost}/{own.user('scheduler')}", restricted)
     cluster = site.cluster("shop", **keys)
@@ -162,6 +169,7 @@ def test_one_login_serves_every_role_and_destroy_keeps_what_others_have_added(si
     eventually(lambda: [one["running"] for one in metrics.nodes()] == [True], what="the metrics have a node")
     assert [one.running for one in session.monitor(cluster).nodes()] == [True]
     assert session.monitor(cluster).alarms() == ()
+    assert "foreign-permissions" not in diagnosis(cluster)
 
     for key, part in (("broker", "virtual host"), ("result", "database")):
         other = site.cluster("blog", **{name: one for name, one in keys.items() if name.startswith(key)})
