@@ -18,7 +18,7 @@ COMMANDS := \
   cluster-import cluster-takeover cluster-down cluster-destroy \
   host-drain host-undrain host-upgrade host-discover host-autoscale worker-scale worker-tune tls-renew \
   broker-restart broker-upgrade broker-remove broker-replace \
-  task-show task-costs failed-list failed-show failed-retry failed-drop \
+  task-list task-stack task-show task-costs failed-list failed-show failed-retry failed-drop \
   queue-dump queue-load queue-remove secrets-list \
   queue-list queue-pause queue-resume schedule-list schedule-run \
   producer-list producer-export producer-rotate app-export app-rotate app-remove worker-export worker-rotate \

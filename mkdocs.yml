@@ -89,6 +89,7 @@ nav:
       - howto/operate.md
       - howto/pages.md
       - howto/failed-tasks.md
+      - howto/debug.md
       - howto/pause.md
       - howto/scale.md
       - howto/autoscale.md

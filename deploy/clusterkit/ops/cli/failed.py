@@ -24,6 +24,7 @@ from clusterkit.runtime._queues.dead_message import (
     Source,
     readable,
 )
+from clusterkit.runtime._util import task_ids
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
 
@@ -123,7 +124,7 @@ def _print_table(columns: Sequence[str], rows: Iterable[dict[str, Any]], source:
 
     def cell(column: str, text: str) -> str:
         if column == "id":
-            return text[: len("01234567-89ab")]
+            return task_ids.shorten(text)[: 2 * _SHORT]
         if column in {"time", "last"}:
             return text[len("2026-") : len("2026-01-02T03:04:05")].replace("T", " ")
         return text[: _SHORT - 3] + "..." if column in shortened and len(text) > _SHORT else text

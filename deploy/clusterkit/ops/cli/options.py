@@ -28,7 +28,18 @@ ROOT = project_root.find()
 
 #: The most recently loaded cluster. `main` passes it to `advice` for errors.
 loaded: list[Cluster] = []
-_GROUPS_WITH_CLUSTER = ("cluster", "host", "broker", "queue", "failed", "producer", "worker", "tls", "app")
+_GROUPS_WITH_CLUSTER = (
+    "cluster",
+    "host",
+    "broker",
+    "queue",
+    "task",
+    "failed",
+    "producer",
+    "worker",
+    "tls",
+    "app",
+)
 
 
 def _complete(incomplete: str) -> list[str]:

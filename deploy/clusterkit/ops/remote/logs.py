@@ -72,6 +72,8 @@ def show_task(  # noqa: PLR0913 - options by name
         BadInputError: no host has a service of that name.
         ClusterUnreachableError: the logs of a host are missing, or the result store does not answer.
     """
+    from clusterkit.runtime._store import task_info  # noqa: PLC0415 - imports redis-py
+
     outcome = (fetch or _fetch)(cluster, service, entries, {}, task_id)
     found = _checked(cluster, outcome, service, console)
     logged = [
@@ -81,7 +83,8 @@ def show_task(  # noqa: PLR0913 - options by name
         for entry in log["entries"]
     ]
     Printer(console).show([(name, lines) for _, name, lines in sorted(logged)])
-    result = session.operator_app(cluster).AsyncResult(task_id)
+    with session.store(cluster) as store:
+        result = session.operator_app(cluster).AsyncResult(task_info.whole_id(store, task_id))
     if result.state == states.PENDING:
         state = "PENDING (the task was not sent, is queued or running, or its result has expired)"
     else:

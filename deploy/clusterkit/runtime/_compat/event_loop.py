@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import gc
 import os
 import queue
 import sys
@@ -17,10 +16,12 @@ import time
 import traceback
 from collections import deque
 from contextvars import ContextVar, copy_context
-from typing import TYPE_CHECKING, Any, Final
+from types import CoroutineType
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from celery.utils.log import get_logger
 
+from clusterkit.runtime._compat import stacks
 from clusterkit.runtime._compat.django_threads import ClosingThreads
 from clusterkit.runtime.contract.counters import counters
 
@@ -156,24 +157,23 @@ class EventLoop:
         The first is the ``asyncio.Handle._run`` frame of the current callback, or None between callbacks. The
         second is the innermost frame, or None if the thread is not running.
         """
-        collects = gc.isenabled()
-        gc.disable()  # a collection inside the next call can deadlock (cpython #106883)
-        try:
+        with stacks.without_collections():
             frame = innermost = sys._current_frames().get(self._thread.ident or 0)
-        finally:
-            if collects:
-                gc.enable()
         while frame is not None and frame.f_code is not asyncio.Handle._run.__code__:
             frame = frame.f_back
         return frame, innermost
 
 
+def _owner_of(callback: FrameType) -> str:
+    return str(getattr(callback.f_locals.get("self"), "_context", {}).get(_owner, ""))
+
+
 def _report(callback: FrameType, innermost: FrameType | None) -> None:
-    context = getattr(callback.f_locals.get("self"), "_context", {})
+    owner = _owner_of(callback)
     logger.warning(
         "%s blocks the event loop, so no other async task of this process can run;"
         " await the call, or move it into asyncio.to_thread():\n%s",
-        f"Task {context[_owner]}" if _owner in context else "A callback",
+        f"Task {owner}" if owner else "A callback",
         "".join(traceback.format_stack(innermost, _FRAMES)).rstrip(),
     )
 
@@ -246,6 +246,24 @@ class Waiter:
             with contextlib.suppress(queue.Empty):
                 self._loop.relay.sleep(self._wakeups, None if seconds is None else max(seconds, 0))
         return self.is_done
+
+    def stack(self) -> list[stacks.Line]:
+        """Return where the coroutine runs or waits, followed by any child task that is running now."""
+        if not stacks.has_gil():
+            return []
+        with stacks.without_collections():
+            callback, innermost = self._loop._sample()
+            running, awaited = stacks.walk(innermost), cast("Any", self._coroutine)
+            if (own := awaited.cr_frame) in running:
+                return stacks.lines_of(running[running.index(own) :])
+            frames = []
+            while type(awaited) is CoroutineType and (frame := awaited.cr_frame):
+                frames.append(frame)
+                # In one expression, so no thread runs in between: `cr_await` is unsafe while running.
+                awaited = None if awaited.cr_running else awaited.cr_await
+            if callback and callback in running and _owner_of(callback) == self.context[_owner]:
+                frames += running[running.index(callback) + 1 :]
+            return stacks.lines_of(frames)
 
     def result(self) -> Any:
         """Return the result of the finished coroutine, or raise its exception."""

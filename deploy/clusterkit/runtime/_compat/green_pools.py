@@ -59,6 +59,11 @@ def semaphore_of(pool: BasePool) -> Any:
     return pool._pool.sem if hasattr(pool._pool, "sem") else pool._pool._semaphore
 
 
+def greenlet_of(pool: BasePool, job_id: int) -> Any:
+    """Return the greenlet of the task whose ``worker_pid`` is ``job_id``, or None if it has finished."""
+    return pool._pool_map.get(job_id)
+
+
 def resize(pool: BasePool, size: int) -> None:
     """Set the concurrency of a gevent or eventlet ``pool``.
 

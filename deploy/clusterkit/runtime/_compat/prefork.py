@@ -8,6 +8,7 @@ process checks the limits and replaces the pool processes.
 
 from __future__ import annotations
 
+import functools
 import math
 import os
 import weakref
@@ -19,7 +20,7 @@ from billiard.pool import RUN
 from celery.concurrency.asynpool import AsynPool
 from celery.utils.log import get_logger
 
-from clusterkit.runtime._compat import backport_worker, versions
+from clusterkit.runtime._compat import backport_worker, pool_probes, versions
 from clusterkit.runtime._util.memory import resident
 
 if TYPE_CHECKING:
@@ -119,6 +120,9 @@ class Pool(_Pool):
             self.replaced["tasks"] += 1
             _retire(self, process)
 
+    def _create_worker_process(self, i: int) -> Any:
+        return pool_probes.fork(functools.partial(super()._create_worker_process, i))
+
     def _event_process_exit(self, hub: Any, proc: Any) -> None:
         # A process closes its pipes just before it exits. If it is still alive, Celery 5.7 waits another 5 s.
         super()._event_process_exit(hub, proc)
@@ -130,8 +134,10 @@ class Pool(_Pool):
         try:
             return super()._join_exited_workers(shutdown)
         finally:
+            exited = set(before) - set(self._pool)
+            for process in exited:
+                pool_probes.probes.pop(process.pid, None)
             if self._state == RUN:
-                exited = set(before) - set(self._pool)
                 self.replaced["died"] += sum(not process._controlled_termination for process in exited)
 
 

@@ -37,6 +37,7 @@ logger = get_logger(__name__)
 INTERVAL, LONG = 0.5, 2.0
 #: The limits: records in the store, attempts per task, steps shown on each side, characters of a text.
 MAX_RECORDS, MAX_ATTEMPTS, MAX_STEPS, LONGEST = 100_000, 20, 10, 250
+_LONGEST_DETAIL: Final = 2_000
 #: A member's score is one of these plus its index. It only rises, because nodes write in any order.
 SPAN: Final = 10**9
 UNFINISHED, FAILED, SUCCEEDED = 0, SPAN, 2 * SPAN
@@ -94,11 +95,16 @@ class Attempt:
         with contextlib.suppress(Exception):  # a malformed signature fails when it is sent, not here
             _link(self._links, {"task": request.get("shadow") or request["task"], "options": options})
 
-    def record(self, state: str, error: str = "", due: float | None = None) -> Record:
-        """Return the record of ``state``. ``due`` is the time of the next retry, in Unix seconds."""
+    def record(self, state: str, error: str = "", due: float | None = None, detail: str = "") -> Record:
+        """Return the record of ``state``. ``due`` is the time of the next retry, in Unix seconds.
+
+        ``detail`` explains a hard time limit or a dead process. Of a long stack, the end is kept.
+        """
+        if len(detail) > _LONGEST_DETAIL:
+            detail = detail.partition("\n")[0] + "\n  ...\n" + detail[-_LONGEST_DETAIL:].partition("\n")[2]
         ended = None if state == states.STARTED else time.time()
         error = without_arguments(error)[:LONGEST] or self._fields.get("error", "")  # a requeue has none
-        self._fields |= {"state": state, "ended": ended, "due": due, "error": error}
+        self._fields |= {"state": state, "ended": ended, "due": due, "error": error, "detail": detail}
         text = json.dumps({name: value for name, value in self._fields.items() if value})
         record: Record = [(f"task:{self._id}", self._field, text)]
         for key, field, value in self._links:

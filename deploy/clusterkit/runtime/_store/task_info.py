@@ -1,6 +1,6 @@
 """Describes a task and its workflow, for the Task page and `clusterkit task show`.
 
-It reads keys by name, and a bounded number of them. It never scans the result store or reads a queue.
+`describe` reads keys by name, and a bounded number of them. It never scans the store or reads a queue.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from celery import states
 
 from clusterkit.runtime._store import history, revokes, settled
 from clusterkit.runtime._store.history import FAILURES, MAX_STEPS, SPAN
+from clusterkit.runtime._util import task_ids
 from clusterkit.runtime.contract import pauses, stored_results
 from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.contract.queues import named
@@ -52,6 +53,21 @@ _RANKS: Final = {
 def sign(state: str) -> tuple[str, str]:
     """Return the symbol and the colour (red, yellow, green, blue or dim) of ``state``."""
     return _SIGNS.get(state, ("▸", "blue"))
+
+
+def whole_id(store: Any, text: str) -> str:
+    """Return the id of the recorded task that was shortened to ``text``, or else ``text``.
+
+    A shortened id needs a scan of the result store's keys.
+
+    Raises:
+        BadInputError: several ids start with ``text``.
+    """
+    if not task_ids.is_short(text):
+        return text
+    keys = [one.decode(errors="replace") for one in store.scan_iter(f"*{text}*", count=10_000)]
+    prefixes = f"{HISTORY}task:", "celery-task-meta-"
+    return task_ids.expand(text, (key[len(one) :] for key in keys for one in prefixes if key.startswith(one)))
 
 
 def describe(
@@ -187,7 +203,7 @@ def _attempt(fields: Json, before: Json, *, is_last: bool) -> Json:
         **{name: _time(fields.get(name)) for name in ("started", "ended", "due")},
         "wait": round(max(started - due, 0), 3) if started and due else None,
         "seconds": round(max(ended - started, 0), 3) if started and ended else None,
-        **{name: fields.get(name) or "" for name in ("queue", "node", "release", "error")},
+        **{name: fields.get(name) or "" for name in ("queue", "node", "release", "error", "detail")},
     }
 
 

@@ -18,7 +18,7 @@ from celery.utils.log import get_logger
 from celery.worker import state
 
 import clusterkit.runtime._worker.node.commands  # noqa: F401 - registers control commands
-from clusterkit.runtime._compat import prefork, registry, wire
+from clusterkit.runtime._compat import pool_probes, prefork, registry, wire
 from clusterkit.runtime._compat.consumer import drop_cancelled_timers, on_connection_retry
 from clusterkit.runtime._compat.events import BufferedDispatcher, GreenDispatcher, without_confirms
 from clusterkit.runtime._compat.green_pools import Greenlets
@@ -137,6 +137,8 @@ class Consumer(Lifecycle):
         self._start_tracing()
         if self.hub:
             self.timer.call_repeatedly(_SWEEP_INTERVAL, self._sweep_timers)
+            if self.pool.uses_semaphore:
+                self.timer.call_repeatedly(pool_probes.SIZE_INTERVAL, pool_probes.measure_sizes)
         if self.timer is not None:  # an empty timer is falsy
             for callback in (self._beat, self._rejections.flush, self._notifier.start):
                 self.timer.call_repeatedly(WATCHDOG_INTERVAL, callback)

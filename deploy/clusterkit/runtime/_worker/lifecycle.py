@@ -21,6 +21,7 @@ from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import TYPE_CHECKING, Any, Final
 from zlib import crc32
 
+from billiard.exceptions import Terminated, WorkerLostError
 from celery import bootsteps, current_app, signals
 from celery.app.task import Context
 from celery.app.trace import trace_ok_t
@@ -33,12 +34,12 @@ from celery.worker import state
 from kombu.utils.encoding import safe_repr
 from redis.exceptions import RedisError
 
-from clusterkit.runtime._compat import apps, task_log, tracer, transactions, wire
+from clusterkit.runtime._compat import apps, pool_probes, stacks, task_log, tracer, transactions, wire
 from clusterkit.runtime._compat.consumer import BaseConsumer
 from clusterkit.runtime._compat.events import FLUSH_DELAY
 from clusterkit.runtime._compat.ignored_results import Handover
 from clusterkit.runtime._compat.internals import exception_of
-from clusterkit.runtime._compat.request import clear_expiry, decoded_body, was_revoked
+from clusterkit.runtime._compat.request import clear_expiry, decoded_body, was_cancelled, was_revoked
 from clusterkit.runtime._config import task_keys
 from clusterkit.runtime._store import checkpoints, history, rejections
 from clusterkit.runtime._store.steps import Interrupted
@@ -54,10 +55,12 @@ from clusterkit.runtime.contract.counters import counters, sender_of
 from clusterkit.runtime.contract.failure_record import without_arguments
 from clusterkit.runtime.contract.headers import CHECKPOINT, DEFERRED, ORIGIN, REDELIVERED, SENT
 from clusterkit.runtime.contract.queues import DELAY, hide_delay, named
+from clusterkit.runtime.contract.replies import stack_text
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
+    from billiard.einfo import ExceptionInfo
     from celery import Celery
     from kombu import Message
 
@@ -443,6 +446,8 @@ class Request(KeptRequest):
     _is_requeued: bool = False
     #: Set once the task's history has a record of this run.
     history_attempt: history.Attempt | None = None
+    #: Where the task was at its hard time limit. Set before `on_timeout`, unless a pool process has it.
+    stack_at_limit: Sequence[stacks.Line] = ()
 
     def __init__(self, message: Message, *args: Any, **options: Any) -> None:
         super().__init__(message, *args, **options)
@@ -473,6 +478,18 @@ class Request(KeptRequest):
             self._is_requeued = True
         super().reject(requeue)
 
+    def on_failure(self, exc_info: ExceptionInfo, *args: Any, **options: Any) -> Any:
+        """Handle an exception of the task. If its pool process has died instead, record how."""
+        error = exception_of(exc_info)
+        is_lost = isinstance(error, WorkerLostError | Terminated | SystemExit) and self.worker_pid
+        if is_lost and not (options.get("return_ok") or was_revoked(self) or was_cancelled(self)):
+            self._explain(pool_probes.explain_exit(self.worker_pid, error))
+        return super().on_failure(exc_info, *args, **options)
+
+    def _explain(self, detail: str) -> None:
+        self.detail = detail
+        logger.warning("Task %s[%s]: %s", self.name, self.id, detail)
+
     def on_timeout(self, soft: bool, timeout: float) -> None:  # noqa: FBT001 - Celery's signature
         """Fail a task at its hard time limit, unless the cluster's servers have kept it waiting.
 
@@ -480,6 +497,11 @@ class Request(KeptRequest):
         """
         may_requeue = not (soft or self.acknowledged)
         was_waiting = may_requeue and server_waits.was_waiting(self.id, self.time_start or 0, timeout)
+        if not soft:
+            probe = pool_probes.probes.get(self.worker_pid)
+            lines = probe.read(self.id, is_doomed=True) if probe else self.stack_at_limit
+            stack = stack_text([stacks.described(line) for line in lines]) or "  unknown"
+            self._explain(f"Stack at the hard time limit (most recent call last):\n{stack}")
         if not (was_waiting or (may_requeue and state.should_terminate)):
             super().on_timeout(soft, timeout)
             return
@@ -562,7 +584,8 @@ class Request(KeptRequest):
         due = time.time() + when if isinstance(when, int | float) else None
         if isinstance(when, datetime):
             due = maybe_make_aware(when, self.app.timezone).timestamp()
-        history.pending.append(self.history_attempt.record(state, "" if error == "None" else error, due))
+        error = "" if error == "None" else error
+        history.pending.append(self.history_attempt.record(state, error, due, self.detail))
 
     def _count(self, outcome: str, error: object) -> None:
         counters.went_wrong(self.type, outcome, size_limits.shortened(without_arguments(str(error or ""))))

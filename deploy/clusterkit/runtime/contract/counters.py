@@ -40,6 +40,8 @@ PREFIX: Final = f"{INDEX}:"
 DIED: Final = f"{INDEX}:died:"
 #: Key prefix of the numbers of failed tasks, followed by `queue:minute` (Unix time), and their lifetime.
 _FAILURES, _FAILURES_KEPT = f"{INDEX}:failures:", 3_900
+#: Key prefix of what a solo node runs now (`replies.Running`), followed by its name.
+SOLO: Final = f"{INDEX}:solo:"
 #: The last report of a node in degraded mode (`Degraded`). It lasts for the default `failed_max_days`.
 DEGRADED: Final = f"{INDEX}:degraded:"
 _DEGRADED_KEPT: Final = 14 * 86_400

@@ -5,7 +5,7 @@ A node that lacks a command, as in degraded mode, replies with only the key ``er
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, TypedDict
+from typing import TYPE_CHECKING, Any, Final, NotRequired, TypedDict
 
 if TYPE_CHECKING:
     from clusterkit.runtime.contract.calls import Call
@@ -20,6 +20,11 @@ REQUEUE_COMMAND: Final = "requeue_waiting"
 OUTCOMES_COMMAND: Final = "task_outcomes"
 #: Shortens the stop timeout of a node whose tasks hang, before a rollout removes it.
 HURRY_COMMAND: Final = "shorten_stop_timeout"
+#: Lists the running tasks. The reply is a `Running`.
+RUNNING_COMMAND: Final = "running_tasks"
+#: Samples a task's stack, for at most `LONGEST_PROFILE` seconds. The reply is a `Profile`.
+STACK_COMMAND: Final = "task_stack"
+LONGEST_PROFILE: Final = 60
 
 
 class _Reply(TypedDict, total=False):
@@ -64,6 +69,53 @@ class Outcomes(_Reply, total=False):
     # These two are empty unless the command's argument `compared` names the node.
     latest: dict[str, list[float | str]]  # by task, oldest first: the seconds of a success, or a bad outcome
     running: dict[str, list[float]]  # by task: the seconds since each of the oldest running tasks started
+
+
+class Frame(TypedDict):
+    """A line of a stack, in the function ``name``. No variable is included."""
+
+    file: str
+    line: int
+    name: str
+    source: str
+
+
+def stack_text(frames: list[Frame]) -> str:
+    """Return ``frames``, the outermost call first, in the format of a traceback."""
+    return "\n".join(
+        f'  File "{one["file"]}", line {one["line"]}, in {one["name"]}\n    {one["source"]}'.rstrip()
+        for one in frames
+    )
+
+
+class Profile(_Reply, total=False):
+    """The samples of a task's stack."""
+
+    is_pending: bool  # the node is still sampling, and the other keys are missing
+    frames: list[Frame]
+    stacks: list[tuple[list[int], float]]  # indexes of `frames`, with their seconds; the most frequent first
+    samples: int
+    seconds: float  # of all samples, including rare stacks that `stacks` omits
+    holds_gil: bool
+    has_ended: bool
+
+
+class RunningTask(TypedDict):
+    """A task that has been running for ``seconds``."""
+
+    id: str
+    name: str
+    queue: str
+    seconds: float
+    memory: int | None  # the RSS of its prefork process in KiB
+    stack: NotRequired[list[Frame]]  # only in `counters.SOLO`
+
+
+class Running(_Reply, total=False):
+    """A node's longest-running tasks, and the number of all its running tasks."""
+
+    tasks: list[RunningTask]
+    total: int
 
 
 class Leak(TypedDict):

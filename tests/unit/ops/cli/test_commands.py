@@ -50,6 +50,8 @@ def refused(done: Result, kind: type[ClusterkitError]) -> ClusterkitError:
 @pytest.mark.parametrize(
     "command",
     [
+        "task list",
+        "task stack 1adc7e9e",
         "failed list",
         "failed show 1adc",
         "failed retry --all",

@@ -374,3 +374,13 @@ def test_a_resumed_task_waits_from_the_end_of_its_previous_run(store: Store, wor
     later = json.loads(str(first[0][2]))["ended"] + 5
     history.write(worker, [first, record("resumed", "STARTED", later, **sent)], 600)
     assert [one["wait"] for one in describe(store, "resumed")["attempts"]] == [2, 5]
+
+
+@pytest.mark.parametrize("key", [f"{HISTORY}task:", "celery-task-meta-"])
+def test_expands_a_shortened_id_from_a_history_or_a_result(store: Store, key: str) -> None:
+    task_id = f"{str(uuid.uuid4())[:-1]}f"
+    with store_client(store.file("operator"), retry_for=0, timeout=120) as operator:
+        assert task_info.whole_id(operator, task_id[:13]) == task_id[:13]
+        operator.set(key + task_id, "")
+        assert task_info.whole_id(operator, task_id[:13]) == task_id
+        operator.delete(key + task_id)

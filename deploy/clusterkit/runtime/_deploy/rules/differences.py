@@ -51,6 +51,7 @@ def stock_differences(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
     yield "Flower: a short task reports its arrival when it ends, so its count of retries can be one too low"
     yield "Ignore: a task that raises it fails the rest of its chain or chord, which would wait forever"
     yield "hard time limit: error callbacks and task_failure are called once; Celery calls them twice"
+    yield "prefork: a pool process has one more thread, which is idle until somebody reads a task's stack"
     yield "log: a task's arrival names its sender, and its result is cut to 200 characters"
 
 

@@ -39,6 +39,8 @@ if TYPE_CHECKING:
     from celery import Celery
     from celery.worker import WorkController
 
+    from clusterkit.runtime._compat.stacks import Line
+
 logger = get_logger(__name__)
 
 #: Seconds that a coroutine gets to clean up after its hard time limit, or after it was terminated.
@@ -203,6 +205,8 @@ class Job:
         self.hard_at, self.soft_at = now + (hard or math.inf), now + (soft or math.inf)
         #: Why the task must stop, if it must.
         self.stop = ""
+        #: Where the coroutine was at its hard time limit.
+        self.stack: list[Line] = []
         self.wakeups: queue.SimpleQueue[None] = queue.SimpleQueue()
 
     def terminate(self) -> None:
@@ -316,7 +320,7 @@ class _Run:
         while not (job.stop or waiter.is_done) and (left := deadline - time.monotonic()) > 0:
             waiter.wait(min(left, threading.TIMEOUT_MAX) if left < math.inf else None)
         if not (job.stop or waiter.is_done) and deadline == job.hard_at:
-            job.stop = _HARD_LIMIT
+            job.stop, job.stack = _HARD_LIMIT, waiter.stack()
         if job.stop:
             raise _Stop(job.stop)
 
@@ -369,5 +373,6 @@ class Request(celery.worker.request.Request):
         if not (self._job and isinstance(exception_of(exc_info), StoppedError)):
             return super().on_failure(exc_info, *args, **options)
         if self._job.stop == _HARD_LIMIT:
+            self.stack_at_limit = self._job.stack
             self.on_timeout(False, self._job.hard)  # noqa: FBT003 - Celery's signature
         return None

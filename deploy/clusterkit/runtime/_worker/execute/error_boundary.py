@@ -21,7 +21,7 @@ from celery.worker.state import active_requests, reserved_requests, task_ready
 from kombu.exceptions import OperationalError
 from redis.exceptions import RedisError
 
-from clusterkit.runtime._compat import green_pools, prefork
+from clusterkit.runtime._compat import green_pools, prefork, stacks
 from clusterkit.runtime._compat.consumer import intercept_jobs
 from clusterkit.runtime._compat.internals import snapshot
 from clusterkit.runtime._compat.request import decoded_body
@@ -115,6 +115,7 @@ class ErrorBoundary:
         def finish(outcome: Any) -> None:
             try:
                 if isinstance(outcome, HardTimeLimit):
+                    request.stack_at_limit = stacks.of_error(outcome)
                     timed_out(False, outcome.seconds)  # noqa: FBT003 - Celery's signature
                 elif not green_pools.is_terminated():
                     (failed if isinstance(outcome, ExceptionInfo) else succeeded)(outcome)

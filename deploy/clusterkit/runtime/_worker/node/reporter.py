@@ -19,7 +19,7 @@ from clusterkit.runtime._store import checkpoints, history
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util import host_capacity
 from clusterkit.runtime._util.backoff import Backoff
-from clusterkit.runtime._worker.node import costs, standstill
+from clusterkit.runtime._worker.node import costs, running, standstill
 from clusterkit.runtime._worker.node.workload import slot_usage
 from clusterkit.runtime._worker.protocols import Connected, PoolOwner, is_consuming
 from clusterkit.runtime.contract import counters as counts
@@ -75,6 +75,8 @@ class Reporter:
             if not getattr(request, "history_attempt", True) and (request.time_start or long_ago) < long_ago:
                 request.record_history("STARTED")
         history.flush(self._store, self._consumer.app.conf.clusterkit_cluster_file.result_expires)
+        if isinstance(self._consumer.pool, solo.TaskPool) and self._backoff.is_over():
+            running.report_solo(self._store, self._consumer.hostname)
 
     def report(self, *, final: bool = False) -> None:
         """Write the worker's metrics, unless they were just written. ``final`` marks the last write."""

@@ -84,6 +84,8 @@ class KeptRequest(BaseRequest):
     has_failed: bool = False
     #: Whether the message was deleted with its queue while the task ran.
     is_orphan: bool = False
+    #: The task's stack at its hard time limit, or how its process died. No traceback shows these.
+    detail: str = ""
     _is_kept: bool = False
 
     def on_failure(self, exc_info: ExceptionInfo, *args: Any, **options: Any) -> Any:
@@ -122,7 +124,8 @@ class KeptRequest(BaseRequest):
             self.defer_ack = defer_ack
             if self.has_failed and not self._is_kept and (held or self.is_orphan or not self.task.acks_late):
                 self._is_kept = True
-                copy = copy_of(self.message, self._describe(error, traceback))
+                text = "\n".join(filter(None, (str(traceback or ""), self.detail)))
+                copy = copy_of(self.message, self._describe(error, text))
                 keeper(self.app, self.hostname).keep(_Entry(self, error, copy, is_held=bool(held)))
             elif held:
                 self.release()

@@ -20,12 +20,20 @@ from clusterkit.runtime.services.flower.failures import FailuresPage
 from clusterkit.runtime.services.flower.queues import BrokerPage, QueuesPage
 from clusterkit.runtime.services.flower.schedule import SchedulePage
 from clusterkit.runtime.services.flower.site import Site
+from clusterkit.runtime.services.flower.stack import StackPage
 from clusterkit.runtime.services.flower.task import TaskPage
 
 if TYPE_CHECKING:
     from clusterkit.runtime.services.flower.page import Page
 
-_PAGES: Final[tuple[type[Page], ...]] = (QueuesPage, SchedulePage, FailuresPage, CostsPage, TaskPage)
+_PAGES: Final[tuple[type[Page], ...]] = (
+    QueuesPage,
+    SchedulePage,
+    FailuresPage,
+    CostsPage,
+    TaskPage,
+    StackPage,
+)
 #: Seconds that a thread waits for the GIL after each system call while Flower is busy with events. A retry
 #: makes about 30 such calls, so Python's default of 5 ms limited a busy Flower to 6 retries per second.
 _SWITCH_INTERVAL: Final = 0.0003

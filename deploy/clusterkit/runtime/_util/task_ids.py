@@ -1,0 +1,42 @@
+"""Shortens task ids for lists, and expands them again for the commands that take one."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final
+
+from clusterkit.runtime.errors import BadInputError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+#: Only random ids are shortened. An app's own id, such as `order-12`, may be the start of another task's.
+_WHOLE, _SHORT = re.compile("[0-9a-f-]{32,}"), re.compile("[0-9a-f-]{8,}")
+_SHOWN: Final = len("01234567-89ab")
+
+
+def shorten(task_id: str) -> str:
+    """Return the first 13 characters of a UUID or hash, or any other id unchanged."""
+    return task_id[:_SHOWN] if _WHOLE.fullmatch(task_id) else task_id
+
+
+def is_short(text: str) -> bool:
+    """Return whether ``text`` may be a shortened id: 8 to 31 characters of a UUID or hash."""
+    return bool(_SHORT.fullmatch(text) and not _WHOLE.fullmatch(text))
+
+
+def expand(text: str, known: Iterable[str]) -> str:
+    """Return the id in ``known`` that was shortened to ``text``, or else ``text``.
+
+    Raises:
+        BadInputError: several ids start with ``text``.
+    """
+    ids = set(known)
+    if text in ids or not is_short(text):
+        return text
+    found = sorted(one for one in ids if one.startswith(text) and _WHOLE.fullmatch(one))
+    if len(found) > 1:
+        raise BadInputError(
+            f"{len(found)} task IDs start with {text}: {', '.join(found[:5])}", next_step="pass the whole ID"
+        )
+    return found[0] if found else text
