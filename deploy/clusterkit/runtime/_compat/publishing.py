@@ -103,6 +103,13 @@ class BaseAMQP(celery.app.amqp.AMQP):
     def _create_task_sender(self) -> Callable[..., Any]:
         return self.wrap_task_sender(super()._create_task_sender())
 
+    def _retry_publish(self, publish: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        """Send a callback, a chain's next step or a chord's body with the producer's own retries.
+
+        Celery 5.7 would turn those off, and fail the chain or chord after three retries within a second.
+        """
+        return publish(*args, **options)
+
     def _forget_connections(self) -> None:
         self._producer_pool = self.app._pool = None  # not closed: the parent process still uses them
         for pools in (kombu.pools.connections, kombu.pools.producers):

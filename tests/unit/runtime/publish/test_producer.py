@@ -10,10 +10,13 @@ from unittest.mock import Mock
 
 import kombu
 import pytest
+from celery import Celery
+from celery.app.trace import build_tracer
 from kombu.transport import memory
 
 from clusterkit.runtime._publish import connecting
 from clusterkit.runtime._publish import producer as publish
+from clusterkit.runtime._setup import protect
 from clusterkit.runtime.errors import PublishTimeoutError
 
 LOST, NO_CONFIRM = ConnectionResetError("lost"), TimeoutError("no confirm")
@@ -24,7 +27,7 @@ class Publishes:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, *outcomes: tuple[float, Exception | None]) -> None:
         self.now, self.outcomes, self.given = 0.0, list(outcomes), list[float]()
-        clock = SimpleNamespace(monotonic=lambda: self.now, sleep=self._wait)
+        clock = SimpleNamespace(monotonic=lambda: self.now, time=lambda: self.now, sleep=self._wait)
         monkeypatch.setattr(publish, "time", clock)
         monkeypatch.setattr(connecting, "connect", lambda *_: None)
         monkeypatch.setattr(connecting, "until", self._until)
@@ -100,6 +103,19 @@ def test_other_nodes_are_tried_after_a_lost_connection(monkeypatch: pytest.Monke
     tries = Publishes(monkeypatch, (5, LOST), (60, NO_CONFIRM), (0, None))
     assert producer(3).publish("", retry=True) == "confirmed"
     assert tries.given == [15, 4, 5]
+
+
+def test_a_worker_sends_the_next_step_of_a_chain_after_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
+    tries = Publishes(monkeypatch, *[(5, LOST)] * 10, (0, None))
+    app = protect(Celery("unit", broker="memory://", set_as_current=False))
+    app.conf.task_queues = [kombu.Queue("celery")]
+
+    def first() -> None:
+        pass
+
+    trace = build_tracer("first", app.task(name="first")(first), app=app, propagate=True)
+    trace("id", (), {}, {"id": "id", "chain": [app.signature("second")]})
+    assert tries.outcomes == []
 
 
 def test_single_node_gets_all_the_remaining_time(monkeypatch: pytest.MonkeyPatch) -> None:
