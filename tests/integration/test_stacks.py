@@ -183,7 +183,6 @@ def test_finds_the_line_of_a_stuck_or_busy_task_without_disturbing_it(node: Node
         check_hard_time_limits(node)
 
 
-@pytest.mark.long
 @on("prefork")
 def test_records_the_stack_at_a_hard_time_limit(node: Node) -> None:
     check_hard_time_limits(node)
@@ -287,7 +286,7 @@ def test_no_task_fails_during_1_000_calls(node: Node) -> None:
         plan |= {("churn", 0): 10, ("churn", 4): 10, ("hold_gil",): 5, ("async_hold_gil",): 5}
     rest = [task for task in TASKS[node.pool] if not task.endswith("_gil")]
     plan |= {(task,): (200 - sum(plan.values())) // len(rest) for task in rest}
-    results, dumps = [], 0
+    results, dumps, earlier = [], 0, len(node.workers.log(node.name))
     for call, count in plan.items():
         node.stack(task_id := node.start(*call))
         for _ in range(count):
@@ -297,5 +296,5 @@ def test_no_task_fails_during_1_000_calls(node: Node) -> None:
     assert [one.get(timeout=WAIT_TIMEOUT) for one in results] == ["done"] * 200
     runs = node.runs()
     assert {runs[one.id] for one in results} == {1}
-    assert not re.search("ERROR|CRITICAL|Traceback", node.workers.log(node.name))
+    assert not re.search("ERROR|CRITICAL|Traceback", node.workers.log(node.name)[earlier:])
     MEASUREMENTS.append(f"{node.pool}: 200 stacks, of which faulthandler dumped {dumps}; no task failed")
