@@ -27,6 +27,8 @@ class BaseProducer(kombu.Producer):
     It also saves the time that kombu spends on copying ``Exchange`` and ``Queue`` objects for each publish.
     """
 
+    #: Whether the connection belongs to the app's pool, and so leads to the app's broker.
+    is_pooled = False
     #: The copy of ``exchange`` that kombu has made for this producer.
     _own_exchange: Any = None
 

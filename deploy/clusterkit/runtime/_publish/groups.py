@@ -46,8 +46,8 @@ def send(
 ) -> list[Any]:
     """Send ``members`` with ``apply(members, producer)``, and return their results once all are confirmed.
 
-    An exception gets the attributes ``sent`` and ``unknown``: dicts of position -> result, for the members
-    that will run and for those that may run. No other member was sent.
+    An exception gets the attributes ``members_sent`` and ``members_unknown``: dicts of position -> result,
+    for the members that will run and for those that may run, perhaps in part. No other member was sent.
     """
     app = app.amqp.app  # instead of a proxy
     outer: _Group | None = in_group.get()
@@ -71,11 +71,11 @@ def _can_pipeline(producer: Any) -> bool:
     return getattr(producer, "is_pooled", False) and producer.connection.transport.driver_type == "amqp"
 
 
-@contextlib.contextmanager
-def _suspended() -> Iterator[None]:
+def _suspended(call: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+    """Return the value of ``call``, whose messages do not belong to the current group."""
     token = in_group.set(None)
     try:
-        yield
+        return call(*args, **options)
     finally:
         in_group.reset(token)
 
@@ -83,11 +83,7 @@ def _suspended() -> Iterator[None]:
 def _outside(members: Iterable[Any]) -> Iterator[Any]:
     """Yield ``members``. A task that their generator sends is no member, and waits for its own confirm."""
     iterator = iter(members)
-    while True:
-        with _suspended():
-            member = next(iterator, None)
-        if member is None:
-            return
+    while (member := _suspended(next, iterator, None)) is not None:
         yield member
 
 
@@ -141,12 +137,14 @@ class _Group(CapturingProducer):
     def __init__(self, app: Celery, pooled: Producer) -> None:
         super().__init__(pooled.connection)
         self.app, self._pooled = app, pooled
+        self.connections = app.pool
         self.results: list[Any] = []
         self._prepared: list[Any] = []
         self._pipeline: Pipeline | None = None
         #: An error that has left the pipeline unusable, and the error for the first refused message.
         self._failure: BaseException | None = None
         self._refusal: Exception | None = None
+        self._confirmed: set[int] = set()
         self._refused: set[int] = set()
         self._unconfirmed: set[int] = set()
         #: The position of the last member of which a message may have reached the broker.
@@ -191,8 +189,7 @@ class _Group(CapturingProducer):
         if self._maker is None or type(task_id) is not str or type(index) is not int:
             call(args, kwargs, **options)
             return
-        with _suspended():
-            message = self._maker.message(len(self.results), task_id, args or (), kwargs or {}, index)
+        message = _suspended(self._maker.message, len(self.results), task_id, args or (), kwargs or {}, index)
         self._write(message, self._maker.declare)
 
     def run(self, results: Iterable[Any]) -> None:
@@ -220,9 +217,17 @@ class _Group(CapturingProducer):
         self, send: Callable[..., Any], app: Celery, producer: Any, name: str, message: Any, options: Any
     ) -> Any:
         """Call ``send``, the function of ``app`` that publishes a task message, with the right producer."""
-        with _suspended():  # a task that a signal receiver sends is no member
-            chosen = self._producer_for(producer, name, options) if app is self.app else producer
-            return send(chosen, name, message, **options)
+        chosen = self._producer_for(producer, name, options) if app is self.app else producer
+        return _suspended(send, chosen, name, message, **options)  # a signal receiver may send tasks too
+
+    def acquire(self, **_: Any) -> Producer:
+        """Act as the producer pool for a nested chain or chord.
+
+        Celery would take a second producer, and deadlock once groups hold all producers of the pool.
+        """
+        producer = Producer(self.connection, deadline=self._pooled.deadline)
+        producer.is_pooled = True
+        return producer
 
     def _producer_for(self, producer: Any, name: str, options: Mapping[str, Any]) -> Any:
         """Return the producer for a message of task ``name``, instead of ``producer``.
@@ -284,7 +289,9 @@ class _Group(CapturingProducer):
                 raise error
 
     def confirmed(self, message: Message) -> None:
-        """Do nothing: a member counts as sent unless it is refused or unconfirmed."""
+        """Note that a member, or a part of it, will run."""
+        if message.id:  # not an event
+            self._confirmed.add(message.number)
 
     def refused(self, message: Message, reason: str) -> None:
         """Stop the group with the error that a single call would raise."""
@@ -301,14 +308,15 @@ class _Group(CapturingProducer):
     def describe(self, error: BaseException) -> None:
         """Record in ``error`` which members were sent."""
         done = len(self.results)
-        unknown = self._unconfirmed | ({done} - self._refused if self._last == done else set())
+        partial = self._refused & self._confirmed
+        unknown = self._unconfirmed | partial | ({done} - self._refused if self._last == done else set())
         sent = sorted(set(range(done)) - unknown - self._refused)
         with contextlib.suppress(AttributeError, TypeError):  # some exceptions are immutable
-            error.sent = {one: self._prepared[one] for one in sent}  # type: ignore[attr-defined]
-            error.unknown = {one: self._prepared[one] for one in sorted(unknown)}  # type: ignore[attr-defined]
+            error.members_sent = {one: self._prepared[one] for one in sent}  # type: ignore[attr-defined]
+            error.members_unknown = {one: self._prepared[one] for one in sorted(unknown)}  # type: ignore[attr-defined]
             error.add_note(
                 f"members of the group that were sent and will run: {_ranges(sent)}; that may run:"
-                f" {_ranges(sorted(unknown))}. The attributes `sent` and `unknown` have their results"
+                f" {_ranges(sorted(unknown))}. See the attributes members_sent and members_unknown"
             )
 
 

@@ -241,8 +241,9 @@ class AMQP(CapturableAMQP, BaseAMQP):
 
     @property
     def producer_pool(self) -> Any:
-        """The app's producer pool or, inside a `frames.captured` block, a pool that collects messages."""
-        return other_pool.get() or self.own_producer_pool()
+        """The app's producer pool, or its substitute inside `frames.captured` or while a group is sent."""
+        group = in_group.get()
+        return other_pool.get() or (group if group and group.app is self.app else self.own_producer_pool())
 
     def Router(self, queues: Any = None, create_missing: Any = None) -> Router:  # noqa: N802 - Celery's name
         """Return a task router that resolves every route to a queue name."""

@@ -10,7 +10,7 @@ import logging
 import re
 import threading
 from collections.abc import Callable, Iterator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
 from unittest import mock
@@ -171,9 +171,9 @@ def test_a_chord_that_is_not_confirmed_raises_and_the_next_is_sent(
     faults.wait_for(OF_A_PUBLISH[fault])
     error: Any = raised.value
     assert "that were sent and will run" in error.__notes__[-1]
-    assert len(error.sent) < SIZE
+    assert len(error.members_sent) < SIZE
     arrived = {message.headers["id"] for message in taken(faults)[SIZE:]}
-    assert {one.id for one in error.sent.values()} <= arrived
+    assert {one.id for one in error.members_sent.values()} <= arrived
 
     producer.deadline = WAIT_TIMEOUT
     result = group(members(app)).delay()
@@ -196,8 +196,43 @@ def test_a_queue_that_fills_up_raises_with_the_members_that_were_sent(faults: Fa
     with pytest.raises(PublishTimeoutError) as raised:
         chord(filling(), app.tasks["other"].s()).delay()
     error: Any = raised.value
-    assert error.sent
-    assert {*error.sent} <= {*numbers(faults, "io")} <= {*error.sent, *error.unknown}
+    assert error.members_sent
+    assert {*error.members_sent} <= {*numbers(faults, "io")} <= {*error.members_sent, *error.members_unknown}
+
+
+def test_a_nested_chord_that_was_sent_in_part_is_unknown(faults: Faults, app: Any) -> None:
+    one = app.tasks["one"]
+    with pytest.raises(ChannelError, match="NO_ROUTE") as raised:
+        group(
+            one.s(0), chord([one.s(1).set(queue="nowhere"), one.s(2)], one.s()), one.s(3).set(queue="nowhere")
+        )()
+    error: Any = raised.value
+    ran = numbers(faults)
+    assert [*error.members_sent] == [0]
+    assert [*error.members_unknown] == [1] * (2 in ran)
+
+
+def test_nested_canvases_need_no_second_producer(faults: Faults, app: Any) -> None:
+    app.conf.broker_pool_acquire_timeout = 1
+    one = app.tasks["one"]
+    with contextlib.ExitStack() as held:
+        for _ in range(app.producer_pool.limit - 1):
+            held.enter_context(app.producer_or_acquire())
+        group(one.s(0), chord([one.s(1), one.s(2)], one.s()), one.s(3) | one.s(), one.s(4).set(retry=False))()
+    assert numbers(faults) == [0, 1, 2, 3, 4]
+
+
+def test_an_immutable_exception_of_a_generator_reaches_the_caller(app: Any) -> None:
+    @dataclass(frozen=True)
+    class FrozenError(Exception):
+        pass
+
+    def failing() -> Iterator[Any]:
+        yield from members(app, 3)
+        raise FrozenError
+
+    with pytest.raises(FrozenError):
+        group(failing()).delay()
 
 
 def test_a_task_waits_for_a_full_queue_and_says_so(
@@ -244,10 +279,10 @@ def test_a_bad_member_leaves_the_earlier_ones_confirmed(
     with pytest.raises(kind) as raised:
         group(signatures).delay()
     error: Any = raised.value
-    assert {n: one.id for n, one in error.sent.items()} == dict(
+    assert {n: one.id for n, one in error.members_sent.items()} == dict(
         enumerate(message.headers["id"] for message in taken(faults))
     )
-    assert (len(error.sent), error.unknown) == (position, {})
+    assert (len(error.members_sent), error.members_unknown) == (position, {})
     assert f"will run: {position} (positions 0-{position - 1}); that may run: none" in error.__notes__[-1]
 
 
@@ -255,8 +290,8 @@ def test_a_failing_generator_leaves_the_earlier_members_confirmed(faults: Faults
     with pytest.raises(ZeroDivisionError) as raised:
         group(app.tasks["one"].s(number, 1 / (SIZE - number)) for number in range(2 * SIZE)).delay()
     error: Any = raised.value
-    assert ([*error.sent], error.unknown) == (numbers(faults), {})
-    assert error.sent
+    assert ([*error.members_sent], error.members_unknown) == (numbers(faults), {})
+    assert error.members_sent
 
 
 def test_a_soft_time_limit_does_not_wait_for_confirms(faults: Faults, app: Any) -> None:
@@ -266,7 +301,7 @@ def test_a_soft_time_limit_does_not_wait_for_confirms(faults: Faults, app: Any) 
 
     with faults.withheld_confirm(), pytest.raises(SoftTimeLimitExceeded) as raised:
         group(interrupted()).delay()
-    assert vars(raised.value)["unknown"]
+    assert vars(raised.value)["members_unknown"]
 
 
 @contextlib.contextmanager
@@ -371,6 +406,31 @@ def test_results_that_arrive_before_and_during_a_wait_are_complete_and_unsubscri
             lambda: sum(count for _, count in operator.backend.client.pubsub_numsub(*keys)) <= 1,
             what="no more stale subscriptions than live ones",
         )
+
+
+def test_on_a_shared_backend_each_wait_gets_the_messages_of_its_own_tasks(faults: Faults, app: Any) -> None:
+    app.conf.result_backend_thread_safe = True
+    results = [group(members(app, 2)).delay() for _ in range(3)]
+    seen: list[list[Any]] = [[] for _ in results]
+    waits = [
+        threading.Thread(target=result.get, kwargs={"timeout": WAIT_TIMEOUT, "on_message": own.append})
+        for result, own in zip(results, seen, strict=True)
+    ]
+    for wait in waits:
+        wait.start()
+    with app_of(faults, "worker") as worker:
+
+        def report() -> bool:
+            for result in results:
+                worker.backend.store_result(result[0].id, None, "PROGRESS")
+            return all(seen)
+
+        eventually(report, what="every wait gets a progress message", every=0.05)
+        for message in taken(faults):
+            finish(worker, message, 1)
+    for wait, result, own in zip(waits, results, seen, strict=True):
+        wait.join()
+        assert {meta["task_id"] for meta in own} <= {one.id for one in result}
 
 
 def test_a_soft_time_limit_while_a_header_task_is_stored_loses_neither_result_nor_count(
