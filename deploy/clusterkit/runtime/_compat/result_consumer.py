@@ -59,6 +59,15 @@ def _throw_first_failure(group: Any, callback: Any = None, propagate: bool = Tru
             one.maybe_throw(callback=callback, propagate=propagate)
 
 
+def _ids_of(result: Any) -> Iterator[str]:
+    """Yield the ids of the tasks that ``result`` stands for, and of those before them."""
+    while result is not None:
+        for member in getattr(result, "results", ()):
+            yield from _ids_of(member)
+        yield getattr(result, "id", "")
+        result = getattr(result, "parent", None)
+
+
 def _unknown(results: list[Any]) -> list[Any]:
     return [one for one in results if getattr(one, "_cache", ...) is None]  # a group has no cache
 
@@ -103,6 +112,29 @@ class ResultConsumer(_Consumer):
         super().__init__(*args, **options)
         self._lost_since: float | None = None
         self._polled_at = time.monotonic()
+        #: On a shared backend: the task ids and the `on_message` of each wait that has one.
+        self._listeners: dict[int, tuple[set[str], Callable[[Any], object]]] = {}
+
+    def _wait_for_pending(self, result: Any, *args: Any, on_message: Any = None, **options: Any) -> Any:
+        if not (on_message and self.app.conf.result_backend_thread_safe):
+            return super()._wait_for_pending(result, *args, on_message=on_message, **options)
+        # Celery has one `on_message` for all threads and greenlets that share the backend.
+        return self._listening(result, on_message, super()._wait_for_pending(result, *args, **options))
+
+    def _listening(self, result: Any, on_message: Callable[[Any], object], wait: Any) -> Iterator[None]:
+        listener = set(_ids_of(result)), on_message
+        self._listeners[id(listener)] = listener
+        try:
+            yield from wait
+        finally:
+            del self._listeners[id(listener)]
+
+    def on_state_change(self, meta: Any, message: Any) -> None:
+        """Handle a task's new state."""
+        for ids, on_message in [*self._listeners.values()]:
+            if meta.get("task_id") in ids:
+                on_message(meta)
+        super().on_state_change(meta, message)
 
     def start(self, initial_task_id: str, **_: Any) -> None:
         """Open the pub/sub connection, and subscribe to the result of the task ``initial_task_id``."""
@@ -173,7 +205,7 @@ class ResultConsumer(_Consumer):
     def _read_arrived(self, p: Any) -> int:
         """Handle and count the messages that have arrived. Those after ``p``'s belong to other waits."""
         count = 0
-        if p.ready or self.on_message or isinstance(self.drainer, greenletDrainer):
+        if p.ready or self.on_message or self._listeners or isinstance(self.drainer, greenletDrainer):
             return count
         with self._locked(), self.reconnect_on_error():
             pubsub = None if getattr(self, "_socket_waiter", False) else self._pubsub
