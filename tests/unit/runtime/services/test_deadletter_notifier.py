@@ -107,5 +107,5 @@ def test_tries_again_after_an_error_of_the_store_but_not_of_the_message(tmp_path
         assert not is_repairable(error_of("table", {}))
         admin.set(backend.get_key_for_group("damaged", ".d"), "not a set")
         assert is_repairable(error_of("damaged", 0))
-        admin.execute_command("ACL", "SETUSER", "worker", "-eval")
+        admin.execute_command("ACL", "SETUSER", "worker", "-eval", "-evalsha")
         assert is_repairable(error_of("denied", 0))
