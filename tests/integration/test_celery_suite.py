@@ -110,6 +110,7 @@ def cluster(shared: LocalCluster, suite: Path) -> LocalCluster:
         app_source=str(suite),
         queues={"celery": {}},
         default_queue="celery",
+        accepted_findings=["soft-limit-above-hard"],  # a task of the suite has these limits on purpose
         worker_nodes=[{"name": "celery", "pool": "prefork", "queues": ["celery"], "concurrency": 4}],
     )
     return shared
