@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 import celery.exceptions
 import redis.exceptions
-from amqp.exceptions import AccessRefused
+from amqp.exceptions import AccessRefused, NotAllowed
 from celery import Celery
 from celery.result import AsyncResult, GroupResult, ResultSet
 from kombu.exceptions import OperationalError
@@ -200,6 +200,12 @@ def connect_broker(app: Celery, file: ClusterFile, timeout: float) -> Connection
     except AccessRefused as error:
         connection.collect()
         raise ClusterUnreachableError(f"{where} refused our credentials", next_step=file.renewal) from error
+    except NotAllowed as error:
+        connection.collect()
+        raise ClusterUnreachableError(
+            f"{where} refused the connection: {error}",
+            next_step="check the broker's limits on connections, and that the login may use the virtual host",
+        ) from error
     except (OSError, OperationalError) as error:
         connection.collect()  # unlike close(), this never blocks
         if re.search("ALERT_(CERTIFICATE_REQUIRED|UNKNOWN_CA|BAD_CERTIFICATE)", str(error)):

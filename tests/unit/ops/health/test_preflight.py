@@ -13,16 +13,18 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from typing import Any
 
 import pytest
+from harness import WAIT_TIMEOUT
 from livecluster import LiveCluster
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config import topology
-from clusterkit.ops.health import checks
+from clusterkit.ops.health import checks, facts
 from clusterkit.ops.health.models import Hosts
 from clusterkit.ops.health.preflight import broker, probes
 from clusterkit.ops.health.preflight.report import Check
 from clusterkit.ops.remote import session
 from clusterkit.ops.remote.management import Broker
+from clusterkit.runtime.errors import ClusterUnreachableError
 
 MONTH = 28 * 86_400_000
 EXPIRES = {"pattern": ".*", "definition": {"expires": MONTH}}
@@ -119,6 +121,15 @@ def test_the_limit_on_queues_must_cover_the_budget(live: LiveCluster) -> None:
         assert [one.verdict for one in flaws(live, probe=True)] == ["refused"]
     with having(live, "vhost-limits", {"value": 5}, "max-connections"):
         assert [one.verdict for one in flaws(live)] == ["weaker"]
+
+
+def test_a_reached_limit_on_connections_is_an_error_that_the_status_can_report(live: LiveCluster) -> None:
+    app = session.operator_app(live.model)
+    with (
+        having(live, "vhost-limits", {"value": 0}, "max-connections"),
+        pytest.raises(ClusterUnreachableError, match=r"connection limit \(0\) is reached"),
+    ):
+        facts.query_workers(app, 1, WAIT_TIMEOUT)
 
 
 def test_refuses_a_broker_that_does_not_dead_letter(
