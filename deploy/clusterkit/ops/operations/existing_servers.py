@@ -179,7 +179,9 @@ def _store(servers: Servers) -> Iterator[Any]:
         if store.is_sharded(error):
             store.SHARDED.refuse()
         raise ClusterUnreachableError(
-            f"cannot use the result store at {servers.secrets.existing.store.place}: {error}",
+            # Without the runtime's advice, which is for a deployed cluster.
+            f"cannot use the result store at {servers.secrets.existing.store.place}:"
+            f" {str(error).partition(' (cause: ')[0]}",
             next_step="use a database that the store has; a store in cluster mode is not supported"
             if "DB index" in str(error)
             else f"check result_url, result_ca_file and the network; see {GUIDE}",
@@ -241,7 +243,8 @@ def _is_administrator(cluster: Cluster) -> bool:
         elif "administrator" not in tags:
             raise PreflightError(
                 f"{login} has no virtual host {url.path!r}",
-                next_step="create it, and give the user full permissions there",
+                next_step="end broker_url with the name of an empty virtual host in which the user has full"
+                " permissions",
             )
     except ApiError as error:
         if error.status not in {HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN}:
