@@ -18,7 +18,7 @@ import celery
 from amqp.exceptions import ChannelError
 from celery.exceptions import SoftTimeLimitExceeded
 
-from clusterkit.runtime._compat import internals
+from clusterkit.runtime._compat import internals, versions
 from clusterkit.runtime._config import task_keys
 from clusterkit.runtime._publish import tracing
 from clusterkit.runtime._publish.frames import CapturingProducer, Maker, can_use_template
@@ -191,6 +191,11 @@ class _Group(CapturingProducer):
             return
         message = _suspended(self._maker.message, len(self.results), task_id, args or (), kwargs or {}, index)
         self._write(message, self._maker.declare)
+        if versions.NEEDS_BACKPORTS:
+            # These versions notify one result per id. `send_task` displaces an earlier one, such as that of
+            # `freeze`, when its own is garbage collected.
+            result = self._prepared[message.number]
+            result.backend.remove_pending_result(result)
 
     def run(self, results: Iterable[Any]) -> None:
         """Send the members by iterating over their ``results``, and wait for the confirms."""

@@ -408,6 +408,18 @@ def test_results_that_arrive_before_and_during_a_wait_are_complete_and_unsubscri
         )
 
 
+def test_the_result_of_a_group_that_was_frozen_before_it_was_sent_arrives(faults: Faults, app: Any) -> None:
+    canvas = group(members(app))
+    frozen, result = canvas.freeze(), canvas.delay()
+    with app_of(faults, "worker") as worker:
+
+        def work() -> None:
+            for message in taken(faults):
+                finish(worker, message, 1)
+
+        assert result.get(timeout=WAIT_TIMEOUT, on_interval=work) == [1] * len(frozen)
+
+
 def test_on_a_shared_backend_each_wait_gets_the_messages_of_its_own_tasks(faults: Faults, app: Any) -> None:
     app.conf.result_backend_thread_safe = True
     results = [group(members(app, 2)).delay() for _ in range(3)]
