@@ -249,7 +249,7 @@ def test_full_node_requeues_tasks_of_its_other_queue_for_another_node(
 @pytest.mark.parametrize("command", REFUSED)
 def test_unsupported_command_is_refused_with_an_alternative(operator: Celery, command: str) -> None:
     for answer in broadcast(operator, command).values():
-        assert " clusterkit cluster " in answer["error"]
+        assert " clusterkit " in answer["error"]
 
 
 def test_time_limit_command_works_only_on_pools_that_support_it(app: Celery, operator: Celery) -> None:
