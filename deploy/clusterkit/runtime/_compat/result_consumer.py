@@ -116,7 +116,7 @@ class ResultConsumer(_Consumer):
         self._listeners: dict[int, tuple[set[str], Callable[[Any], object]]] = {}
 
     def _wait_for_pending(self, result: Any, *args: Any, on_message: Any = None, **options: Any) -> Any:
-        if not (on_message and self.app.conf.result_backend_thread_safe):
+        if not (on_message and self.app.conf.get("result_backend_thread_safe")):
             return super()._wait_for_pending(result, *args, on_message=on_message, **options)
         # Celery has one `on_message` for all threads and greenlets that share the backend.
         return self._listening(result, on_message, super()._wait_for_pending(result, *args, **options))
