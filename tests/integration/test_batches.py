@@ -247,7 +247,10 @@ WORKLOAD: dict[str, tuple[int, dict[str, Any]]] = {
     "nested-name": (3, {"headers": {"a": {"task": "limited"}}}),
 }
 #: Times, process ids, job numbers and the names of the run and its node.
-VARYING = re.compile(r"\d+\.\d+(e-\d+)?|(?<=Job: )\d+|run-\w+|default\.[yz]|(?<=gen)\d+|[0-9a-f-]{36}")
+VARYING = re.compile(
+    r"\d+\.\d+(e-\d+)?|(?<=Job: )\d+|run-\w+|default\.[yz]|(?<=gen)\d+|[0-9a-f-]{36}"
+    r"|(?<=Pool process )\d+|(?<=memory size )[^.]+"
+)
 
 
 def submit(app: Celery, task_id: str, action: str) -> None:

@@ -257,7 +257,7 @@ def test_suggested_restart_affects_only_the_node_that_consumes_nothing(
     operator_app(cluster.model).control.cancel_consumer("io", destination=[f"{node}@localhost"])
     cluster.apply_advice("io@localhost: consumes nothing")
     after = cluster.running()
-    assert {name for name in before if before[name] != after[name]} == {"worker-io"}
+    assert {name for name in before if before[name] != after[name]} == {f"worker-{node}"}
     cluster.make("cluster-status", "PROBE=yes")
 
 
