@@ -104,6 +104,8 @@ def main(arguments: list[str]) -> None:
     # A stopping worker may need the notifier until its last task has finished.
     for ignored in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):
         signal.signal(ignored, signal.SIG_IGN)
+    # eventlet's sockets do not block, and the notifier takes a failed read for the worker's exit.
+    os.set_blocking(0, True)
     lock = os.open(os.environ[_CONFIG], os.O_RDONLY)
     os.set_inheritable(lock, True)  # noqa: FBT003 - positional-only
     # Wait first, so that importing Celery does not take a core from the worker's first tasks.
