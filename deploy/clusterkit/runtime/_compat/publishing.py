@@ -86,10 +86,13 @@ class BaseAMQP(celery.app.amqp.AMQP):
         if self._producer_pool is None:
             limit = self.app.pool.limit
             connections = kombu.pools.connections[self.app.connection_for_write()]
-            self._producer_pool = kombu.pools.ProducerPool(connections, limit=limit, Producer=self._pooled)
+            self._producer_pool = kombu.pools.ProducerPool(
+                connections, limit=limit, Producer=self.pooled_producer
+            )
         return self._producer_pool
 
-    def _pooled(self, connection: kombu.Connection) -> Any:
+    def pooled_producer(self, connection: kombu.Connection) -> Any:
+        """Return a producer on ``connection`` that is marked as the app's own rather than a caller's."""
         producer = self.Producer(connection)
         producer.is_pooled = True
         return producer

@@ -230,8 +230,8 @@ class _Group(CapturingProducer):
 
         Celery would take a second producer, and deadlock once groups hold all producers of the pool.
         """
-        producer = Producer(self.connection, deadline=self._pooled.deadline)
-        producer.is_pooled = True
+        producer: Producer = self.app.amqp.pooled_producer(self.connection)
+        producer.deadline = self._pooled.deadline
         return producer
 
     def _producer_for(self, producer: Any, name: str, options: Mapping[str, Any]) -> Any:
