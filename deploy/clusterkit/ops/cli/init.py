@@ -27,7 +27,7 @@ def init(
     ] = "",
     github: Annotated[bool, typer.Option("--github", help="Also write a GitHub Actions workflow.")] = False,
     existing_servers: Annotated[
-        str, typer.Option(metavar="CLUSTER", help="Let `local` or `production` use your RabbitMQ and Valkey.")
+        str, typer.Option(metavar="CLUSTER", help="Use your RabbitMQ and Valkey for `local` or `production`.")
     ] = "",
     as_json: Json = False,
 ) -> None:

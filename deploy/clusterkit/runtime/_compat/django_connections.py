@@ -1,4 +1,4 @@
-"""Lets Django tasks keep their database connections (the inventory key `keep_db_connections`).
+"""Persistent database connections for Django tasks (the inventory key `keep_db_connections`).
 
 Each task is treated as Django treats a request: `CONN_MAX_AGE` or the pool decides what stays open, and a
 kept connection is checked before its first use. A connection belongs to a thread. The main thread, which runs

@@ -36,8 +36,8 @@ SIZE_INTERVAL: Final = 0.5
 #: A real-time signal of Linux (SIGRTMAX - 5). Libraries take theirs from the ends of that range.
 _SIGNAL: Final = 59
 #: Seconds: for a prompt reply, for the evidence that the GIL is held or for a dump, and between polls.
-_PROMPT, _PATIENCE, _POLL = 0.05, 0.5, 0.005
-#: A thread that waits for the GIL wakes every 5 ms, so 100 times in `_PATIENCE`. A starved thread does not.
+_PROMPT, _TIMEOUT, _POLL = 0.05, 0.5, 0.005
+#: A thread that waits for the GIL wakes every 5 ms, so 100 times in `_TIMEOUT`. A starved thread does not.
 _MIN_WAKEUPS: Final = 20
 _MAX_REQUEST, _MAX_REPLY, _MAX_SIZES = 4_096, 2**18, 4_096
 _DUMPED_LINE: Final = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
@@ -111,7 +111,7 @@ class Probe:
 
         ``is_doomed`` means that the process is about to be killed, so a dump needs no evidence.
         """
-        if not self._lock.acquire(timeout=2 * _PATIENCE):
+        if not self._lock.acquire(timeout=2 * _TIMEOUT):
             return []
         try:
             return self._read(task_id[: stacks.LONGEST_ID], is_doomed=is_doomed)
@@ -129,7 +129,7 @@ class Probe:
         self._threads = self._threads or json.loads(self._dumps.read(_MAX_REQUEST) or b"")
         if not (reply or is_doomed):
             before = self._activity()
-            reply = self._receive(_PATIENCE)
+            reply = self._receive(_TIMEOUT)
             may_dump = not reply and is_gil_held(before, self._activity())
         may_dump = may_dump and not reply and self._has_signal("SigCgt")  # otherwise the signal would kill
         reply = reply or self._receive(0)
@@ -162,7 +162,7 @@ class Probe:
 
     def _dump(self) -> list[stacks.Line]:
         os.kill(self._threads[0], _SIGNAL)  # Linux delivers it to the thread with that id
-        dump, give_up_at = b"", time.monotonic() + _PATIENCE
+        dump, give_up_at = b"", time.monotonic() + _TIMEOUT
         while time.monotonic() < give_up_at:
             self._sleep(_POLL)
             # The signal is pending before its handler runs, and blocked until the handler returns.

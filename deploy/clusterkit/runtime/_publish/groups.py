@@ -91,7 +91,7 @@ def _is_inherited(method: Any, function: Any) -> bool:
     return getattr(method, "__func__", None) is function
 
 
-def _is_patient(app: Celery, options: Mapping[str, Any]) -> bool:
+def _uses_default_retries(app: Celery, options: Mapping[str, Any]) -> bool:
     """Return whether a call with ``options`` retries a failed publish for as long as any other call."""
     retry = options.get("retry")
     return bool(app.conf.task_publish_retry if retry is None else retry) and not options.get("timeout")
@@ -113,7 +113,7 @@ def _may_copy(app: Any, task: Any, options: Mapping[str, Any]) -> bool:
         and not (is_wrapped or tracing.is_on() or options.get("chain") or options.get("connection"))
         and getattr(task, "name", task) not in task_keys.MAPS
         and _OWN_HEADERS.isdisjoint(options.get("headers") or ())
-        and _is_patient(app, options)
+        and _uses_default_retries(app, options)
         and can_use_template(app, task)
     )
 
@@ -241,7 +241,11 @@ class _Group(CapturingProducer):
         """
         task = self.app.tasks.get(name)
         is_custom = task is not None and not _is_inherited(task.apply_async, celery.Task.apply_async)
-        if not is_custom and getattr(producer, "is_pooled", False) and _is_patient(self.app, options):
+        if (
+            not is_custom
+            and getattr(producer, "is_pooled", False)
+            and _uses_default_retries(self.app, options)
+        ):
             return self
         self._settle()  # keeps the order of the members
         self._raise_if_stopped()
@@ -271,7 +275,12 @@ class _Group(CapturingProducer):
         pipeline = getattr(self.connection, "clusterkit_pipeline", None)
         self.connection.clusterkit_pipeline = None
         pipeline = pipeline or Pipeline(
-            self.app, self, window=WINDOW, timeout=None, connection=self.connection, patience=MAX_NODE_TIMEOUT
+            self.app,
+            self,
+            window=WINDOW,
+            timeout=None,
+            connection=self.connection,
+            node_timeout=MAX_NODE_TIMEOUT,
         )
         pipeline.reuse(self.app, self, timeout=self._pooled.deadline)
         return pipeline

@@ -124,7 +124,7 @@ class Pipeline:
 
     ``timeout`` is the longest wait for any confirm, in seconds (None: unlimited). The timeout also applies
     during a broker alarm, during an outage, and while a queue is full. ``connection`` defaults to a new one.
-    ``patience`` is the wait for a confirm, in seconds, before the first switch to another broker node.
+    ``node_timeout`` is the wait for a confirm, in seconds, before the first switch to another broker node.
     """
 
     def __init__(  # noqa: PLR0913
@@ -135,7 +135,7 @@ class Pipeline:
         window: int,
         timeout: float | None,
         connection: kombu.Connection | None = None,
-        patience: float = NODE_TIMEOUT,
+        node_timeout: float = NODE_TIMEOUT,
     ) -> None:
         self._app = app
         self._outcomes: Any = outcomes
@@ -159,7 +159,7 @@ class Pipeline:
         self._problem: Exception | None = None
         self._progress_at = self._left_at = self._connected_at = time.monotonic()
         self._read_at = self._logged_at = self._progress_at
-        self._node_timeout = self._patience = patience
+        self._node_timeout = self._first_node_timeout = node_timeout
         self._next_node_timeout = NODE_TIMEOUT
         #: Whether an alarm blocks publishers, which it does on all nodes.
         self._blocked = False
@@ -379,7 +379,7 @@ class Pipeline:
         self._amqp.on_blocked, self._amqp.on_unblocked = self._on_blocked, self._on_unblocked
 
     def _cork(self, *, on: bool) -> None:
-        """Let Linux collect small writes into packets, for 0.2 s at most. Each packet wakes the broker."""
+        """Coalesce small writes into packets (``TCP_CORK``, at most 0.2 s). Each packet wakes the broker."""
         if on != self._is_corked and hasattr(socket, "TCP_CORK"):
             self._amqp.transport.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, on)
             self._is_corked = on
@@ -428,7 +428,7 @@ class Pipeline:
 
     def _take(self, tag: int, *, multiple: bool) -> list[Message]:
         self._progress_at = time.monotonic()
-        self._node_timeout, self._next_node_timeout = self._patience, NODE_TIMEOUT
+        self._node_timeout, self._next_node_timeout = self._first_node_timeout, NODE_TIMEOUT
         self._problem = None
         pending = self._pending
         taken = []

@@ -72,7 +72,7 @@ def last_hour(
 ) -> dict[str, dict[str, list[int]]]:
     """Return each queue's ``ready``, ``processed`` and ``failed`` tasks by minute, newest first.
 
-    ``processed`` counts acknowledgements. Like ``ready``, it goes back only to the broker's last start.
+    ``processed`` counts acknowledgements. Like ``ready``, it is reset by a restart of the broker.
     """
     hour = "lengths_age=3600&lengths_incr=60&msg_rates_age=3600&msg_rates_incr=60"
     columns = "name,messages_ready_details,message_stats.ack,message_stats.ack_details"

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from clusterkit.runtime.contract.replies import Profile, Running, RunningTask
 
 #: Seconds: between samples, that a command waits for a single stack, and that a missing stack is retried.
-_INTERVAL, _PROMPT, _PATIENCE = 0.02, 0.02, 5.0
+_INTERVAL, _PROMPT, _TIMEOUT = 0.02, 0.02, 5.0
 #: The limits of a reply, and of the samplers that run at once.
 _MAX_TASKS, _MAX_STACKS, _MAX_SAMPLERS = 1_000, 500, 4
 #: Seconds for which the record of a solo node is valid.
@@ -110,7 +110,7 @@ class _Sampler:
                     weights[tuple(lines)] += now - last
                     samples += 1
                     was_dumped |= bool(self._probe and self._probe.was_dumped)
-                if (last := now) - started >= seconds + _PATIENCE * (not samples):
+                if (last := now) - started >= seconds + _TIMEOUT * (not samples):
                     break
                 sleep(_INTERVAL)
             if samples:
