@@ -72,6 +72,9 @@ def test_each_fault_fires_an_alert_that_resolves_after_the_repair(tmp_path: Path
 
 def fill_the_store(lab: LabCluster, master: str) -> None:
     """Fill the result store to 90 % of its memory, leaving enough for the test's results."""
+    # The replication backlog counts towards maxmemory. The nodes' reports add about 10 MB an hour to it, so
+    # the store would refuse them before the disk alert, which is computed from them, has fired.
+    assert lab.on(master, f"{STORE} config set repl-backlog-size 1mb") == "OK\n"
     lab.on(master, f"{STORE} setrange filler 60000000 x")
     (used,) = re.findall(r"^used_memory:(\d+)", lab.on(master, f"{STORE} info memory"), re.MULTILINE)
     assert lab.on(master, f"{STORE} config set maxmemory {int(used) * 10 // 9}") == "OK\n"
