@@ -45,7 +45,7 @@ def test_up_refuses_a_release_that_lacks_a_task(compose: Any) -> None:
     entries[-1]["tasks"]["tasks.gone"] = "cpu"  # as if the running release had it; saves building an image
     record.write_text(json.dumps(entries))
     try:
-        assert "tasks.gone: queue cpu holds" in compose.command("up", code=8).stderr
+        assert "tasks.gone: the task is missing" in compose.command("up", code=8).stderr
     finally:
         record.write_text(content)
     assert start_times(compose) == before
