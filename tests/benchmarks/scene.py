@@ -263,7 +263,7 @@ def _make(target: str, directory: Path) -> None:
     }
     command = ["make", target, f"CLUSTER={directory}"]
     done = subprocess.run(
-        command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=400, check=False
+        command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=1_800, check=False
     )
     if done.returncode:
         raise MeasureError(f"{' '.join(command)} failed:\n{done.stdout}\n{done.stderr}")

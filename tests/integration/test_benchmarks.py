@@ -56,7 +56,6 @@ def quick(cluster: LocalCluster, *arguments: str) -> list[dict[str, Any]]:
     return found
 
 
-@pytest.mark.timeout(1_500)  # seconds; a busy machine needs more than the usual ten minutes
 def test_every_workload_runs_on_every_system_and_leaves_no_processes(bench: LocalCluster) -> None:
     found = quick(bench)
     measured = {table["bench"]: [row["name"] for row in table["rows"]] for table in found}
