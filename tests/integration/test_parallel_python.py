@@ -41,8 +41,9 @@ NODES: list[dict[str, Any]] = [
 def cluster(shared: LocalCluster) -> LocalCluster:
     """A cluster with two nodes of unequal size, deployed with CPU affinity for one core."""
     shared.settings(worker_nodes=NODES)
-    with on_one_core():
-        shared.up()
+    shared.deployed = ""
+    with on_one_core():  # with FULL=1, the command is not forked from a server that may use all cores
+        shared.make("cluster-up", "FULL=1", "ALLOW_MISSING=1")
     return shared
 
 

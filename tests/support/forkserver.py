@@ -4,7 +4,8 @@ Imports take 1.4 s of a short command's 1.7 s of CPU time, and 1 s of each playb
 make and ansible-runner start Python as usual, and `forking/sitecustomize.py` passes its arguments, variables
 and standard streams to a server. The modules of the kit that a command imports on demand are not preloaded.
 
-Forks share a hash seed and receive no signals. A test that depends on either starts its command directly.
+Forks share a hash seed and a CPU affinity, and receive no signals. A test that depends on any of these starts
+its command directly.
 """
 
 from __future__ import annotations
