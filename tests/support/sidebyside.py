@@ -18,7 +18,7 @@ from typing import Any
 
 import redis
 import testservers
-from celery.backends.base import decompress_payload
+from celery.backends import base
 from harness import BIN, ENVIRONMENT, WAIT_TIMEOUT, eventually, http_get
 from keptsettings import VARIANTS
 from livecluster import LiveCluster
@@ -208,7 +208,7 @@ class Side:
                 yield "expiry", name, "hours", math.ceil(store.ttl(key) / 3_600)
                 if key.startswith(b"celery-task-meta-"):
                     stored = store.get(key)
-                    meta = json.loads(plain := decompress_payload(stored))
+                    meta = json.loads(plain := base.decompress_payload(stored))  # only in Celery 5.7
                     meta["traceback"] = bool(meta["traceback"])
                     yield "result", name, "", meta | {"compressed": plain != stored}
 
