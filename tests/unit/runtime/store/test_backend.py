@@ -41,7 +41,7 @@ from resultstore import (
 from sqlalchemy import MetaData, StaticPool, create_engine
 
 from clusterkit.ops.state import pki
-from clusterkit.runtime._compat import result_consumer
+from clusterkit.runtime._compat import result_consumer, versions
 from clusterkit.runtime._store import backend as results
 from clusterkit.runtime._store import chords, connection, revokes, settled
 from clusterkit.runtime._store.connection import (
@@ -215,7 +215,7 @@ def test_only_a_failure_expires_after_result_failure_expires(store: Store, own: 
     for state in ("RETRY", "REVOKED", "FAILURE"):
         app.backend.store_result(f"expiring {own}", KeyError(), state)
         found.append(round(store.admin(ADDRESSES[0]).ttl(f"celery-task-meta-expiring {own}") / 3_600))
-    assert found == [24, 24, hours]
+    assert found == [24, 24, 24 if versions.NEEDS_BACKPORTS else hours]  # the setting is new in Celery 5.7
     assert results.expiry_settings(app) == ({} if own is None else {"result_failure_expires": hours * 3_600})
 
 
