@@ -102,13 +102,16 @@ class Recorder:
         if self._finished and is_between_files and time.monotonic() - self._started > 60 * self._minutes:
             pytest.exit(f"{self._minutes:g} minutes are over", returncode=int(item.session.testsfailed > 0))
 
+    @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         """Record a file with its worst outcome: a failure at once, any other after the last teardown."""
         file = _file(report.nodeid)
         reports = self._reports[file]
         reports.append(report)
+        # Only the xdist controller gets all reports, and only its workers collect tests.
+        expected = vars(report).setdefault("long_tests", self._all[file])
         self._finished[file] += report.when == "teardown"
-        if report.when == "teardown" and self._finished[file] == self._all[file]:
+        if report.when == "teardown" and self._finished[file] == expected:
             outcomes = {one.outcome for one in reports if not hasattr(one, "wasxfail")}
             result = next(outcome for outcome in ("failed", "skipped", "passed") if outcome in outcomes)
             minutes = math.ceil(sum(one.duration for one in reports) / 60)

@@ -70,6 +70,11 @@ def test_a_file_is_recorded_with_its_worst_outcome_and_passes_only_as_a_whole(tm
     assert results == {"good": "passed", "bad": "failed", "skip": "skipped", "half_bad": "failed"}
 
 
+def test_a_file_is_recorded_if_its_tests_run_in_different_processes(tmp_path: Path) -> None:
+    options = ("-p", "xdist.plugin", "--numprocesses=2")  # each process gets one of the two tests
+    assert run_long(tmp_path, {"spread": (2001, "pass")}, 1_000, *options) == {"spread": "passed"}
+
+
 def test_oldest_selects_the_least_recently_run_files_that_fill_the_time(tmp_path: Path) -> None:
     files = {"a": (2003, "pass"), "b": (2001, "pass"), "c": (2002, "pass"), "never": (0, "pass")}
     assert run_long(tmp_path, files, 40).keys() == {"never", "b", "c"}
