@@ -53,6 +53,8 @@ ALONE = {
     "cluster/test_seven_hosts.py",
     "cluster/test_slow_alerts.py",
 }
+#: In this file, each parametrized case is a separate group: it uses no shared cluster.
+VERSIONS = "integration/test_versions.py"
 #: Files that share the Debian 14 lab. Tests in other files whose first parameter is `forky` join them.
 DEBIAN_14 = {"cluster/test_autoscale.py", "cluster/test_debian14.py", "cluster/test_move.py"}
 #: Runs last in its lab: it leaves the hosts deployed with its own settings.
@@ -181,6 +183,8 @@ def group_of(nodeid: str) -> str:
     file = f"{folder}/{rest.partition('::')[0]}"
     if folder == "unit" or file in ALONE:
         return file
+    if file == VERSIONS and "[" in rest:
+        return nodeid
     if file in DEBIAN_14 or (folder == "cluster" and "[forky" in rest):
         return "Debian 14"
     return _group_by_settings(file) if folder == "integration" else folder
