@@ -109,7 +109,7 @@ def check_rotations(lab: LabCluster, first: Clone, second: Clone) -> None:
     second.run("tls renew")
     assert not second.shell("git status --porcelain")
     renewed = running(lab)
-    shutil.rmtree(first.root / ".cluster")
+    assert not (first.root / ".cluster").exists()  # so the renewed certificates can come only from the hosts
     first.run("producer rotate web")  # also deploys the certificates
     assert running(lab) == renewed
 
