@@ -40,6 +40,7 @@ class Bench:
         done = subprocess.run(
             ["make", target, f"LAB={self.lab.name}", *variables],
             cwd=ROOT,
+            env=ENVIRONMENT,
             capture_output=True,
             text=True,
             check=False,
