@@ -167,7 +167,8 @@ def test_removes_host_reclaimed_by_the_cloud_and_reruns_its_tasks(cloud: Cloud, 
 def test_cleans_up_the_machine_of_a_killed_run(cloud: Cloud) -> None:
     holder = f"""$(grep -o '"pid": [0-9]*' {cloud.cluster.model.state_dir}/lock | cut -d' ' -f2)"""
     (cloud.folder / "trouble").write_text(f'rm "$here/trouble"; kill -KILL {holder}; exit 1')
-    with pytest.raises(pytest.fail.Exception, match="Killed"):
+    # The fork server reports SIGKILL as an exit code.
+    with pytest.raises(pytest.fail.Exception, match=r"host-autoscale\] (Killed|Error 137)"):
         cloud.autoscale()
     assert not cloud.is_cleaned_up()
     assert (
