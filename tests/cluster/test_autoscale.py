@@ -180,19 +180,20 @@ def test_cleans_up_the_machine_of_a_killed_run(cloud: Cloud) -> None:
 
 @pytest.mark.usefixtures("backlog")
 @pytest.mark.parametrize(
-    ("trouble", "expected"),
+    ("trouble", "code", "expected"),
     [
-        ("echo no capacity; exit 3", "failed with exit code 3\n  no capacity"),
-        ("docker kill $(docker ps --quiet --filter name={lab}-{machine})", "auto1"),
+        ("echo no capacity; exit 3", 5, "failed with exit code 3\n  no capacity"),
+        ("docker kill $(docker ps --quiet --filter name={lab}-{machine})", 4, "cannot connect to auto1"),
     ],
     ids=["the command fails", "the machine does not answer"],
 )
-def test_cleans_up_the_machine_of_a_host_that_cannot_join(cloud: Cloud, trouble: str, expected: str) -> None:
+def test_cleans_up_the_machine_of_a_host_that_cannot_join(
+    cloud: Cloud, trouble: str, code: int, expected: str
+) -> None:
     command = trouble.format(lab=cloud.cluster.name, machine=cloud.machine)
     (cloud.folder / "trouble").write_text(f'rm "$here/trouble"; {command}')
-    assert (
-        expected in cloud.cluster.make("host-autoscale", "FORCE=yes", code=5).stderr.rpartition("error:")[2]
-    )
+    error = cloud.cluster.make("host-autoscale", "FORCE=yes", code=code).stderr.rpartition("\nerror:")[2]
+    assert expected in error
     assert "failed to join" in cloud.cluster.make("host-autoscale", code=4).stderr
     assert cloud.calls() == ["out auto1", "in auto1"]
     assert cloud.is_cleaned_up()
