@@ -261,6 +261,7 @@ def test_a_release_skips_a_dead_host_which_consumes_nothing_until_it_has_caught_
 @pytest.mark.long
 @pytest.mark.usefixtures("fourth_host")
 def test_up_skips_a_dead_host_and_a_rollback_catches_it_up(cluster: LabCluster, app: Celery) -> None:
+    cluster.up()  # the test that deploys to h4 is in another tier
     source = cluster.root / labapp.source(cluster) / "ledger" / "app.py"
     before = source.read_text()
     labapp.new_version(cluster, "without-h4")
