@@ -6,6 +6,7 @@ import contextlib
 import json
 import shutil
 import signal
+import sys
 from pathlib import Path
 
 import pytest
@@ -76,7 +77,9 @@ def test_two_operators_release_in_turn_and_lose_no_task(ann: Operator, tmp_path:
     eventually(lambda: ben.status()["healthy"], what="Ben sees a healthy cluster")
 
 
-def test_a_fresh_clone_has_the_state_while_a_host_is_lost(ann: Operator, tmp_path: Path) -> None:
+def test_a_fresh_clone_has_the_state_while_a_host_is_lost(
+    ann: Operator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     cat = ann.clone(tmp_path / "cat")
     ann.run("scale", "cpu", "4", group="worker")
     ann.run("drain", "h3", group="host")
@@ -86,6 +89,8 @@ def test_a_fresh_clone_has_the_state_while_a_host_is_lost(ann: Operator, tmp_pat
         assert cat.model.worker_nodes[0].concurrency == 4
         status = cat.status()
         assert [(mark["host"], mark["who"]) for mark in status["drained"]] == [("h3", "ann")]
+        # The audit log records the arguments, and `history` needs two words. pytest may have only one.
+        monkeypatch.setattr(sys, "argv", ["clusterkit", "test", "lock"])
         with cluster_lock(cat.model, state_only=True):  # the other hosts are a majority
             pass
         shared.disconnect()
