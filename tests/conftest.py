@@ -65,7 +65,16 @@ EVERY_POOL = "integration, every pool"
 OTHER_SETTINGS = "integration, other settings"
 #: Groups that take more than five minutes, in the order in which they start. A group from another folder
 #: follows each lab: pytest removes a lab only when it leaves `cluster/`, and idle hosts use CPU time.
-LONGEST = ("cluster", "integration", EVERY_POOL, OTHER_SETTINGS, "compose", "Debian 14", "pytest_celery")
+LONGEST = (
+    "cluster/test_slow_alerts.py",
+    "cluster",
+    "integration",
+    EVERY_POOL,
+    OTHER_SETTINGS,
+    "compose",
+    "Debian 14",
+    "pytest_celery",
+)
 #: Timeout of a unit test in seconds. Other tests deploy clusters and get more (pyproject.toml).
 UNIT_TIMEOUT = 600
 #: If set, the seed of a random order for the files of unit tests, and for the tests in each file.
