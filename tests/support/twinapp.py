@@ -11,6 +11,7 @@ import json
 import os
 import threading
 import time
+from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
@@ -108,6 +109,18 @@ def plain_step(task: Task, *inputs: Any, plan: dict[str, Any]) -> Any:
     return [action, *inputs]
 
 
+async def in_group(child: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    try:
+        async with asyncio.TaskGroup() as group:
+            for _ in range(CHILDREN):
+                group.create_task(child())
+    except ExceptionGroup as errors:
+        # Beyond `max_retries`, `retry` raises its `exc`, which the group wraps like any other error.
+        if isinstance(errors.exceptions[0], TimeoutError):
+            raise errors.exceptions[0] from None
+        raise
+
+
 async def async_step(task: Task, *inputs: Any, plan: dict[str, Any]) -> Any:
     async def child() -> None:
         await asyncio.sleep(0)
@@ -125,9 +138,7 @@ async def async_step(task: Task, *inputs: Any, plan: dict[str, Any]) -> Any:
     elif action.startswith("gather"):
         await asyncio.gather(*(child() for _ in range(CHILDREN)))
     elif action.startswith("group"):
-        async with asyncio.TaskGroup() as group:
-            for _ in range(CHILDREN):
-                group.create_task(child())
+        await in_group(child)
     await child()
     return [action, *inputs]
 
