@@ -204,7 +204,10 @@ def test_down_waits_for_running_tasks_but_not_for_an_unresponsive_node(
     logs = {name: cluster.home / "log" / f"{cluster.running_slot(f'worker-{name}')}.log" for name in POOLS}
     log_offsets = {name: path.stat().st_size for name, path in logs.items()}
     sent = {
-        name: app.send_task("promises.app.sleep", [LONGER], queue=name) for name in POOLS if name != "default"
+        # The time limit of the queue `batches` is only 60 s.
+        name: app.send_task("promises.app.sleep", [LONGER], queue=name, time_limit=WAIT_TIMEOUT)
+        for name in POOLS
+        if name != "default"
     }
     # The `solo` node does not reply while it runs a task.
     inspect = operator_app(cluster.model).control.inspect(timeout=10, limit=len(POOLS) - 1)
