@@ -344,7 +344,7 @@ def test_a_refused_first_release_leaves_no_broker_behind(tmp_path: Path) -> None
     try:
         refused = other.make("cluster-up", code=8)
         assert "tasks.missing" in refused.stderr
-        assert "Run epmd, rabbitmq" in refused.stdout + refused.stderr, "the broker was started"
+        assert "the app failed to load" in refused.stderr
         assert other.processes() == []
         assert not (other.home / "rabbitmq").exists()
     finally:
