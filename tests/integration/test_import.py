@@ -195,7 +195,8 @@ def test_imports_from_sentinel_and_over_tls(
         with Celery(broker=url, set_as_current=False) as old:
             old.conf.update(broker_use_ssl=tls or None, broker_transport_options=transport)
             sent = old.send_task(FIBONACCI, [10], queue="cpu").id
-        master.set(f"celery-task-meta-{earlier}", json.dumps({"status": "SUCCESS", "result": 1}), ex=3_600)
+        stored = {"status": "SUCCESS", "result": 1, "task_id": earlier}
+        master.set(f"celery-task-meta-{earlier}", json.dumps(stored), ex=3_600)
         master.client_kill_filter(_type="normal", skipme=True)
         if tls:
             unverified = f"{url}?{options}ssl_check_hostname=true" if replicated else url
