@@ -9,7 +9,6 @@ from harness import LocalCluster
 
 from clusterkit.ops.config.topology import EXCHANGE
 from clusterkit.ops.queues import transport
-from clusterkit.ops.remote import session
 
 pytestmark = pytest.mark.long
 
@@ -19,7 +18,7 @@ def test_up_restores_stopped_services_and_deleted_definitions(cluster: LocalClus
     subprocess.run([supervisorctl, "stop", "scheduler"], check=True, capture_output=True)
     with transport.connected(cluster.model) as connection, connection.channel() as channel:
         channel.exchange_delete(EXCHANGE)
-    session.administrator(cluster.model).remove_policy("io")
+    cluster.administrator().remove_policy("io")
     problems = cluster.status()["problems"]
     for what in ("service scheduler on localhost: stopped", f"exchange {EXCHANGE}", "policy io"):
         assert [problem for problem in problems if what in problem and "clusterkit cluster up" in problem], (
