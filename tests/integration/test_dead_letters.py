@@ -366,3 +366,4 @@ def test_killed_load_resumes_where_it_stopped(cluster: LocalCluster, tmp_path: P
     loaded = [one["arguments"] for one in listed(cluster)]
     assert set(loaded) == {f"[{number}]" for number in range(MANY)}, "none is lost"
     assert len(loaded) - MANY in (0, 1), "only the one under way may be there twice"
+    clusterkit(cluster, "failed", "drop", "--dead", "--all", "--yes")  # later drills would read them all
