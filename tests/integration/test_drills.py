@@ -158,8 +158,8 @@ def test_drill_detects_tasks_lost_with_stock_celery_settings(tmp_path: Path) -> 
         (outcome,) = run["outcomes"]
         assert len(outcome["ledger"]["lost"]) == 3
         assert outcome["ledger"]["confirmed"] > 3
-        worker = stock.pid_of("worker-default")
+        before = stock.pids()
         stock.make("drill", "DRILL=malformed", "JSON=1", *LOAD, code=7)
-        assert stock.pid_of("worker-default") == worker, "what it is sent harms no stock worker"
+        assert stock.pids() == before, "the messages crash no stock worker"
     finally:
         stock.make("cluster-destroy", "YES=1")
