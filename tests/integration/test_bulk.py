@@ -347,15 +347,15 @@ def test_retries_and_then_reports_messages_rejected_by_a_full_queue(
 
 
 MEMORY = """
-import resource, sys
+import pathlib, sys
 from clusterkit.runtime import client
 from clusterkit.runtime.bulk import submit_many
 app = client.connect(cluster=sys.argv[1])
 peaks = []
 def numbers():
     for n in range(100_000):
-        if n in (10_000, 99_999):
-            peaks.append(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss)
+        if n in (10_000, 99_999):  # ru_maxrss would be that of pytest, which is larger
+            peaks.append(pathlib.Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0])
         yield n
 submission = submit_many("tasks.probes.echo", numbers(), app=app, queue="io", timeout=300, ignore_result=True)
 assert submission.confirmed == 100_000
