@@ -103,6 +103,13 @@ def test_traces_leaks_to_their_tasks_among_innocent_ones(rows: Rows) -> None:
     assert memory["charge"] is None, "it has never succeeded"
 
 
+def test_peak_growth_shows_a_leak_that_the_samples_miss(rows: Rows) -> None:
+    peak = {task: row["peak"] for (task, pool), row in rows.items() if pool == "prefork"}
+    # One process has run `charge` twice, and the first run's leak may have fitted below an earlier peak.
+    assert peak["charge"] > 400 * LEAK, peak
+    assert peak["price"] < 100 * LEAK, peak
+
+
 def test_counts_every_run_and_its_cpu_time(rows: Rows) -> None:
     for queue, pool in (("default", "prefork"), ("io", "threads")):
         assert {task: row["runs"] for (task, one), row in rows.items() if one == pool} == CALLS[queue]
@@ -113,7 +120,7 @@ def test_counts_every_run_and_its_cpu_time(rows: Rows) -> None:
 
 
 def test_gives_no_figure_that_a_pool_cannot_attribute(rows: Rows) -> None:
-    assert rows["resize", "threads"]["memory"] is None
+    assert rows["resize", "threads"]["memory"] is rows["resize", "threads"]["peak"] is None
     assert (rows["notify", "threads"]["cpu"], rows["notify", "threads"]["time"] > 0) == (None, True)
 
 

@@ -1,4 +1,4 @@
-"""An app with two tasks that leak memory, and others that only look as if they do."""
+"""An app with three tasks that leak memory, and others that only look as if they do."""
 
 from __future__ import annotations
 
@@ -50,6 +50,8 @@ def convert() -> None:
 
 @app.task(name="shop.charge")  # type: ignore[untyped-decorator]
 def charge() -> None:
+    """Leak in a failed run, which is never sampled."""
+    kept.append(b"x" * 500 * LEAK)
     raise ValueError("declined")
 
 

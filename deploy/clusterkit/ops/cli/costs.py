@@ -16,7 +16,9 @@ from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 def costs(
     sort: Annotated[
         str,
-        typer.Option(help="Sort by task, runs, failed, time, mean_time, cpu, mean_cpu, memory or samples."),
+        typer.Option(
+            help="Sort by task, runs, failed, time, mean_time, cpu, mean_cpu, memory, samples or peak."
+        ),
     ] = "time",
     cluster: ClusterName = DEFAULT_CLUSTER,
     as_json: Json = False,
@@ -25,6 +27,7 @@ def costs(
 
     Shows the table of Flower's Costs page, with totals since each worker node started. Nodes report every
     10 s. Memory/run is the heap memory that a run leaves allocated, averaged over a sample of the runs.
+    Peak growth is the amount by which all runs have raised the peak memory of their processes.
 
     \b
     Examples:

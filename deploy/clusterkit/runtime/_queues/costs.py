@@ -18,11 +18,13 @@ if TYPE_CHECKING:
 #: A row's numbers, and their headings.
 NUMBERS: Final = {
     "runs": "runs", "failed": "failed", "time": "time", "mean_time": "time/run",
-    "cpu": "CPU", "mean_cpu": "CPU/run", "memory": "memory/run", "samples": "samples",
+    "cpu": "CPU", "mean_cpu": "CPU/run", "memory": "memory/run", "samples": "samples", "peak": "peak growth",
 }  # fmt: skip
 #: The pools that run one task at a time in each process, and those that give each task a thread.
 _ALONE, _THREADS = {"prefork", "solo"}, {"threads", "asyncio"}
 _KIB, _MINUTE = 1024, 60
+#: Bytes of peak growth that need no explanation: the runs of most tasks need a few MiB.
+_ORDINARY_PEAK: Final = 10 * _KIB**2
 
 
 def table(reports: Mapping[str, Report], sort: str) -> dict[str, Any]:
@@ -52,7 +54,7 @@ def _row(task: str, pool: str, reports: list[Report]) -> dict[str, Any]:
     counts = [one.tasks[task] for one in reports if task in one.tasks]  # only `MAX_NAMES` have them
     ended, samples = sum(one.runs for one in costs), sum(one.samples for one in costs)
     seconds, has_cpu = sum(one.seconds for one in costs), ended and all(one.cpu is not None for one in costs)
-    cpu = sum(one.cpu or 0 for one in costs)
+    cpu, peaks = sum(one.cpu or 0 for one in costs), [one.peak for one in costs if one.peak is not None]
     return {
         "task": task,
         "pool": pool,
@@ -64,6 +66,7 @@ def _row(task: str, pool: str, reports: list[Report]) -> dict[str, Any]:
         "mean_cpu": cpu / ended if has_cpu else None,
         "memory": round(sum(one.growth for one in costs) / samples) if samples else None,
         "samples": samples,
+        "peak": sum(peaks) if peaks else None,
     }
 
 
@@ -72,9 +75,16 @@ def _notes(reports: Mapping[str, Report], rows: list[dict[str, Any]]) -> Iterato
         yield "No worker node has reported in the last minute."
     if silent := sorted(name for name, report in reports.items() if report.costs is None):
         yield f"Not included, because of an older release or degraded mode: {list_names(silent)}."
-    if any(row["samples"] for row in rows):
-        yield "Memory/run omits arguments that a task keeps, and libraries with their own allocator."
+    if rows:
+        yield "Stopped nodes and running tasks add no time or memory. To see running tasks, use `task list`."
     pools = {row["pool"] for row in rows}
+    if pools & _ALONE:
+        yield "A thread that a task leaves running adds its CPU time and memory to later tasks."
+    if grown := sorted(filter(_is_unexplained, rows), key=lambda row: -row["peak"]):
+        yield (
+            f"Memory/run does not explain the peak growth of {list_names([row['task'] for row in grown])}."
+            " Such a task needs much memory while it runs, or has a leak that the samples miss."
+        )
     for pool in sorted(pools - _ALONE):
         if pool in _THREADS:
             cpu = "CPU time counts only a task's own thread, and is unknown for async tasks"
@@ -82,14 +92,22 @@ def _notes(reports: Mapping[str, Report], rows: list[dict[str, Any]]) -> Iterato
             cpu = "So is CPU time"
         yield f"Memory is unknown on {pool}, where tasks share a process. {cpu}."
     if any(row["pool"] in _ALONE and not row["samples"] for row in rows):
-        yield "Memory is unknown without a sample: a successful run, other than the first in a process."
+        yield (
+            "Memory/run is unknown without a sample. That needs a successful run after a task's first in a"
+            " process, and a heap that is small enough to scan."
+        )
+
+
+def _is_unexplained(row: dict[str, Any]) -> bool:
+    """Return whether the peak has grown by more than twice the amount that the samples predict."""
+    return bool((row["peak"] or 0) > max(2 * (row["memory"] or 0) * row["runs"], _ORDINARY_PEAK))
 
 
 def shown(key: str, value: float | None) -> str:
     """Format the ``value`` of one of a row's `NUMBERS`."""
     if value is None:
         return "unknown"
-    if key == "memory":
+    if key in {"memory", "peak"}:
         return f"{value / _KIB:+z,.0f} KiB" if abs(value) < _KIB**2 else f"{value / _KIB**2:+,.1f} MiB"
     if key in {"runs", "failed", "samples"}:
         return f"{value:,}"

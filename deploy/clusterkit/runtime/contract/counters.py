@@ -138,6 +138,8 @@ class Cost:
     samples: int
     growth: int
     """The bytes by which the heap grew during the ``samples``, which are some of the successful runs."""
+    peak: int | None = None
+    """The bytes by which all runs raised their processes' peak resident size; None if tasks share one."""
 
 
 class Counters:

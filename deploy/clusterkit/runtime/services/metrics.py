@@ -147,6 +147,9 @@ METRICS: Final[dict[str, Metric]] = {
         _TASK,
         "Heap memory that the sampled runs left allocated. Divide it by the number of samples.",
     ),
+    "clusterkit_task_peak_memory_growth_bytes_total": Metric(
+        "counter", _TASK, "Growth of the processes' peak memory during all runs. Only on prefork and solo."
+    ),
     "clusterkit_queue_messages_ready": Metric(
         "gauge",
         ("queue",),
@@ -433,6 +436,8 @@ def _of_cost(labels: tuple[str, ...], cost: Cost) -> Iterator[Value]:
     if cost.samples:
         yield "clusterkit_task_memory_samples_total", labels, (cost.samples,)
         yield "clusterkit_task_memory_growth_bytes", labels, (cost.growth,)
+    if cost.peak is not None:
+        yield "clusterkit_task_peak_memory_growth_bytes_total", labels, (cost.peak,)
 
 
 def _buckets(histogram: Histogram) -> tuple[list[tuple[str, float]], float]:

@@ -25,6 +25,7 @@ def test_measures_each_run_once_whatever_its_outcome(start_worker: Start, pool: 
     ((name, cost),) = (costs.meter.read() or {}).items()
     assert (name, cost.runs, cost.seconds > 0) == ("short", 5, True)
     assert cost.cpu is None if pool == "gevent" else cost.cpu
+    assert (cost.peak is None) == (pool in {"threads", "gevent"})
 
 
 def test_costs_outlive_a_process_and_include_the_fast_path(
@@ -77,9 +78,23 @@ def test_table_adds_up_the_nodes_of_a_pool_and_sorts_unknown_figures_last() -> N
         ("pay", "gevent", 1, 0, 9, None, None),
     ]
     assert OTHER in reports["a@h2"].tasks
-    notes = zip(("old@h1", "omits", "unknown on gevent", "without a sample"), found["notes"], strict=True)
+    expected = ("old@h1", "running tasks", "A thread", "unknown on gevent", "without a sample")
+    notes = zip(expected, found["notes"], strict=True)
     assert all(words in note for words, note in notes)
     assert table({}, "task")["notes"] == ["No worker node has reported in the last minute."]
+
+
+def test_table_names_the_tasks_whose_samples_do_not_explain_their_peak_growth() -> None:
+    mib = 2**20
+    measured = {
+        "leaks always": Cost(100, 1, 1, 3, 3 * mib, 100 * mib),
+        "leaks sometimes": Cost(100, 1, 1, 3, 3_000, 30 * mib),
+        "only fails": Cost(100, 1, 1, 0, 0, 50 * mib),
+        "ordinary": Cost(100, 1, 1, 3, 0, 2 * mib),
+    }
+    found = table({"a@h1": report("prefork", measured), "a@h2": report("prefork", measured)}, "peak")
+    assert [row["peak"] / mib for row in found["tasks"]] == [200, 100, 60, 4]
+    assert any("the peak growth of only fails, leaks sometimes. " in note for note in found["notes"])
 
 
 def test_table_refuses_an_unknown_column() -> None:

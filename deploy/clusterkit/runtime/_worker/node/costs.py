@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 #: Rows of the table: more processes than any pool has. A row takes memory only once it is used.
 _ROWS: Final = 1_024
 #: The cells of one task in a row.
-_RUNS, _SECONDS, _CPU, _SAMPLES, _GROWTH, _CELLS = range(6)
+_RUNS, _SECONDS, _CPU, _SAMPLES, _GROWTH, _PEAK, _CELLS = range(7)
 #: A process samples the memory growth of these runs of each task. The first run imports and connects.
 _EARLY_RUNS: Final = (2, 4, 8)
 #: Later samples take at most this share of a process's time.
@@ -42,6 +42,11 @@ def _process_time() -> float:
     return time.process_time() + children.ru_utime + children.ru_stime
 
 
+def _peak_memory() -> int:
+    """Return the largest resident size that this process has had, in bytes."""
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1_024
+
+
 class Meter:
     """The costs of a worker node's tasks. It measures nothing until `prepare` is called."""
 
@@ -54,6 +59,8 @@ class Meter:
         self._is_alone = self._has_threads = self._may_sample = False
         #: Task name -> when this process samples it next, on the monotonic clock.
         self._due: dict[str, float] = {}
+        #: `_peak_memory` after this process's last run. The next run's arguments count for that run.
+        self._peak = 0
         self._lock = threading.Lock()
 
     def prepare(self, tasks: Mapping[str, Any], pool: Any) -> None:
@@ -98,7 +105,12 @@ class Meter:
             nonlocal runs
             runs += 1
             is_due = runs in _EARLY_RUNS or (runs > 1 and time.monotonic() > self._due.get(name, 0))
-            return self._sample(name, first, timed, call) if is_due and self._may_sample else timed(*call)
+            before = self._peak or _peak_memory()
+            try:
+                return self._sample(name, first, timed, call) if is_due and self._may_sample else timed(*call)
+            finally:
+                self._peak = _peak_memory()
+                cells[first + _PEAK] += self._peak - before
 
         return sampled if self._is_alone else timed
 
@@ -134,11 +146,16 @@ class Meter:
         found: dict[str, Cost] = {}
         for name, (task, first) in self._tasks.items():
             if runs := int(sum(cells[first + _RUNS :: width])):
-                seconds, cpu, samples, growth = (
-                    sum(cells[first + cell :: width]) for cell in (_SECONDS, _CPU, _SAMPLES, _GROWTH)
+                seconds, cpu, samples, growth, peak = (
+                    sum(cells[first + cell :: width]) for cell in (_SECONDS, _CPU, _SAMPLES, _GROWTH, _PEAK)
                 )
                 found[name] = Cost(
-                    runs, seconds, cpu if self._clock(task) else None, int(samples), int(growth)
+                    runs=runs,
+                    seconds=seconds,
+                    cpu=cpu if self._clock(task) else None,
+                    samples=int(samples),
+                    growth=int(growth),
+                    peak=int(peak) if self._is_alone else None,
                 )
         return found
 
