@@ -32,6 +32,7 @@ from clusterkit.ops.state import secrets
 from clusterkit.runtime._builtin.drill import DRILL
 from clusterkit.runtime._builtin.probe import PROBE
 from clusterkit.runtime._queues.dead_message import FAILURES, Selection
+from clusterkit.runtime._store import revokes
 from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.node_name import logical
@@ -470,11 +471,14 @@ def test_the_page_of_a_chords_unsent_body_leads_to_its_one_failed_member(
         eventually(
             lambda: "<summary" in viewer.get(f"failures?id={failing}").text, what="it is kept", every=0.5
         )
+        eventually(lambda: failing in viewer.get(f"failures?id={failing[:13]}").text, what="it is found")
         page.get_by_role("button", name="Retry").click()
         browser.confirm(page, "Retry")
         shows(page, failing, "2 ✕ FAILURE")
 
-        shows(page, held, "Terminate")
+        assert viewer.get(f"task/{held[:13]}").headers["Location"] == f"/view/task/{held}"
+        shows(page, held[:13], "Terminate")
+        assert page.url.endswith(f"/task/{held}")
         page.get_by_role("button", name="Terminate").click()
         browser.confirm(page, "Terminate")
         shows(page, body, "ChordError")
@@ -497,6 +501,19 @@ def test_the_task_page_revokes_a_task_that_it_has_no_record_of(
     assert task_id in page.locator("header code").inner_text()
     entries = json.loads(cluster.make("cluster-audit", "JSON=1").stdout)
     assert f"page: revoke task '{task_id}'" in [one["command"] for one in entries]
+
+
+def test_the_task_page_does_not_revoke_a_shortened_id(page: Page, cluster: LocalCluster) -> None:
+    task_id = str(uuid.uuid4())  # like a waiting task, it has no record
+    shows(page, task_id, "No worker has reported this task")
+    token = page.locator("header form [name=_xsrf]").input_value()
+    shows(page, task_id[:13], "This ID looks shortened")
+    assert not page.get_by_role("button", name="Revoke").count()
+    form: dict[str, Any] = {"_xsrf": token, "revoke": "yes", "confirmed": "yes"}
+    refused = page.request.post(f"/task/{task_id[:13]}", form=form)
+    assert (refused.status, "nothing was revoked" in refused.text()) == (409, True)
+    with session.store(cluster.model) as store:
+        assert not revokes.has(store, [task_id[:13]])
 
 
 def test_the_command_draws_a_chain_that_stopped_at_a_dead_letter(
@@ -561,5 +578,7 @@ def test_flower_keeps_tasks_across_a_restart(page: Page, cluster: LocalCluster, 
         return opens(page, f"/task/{result.id}") and "remembered" in page.content()
 
     eventually(is_shown, what="Flower knows the task", cluster=cluster, every=0.5)
+    page.goto(f"/task/{result.id[:13]}")
+    assert page.url.endswith(f"/task/{result.id}")
     cluster.make("cluster-restart", "SERVICE=flower")
     eventually(is_shown, what="it knows it still", cluster=cluster, every=0.5)

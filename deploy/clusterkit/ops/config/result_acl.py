@@ -104,7 +104,7 @@ _ROLES: Final = (
         "Reads results, task histories, metrics and the reasons of dead letters, revokes and aborts tasks",
         f"{_CLIENT} {_READER} +info {_REVOKER} ({_METRICS} +get +mget +exists +zrange)"
         f" ({_TIMETABLE} +get +exists) (~{_GROUPS} +scard +type +memory|usage +zrange +lrange)"
-        f" (~{store_keys.REJECTIONS}* +mget) (~{store_keys.HISTORY}* +hgetall +zcount +zrange)",
+        f" (~{store_keys.REJECTIONS}* +mget) (~{store_keys.HISTORY}* +hgetall +zcount +zrange +lrange)",
         _FIND_MASTER,
     ),
     ResultAcl(

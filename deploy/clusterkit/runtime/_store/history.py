@@ -45,6 +45,7 @@ DEAD, INTERRUPTED, DEFERRED = "DEAD-LETTERED", "INTERRUPTED", "DEFERRED"
 FAILURES: Final = frozenset({states.FAILURE, states.REVOKED, DEAD})
 #: Records per script call. The store serves other clients between calls.
 _BATCH: Final = 500
+_INDEX: Final = f"{HISTORY}index"
 #: KEYS[1] lists a key each time that it grows, so that the oldest keys can be deleted. Members need no entry,
 #: because each has a hash that is newer than the sorted set.
 _WRITE: Final = f"""
@@ -175,7 +176,7 @@ def write(store: redis.Redis, records: list[Record], expires: int) -> None:
             fields = keys.setdefault(key, {})
             fields[field] = max(value, fields.get(field, 0)) if isinstance(value, int) else value
     text = json.dumps(keys, ensure_ascii=False).encode(errors="replace")  # Lua rejects lone surrogates
-    store.eval(_WRITE, 1, f"{HISTORY}index", text, expires, MAX_RECORDS)
+    store.eval(_WRITE, 1, _INDEX, text, expires, MAX_RECORDS)
 
 
 def state_of(store: redis.Redis, task_id: str) -> str:
@@ -183,6 +184,13 @@ def state_of(store: redis.Redis, task_id: str) -> str:
     fields: Any = store.hgetall(f"{HISTORY}task:{task_id[:LONGEST]}")
     attempts = [field for field in fields if field.startswith(b"@")]
     return str(json.loads(fields[max(attempts)])["state"]) if attempts else ""
+
+
+def recorded_ids(store: redis.Redis) -> list[str]:
+    """Return the ids of the tasks in the last `MAX_RECORDS` records. Unlike a scan, Flower may do this."""
+    keys: Any = store.lrange(_INDEX, 0, -1)
+    prefix = f"{HISTORY}task:".encode()
+    return [one.removeprefix(prefix).decode(errors="replace") for one in keys if one.startswith(prefix)]
 
 
 def mark_resent(store: redis.Redis, task_id: str, sent: object) -> None:

@@ -34,11 +34,13 @@ SHOWN, _LONGEST = 100, 2_000
 _MAX_OUTCOME_BYTES: Final = 4_000_000
 #: The state of the members that a chord has counted, if their outcomes were not read.
 _FINISHED: Final = "FINISHED"
+#: The state of an attempt whose outcome was lost, and of an id that looks shortened and has no record.
+UNKNOWN: Final = "UNKNOWN"
 #: State -> its sign, for readers who cannot tell colours apart, and its colour. Other states are running.
 _SIGNS: Final = {
     **dict.fromkeys(FAILURES, ("✕", "red")),
     **dict.fromkeys((states.RETRY, "REQUEUED", history.INTERRUPTED, history.DEFERRED), ("↻", "yellow")),
-    **dict.fromkeys((states.PENDING, states.RECEIVED, states.IGNORED, "UNFINISHED", "UNKNOWN"), ("○", "dim")),
+    **dict.fromkeys((states.PENDING, states.RECEIVED, states.IGNORED, "UNFINISHED", UNKNOWN), ("○", "dim")),
     _FINISHED: ("?", "dim"),
     states.SUCCESS: ("✓", "green"),
 }
@@ -82,6 +84,9 @@ def describe(
     """
     (task,) = _tasks(store, [task_id], events, with_results=True)
     links, result, event = task.pop("links"), task.pop("stored"), events(task_id)
+    is_known = bool(result or event or task["attempts"])
+    if is_unmatched := task_ids.is_short(task_id) and not (is_known or links):
+        task |= {"state": UNKNOWN, "is_revoked": False}  # a revoke of a shortened id stops no task
     steps = _workflow(store, task_id, links, events)
     last, value = (task["attempts"] or [{}])[-1], result.get("result")
     is_error = result.get("status") in states.EXCEPTION_STATES
@@ -96,17 +101,20 @@ def describe(
         "next_retry": last.get("due") if task["state"] == states.RETRY else None,
         "parent": None if parent == task_id else parent,  # a task sends its own retry
         "children": [one for one in _sent_ids(result.get("children") or []) if one != task_id][:10],
-        "action": _action(task["state"], last),
+        "action": "" if is_unmatched else _action(task["state"], last),
         "workflow": steps,
         "waiting": _waiting(steps),
     }
     paused = task["queue"] and not result.get("date_done") and pauses.read(store, [task["queue"]])
-    is_known = bool(result or event or task["attempts"])
     kept = f"{file.result_expires / 3_600:g} h"
     notes = {
+        "This ID looks shortened, and no task with a record matches it. A waiting task has no record, so use"
+        " its whole ID. If this is the whole ID, revoke the task with app.control.revoke().": is_unmatched,
         "No worker has reported this task. It may be waiting in a queue, for its ETA or for an earlier step."
-        f" Or the ID is wrong, shortened or a group's, or its records have expired: results are kept for"
-        f" {kept}. A workflow is recorded once its first task starts.": not is_known and not steps,
+        f" Or the ID is wrong or a group's, or its records have expired: results are kept for"
+        f" {kept}. A workflow is recorded once its first task starts.": not (
+            is_known or steps or is_unmatched
+        ),
         "This task has not started, or its start was not recorded.": not is_known and steps,
         "A worker has received this task. It waits for a free slot, or was deferred by a key or a rate"
         " limit.": task["state"] == states.RECEIVED,
@@ -199,7 +207,7 @@ def _attempt(fields: Json, before: Json, *, is_last: bool) -> Json:
     due = max(sent or 0, _seconds(fields.get("eta")) or 0)
     due = due and max(due, before.get("ended") or 0)  # a requeued message keeps its time of sending
     return {
-        "state": fields["state"] if ended or is_last else "UNKNOWN",  # its node was killed or cut off
+        "state": fields["state"] if ended or is_last else UNKNOWN,  # its node was killed or cut off
         **{name: _time(fields.get(name)) for name in ("started", "ended", "due")},
         "wait": round(max(started - due, 0), 3) if started and due else None,
         "seconds": round(max(ended - started, 0), 3) if started and ended else None,

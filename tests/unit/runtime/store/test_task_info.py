@@ -23,7 +23,7 @@ from clusterkit.runtime._compat.delays import delayed_key
 from clusterkit.runtime._queues.dead_message import DeadLetter
 from clusterkit.runtime._queues.messages import Message
 from clusterkit.runtime._queues.replay import Results
-from clusterkit.runtime._store import history, task_info
+from clusterkit.runtime._store import history, revokes, task_info
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util.backoff import Backoff
 from clusterkit.runtime.contract.headers import SENT
@@ -384,3 +384,23 @@ def test_expands_a_shortened_id_from_a_history_or_a_result(store: Store, key: st
         operator.set(key + task_id, "")
         assert task_info.whole_id(operator, task_id[:13]) == task_id
         operator.delete(key + task_id)
+
+
+def test_flower_may_list_the_recorded_ids(store: Store, worker: Any) -> None:
+    history.write(worker, [member("listed", 0, "STARTED")], 600)
+    with store_client(store.file("flower"), retry_for=0, timeout=120) as flower:
+        assert {one for one in history.recorded_ids(flower) if "listed" in one} == {"listed-0", "listed-body"}
+
+
+def test_a_shortened_id_without_a_record_is_neither_revoked_nor_revocable(store: Store, worker: Any) -> None:
+    short = str(uuid.uuid4())[:13]
+    revokes.add({short: time.time() - 3_600}, worker)
+    task = describe(store, short)
+    assert (task["state"], task["action"]) == ("UNKNOWN", "")
+    assert [one.partition(",")[0] for one in task["notes"]] == ["This ID looks shortened"]
+
+
+def test_an_apps_own_id_that_looks_shortened_is_whole_once_it_has_a_record(store: Store, worker: Any) -> None:
+    history.write(worker, [record("20270101", "STARTED")], 600)
+    task = describe(store, "20270101")
+    assert (task["state"], task["action"]) == ("STARTED", "terminate")

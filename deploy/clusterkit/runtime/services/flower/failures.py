@@ -23,6 +23,7 @@ from clusterkit.runtime._queues.dead_message import (
 )
 from clusterkit.runtime._queues.messages import check_delivery_limit
 from clusterkit.runtime._queues.replay import CHORDS_STAY_FAILED
+from clusterkit.runtime._util import task_ids
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
 from clusterkit.runtime.services.flower.failure_index import INDEXES, KEEP, Job, Listing
@@ -64,6 +65,7 @@ class FailuresPage(Page):
     def _matching(self, messages: list[DeadLetter] | None) -> list[DeadLetter]:
         wanted: dict[str, Any] = self.filters
         name, since, until = (wanted.pop(one, "") for one in ("id", "since", "until"))
+        name = name and task_ids.expand(name, (one.name for one in messages or ()))
         selection = Selection(**wanted).between(since, until, ("Since", "Until"))
         return [one for one in messages or () if name in ("", one.name) and selection.matches(one)]
 

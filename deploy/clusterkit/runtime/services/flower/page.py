@@ -83,6 +83,8 @@ class Page(BaseHandler):
     async def contents(self, *path: str) -> dict[str, Any]:
         """Return the template's variables as JSON values. ``path`` has the groups of the URL's pattern.
 
+        The variable `redirect` sends the browser to this page with another ``path``.
+
         This and the next two methods run only in the administrator's Flower, and must not block its event
         loop. The page shows a `ClusterkitError` or a `RedisError` that they raise.
         """
@@ -128,6 +130,7 @@ class Page(BaseHandler):
             "task_url": lambda task_id: self.reverse_url("task", readable(task_id)),
             "text": readable,
             "problems": None,
+            "is_live": self.is_live,
             "is_busy": False,
             "outcome": "",
             "error": "",
@@ -139,6 +142,9 @@ class Page(BaseHandler):
         values = await self._values(*path)
         if self.get_query_argument("format", "") == "json":
             self.write(values)
+            return
+        if "redirect" in values:
+            self.redirect(self.reverse_url(self.name, *values["redirect"]))
             return
         if outcome := self.get_secure_cookie(_OUTCOME):
             self.clear_cookie(_OUTCOME)
