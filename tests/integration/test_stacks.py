@@ -183,6 +183,34 @@ def test_finds_the_line_of_a_stuck_or_busy_task_without_disturbing_it(node: Node
         check_hard_time_limits(node)
 
 
+@on("prefork", "threads")
+def test_tells_two_runs_with_one_id_apart(node: Node) -> None:
+    node.stack(task_id := node.start("deadlock"), "# deadlock")
+    node.app.send_task("wait_in_c", task_id=task_id, queue=QUEUE)
+
+    def runs() -> list[dict[str, Any]]:
+        return list(running.read(node.operator, node.store, task_id)["tasks"])
+
+    eventually(lambda: node.runs()[task_id] == len(runs()) == 2, what="both runs have started")
+    outermost = [running._sample(node.operator, one, 0)["frames"][0]["name"] for one in runs()]
+    assert outermost == ["deadlock", "wait_in_c"]
+    found = node.stack(task_id)
+    assert found["name"] == found["stack"][0]["name"] == "deadlock"
+    (note,) = found["notes"]
+    assert re.sub(r"\d+ s", "N s", note) == (
+        f"Another run has the same ID: wait_in_c has run for N s on {node.name}."
+    )
+
+    older, _ = runs()
+    (node.workers.folder / f"{task_id}.released").touch()
+    eventually(lambda: len(runs()) == 1, what="the older run has finished")
+    assert running._sample(node.operator, older, 0).get("error") == "the task has just finished"
+    found = node.stack(task_id, "# poll")
+    assert (found["name"], found["notes"]) == ("wait_in_c", [])
+    (node.workers.folder / f"{task_id}.gate").write_bytes(b".")
+    eventually(lambda: not runs(), what="the newer run has finished")
+
+
 @on("prefork")
 def test_records_the_stack_at_a_hard_time_limit(node: Node) -> None:
     check_hard_time_limits(node)

@@ -261,7 +261,8 @@ class Waiter:
                 frames.append(frame)
                 # In one expression, so no thread runs in between: `cr_await` is unsafe while running.
                 awaited = None if awaited.cr_running else awaited.cr_await
-            if callback and callback in running and _owner_of(callback) == self.context[_owner]:
+            # By identity, because another run can have the same name and id.
+            if callback and callback in running and _owner_of(callback) is self.context[_owner]:
                 frames += running[running.index(callback) + 1 :]
             return stacks.lines_of(frames)
 

@@ -108,10 +108,13 @@ def described(line: Line) -> Frame:
 
 
 class Reader:
-    """Reads the stack of the task ``task_id``. On gevent and eventlet, pass the task's ``greenlet``."""
+    """Reads the stack of the task ``task_id``. On gevent and eventlet, pass the task's ``greenlet``.
 
-    def __init__(self, task_id: str, greenlet: Any = None) -> None:
-        self._id, self._greenlet = task_id[:LONGEST_ID], greenlet
+    If the process runs several tasks, two may have the same id. Pass the run's ``request_dict`` then.
+    """
+
+    def __init__(self, task_id: str, greenlet: Any = None, request_dict: object = None) -> None:
+        self._id, self._greenlet, self._request = task_id[:LONGEST_ID], greenlet, request_dict
         self._thread = 0
 
     def read(self) -> list[Line]:
@@ -136,4 +139,6 @@ class Reader:
     def _is_tracer(self, frame: FrameType) -> bool:
         if frame.f_code.co_name != "trace" or not frame.f_code.co_filename.endswith(_LIFECYCLE):
             return False
+        if self._request is not None:
+            return frame.f_locals.get("request") is self._request
         return str(frame.f_locals.get("uuid"))[:LONGEST_ID] == self._id

@@ -65,7 +65,7 @@ def read(app: Celery, store: Any, prefix: str = "") -> Json:
 
 
 def stack(app: Celery, store: Any, task_id: str, seconds: float = 0) -> Json:
-    """Return a running task with its `stack`. ``task_id`` may be shortened.
+    """Return a running task with its `stack`. ``task_id`` may be shortened. Of several runs, take the oldest.
 
     After sampling for ``seconds``, `stack` is the most frequent one, and `busiest` has the lines with their
     shares of the time: as the innermost line (`own`), and with their calls (`total`).
@@ -91,10 +91,14 @@ def stack(app: Celery, store: Any, task_id: str, seconds: float = 0) -> Json:
             next_step="check clusterkit task list, and try again",
         )
     notes = [note for flag, note in _NOTES.items() if profile.get(flag)]
+    notes += (
+        f"Another run has the same ID: {one['name']} has run for {one['seconds']:,.0f} s on {one['node']}."
+        for one in runs[1:]
+    )
     return task | {
         "stack": [profile["frames"][index] for index in profile["stacks"][0][0]],
         "busiest": _busiest(profile) if seconds else [],
-        "notes": notes + [f"The task also runs on {one['node']}." for one in runs[1:]],
+        "notes": notes,
         "profile": profile,
     }
 
@@ -129,7 +133,12 @@ def _ask(app: Celery, command: str, nodes: list[str], **arguments: Any) -> dict[
 
 
 def _sample(app: Celery, task: Json, seconds: float) -> Profile:
-    arguments = {"task_id": task["id"], "key": uuid.uuid4().hex, "seconds": seconds}
+    arguments = {
+        "task_id": task["id"],
+        "started": task["started"],
+        "key": uuid.uuid4().hex,
+        "seconds": seconds,
+    }
     done_at = time.monotonic() + seconds
     while True:
         reply: Profile = _ask(app, STACK_COMMAND, [task["node"]], **arguments).get(task["node"], {})
@@ -150,7 +159,7 @@ def _sample_solo(store: Any, task: Json, seconds: float) -> Profile:
     for number in range(max(round(seconds / _SOLO_INTERVAL), 1)):
         time.sleep(_SOLO_INTERVAL * bool(number))
         for one in _of_solo(store, task["node"]).get("tasks", ()):
-            if one["id"] == task["id"] and one.get("stack"):
+            if (one["id"], one["started"]) == (task["id"], task["started"]) and one.get("stack"):
                 frames += (frame for frame in one["stack"] if frame not in frames)
                 samples.append(tuple(map(frames.index, one["stack"])))
     if not samples:

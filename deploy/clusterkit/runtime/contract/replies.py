@@ -106,6 +106,7 @@ class RunningTask(TypedDict):
     id: str
     name: str
     queue: str
+    started: float  # in Unix seconds on the node's clock; it tells runs with the same id apart
     seconds: float
     memory: int | None  # the RSS of its prefork process in KiB
     stack: NotRequired[list[Frame]]  # only in `counters.SOLO`

@@ -48,24 +48,28 @@ def running_tasks(_state: object, prefix: str = "", **_: Any) -> Running:
             "id": one.id,
             "name": one.name,
             "queue": named(one.delivery_info) or "",
+            "started": one.time_start or now,
             "seconds": round(now - (one.time_start or now), 1),
             "memory": pool_probes.sizes.get(one.worker_pid),
         }
         for one in snapshot(active_requests)
         if one.id.startswith(prefix)
     ]
-    return {"tasks": sorted(tasks, key=lambda one: -one["seconds"])[:_MAX_TASKS], "total": len(tasks)}
+    return {"tasks": sorted(tasks, key=lambda one: one["started"])[:_MAX_TASKS], "total": len(tasks)}
 
 
 @inspect_command(name=STACK_COMMAND, visible=False)  # type: ignore[untyped-decorator]
-def task_stack(state: ControlState[PoolOwner], task_id: str, key: str, seconds: float, **_: Any) -> Profile:
-    """Sample a task's stack for ``seconds``, or once. Return `is_pending` until that is done for ``key``."""
+def task_stack(
+    state: ControlState[PoolOwner], task_id: str, started: float, key: str, seconds: float, **_: Any
+) -> Profile:
+    """Sample a run's stack for ``seconds``, or once. Return `is_pending` until that is done for ``key``."""
     if versions.DEGRADED:
         return {"error": "stacks cannot be read in degraded mode"}
     for abandoned in [name for name, one in _samplers.items() if one.expires < time.monotonic()]:
         del _samplers[abandoned]
     if key not in _samplers:
-        request = next((one for one in snapshot(active_requests) if one.id == task_id), None)
+        runs = (one for one in snapshot(active_requests) if (one.id, one.time_start) == (task_id, started))
+        request = next(runs, None)
         if request is None:
             return {"error": "the task has just finished"}
         if sum(one.busy.locked() for one in _samplers.values()) >= _MAX_SAMPLERS:
@@ -93,7 +97,7 @@ class _Sampler:
         self.expires = time.monotonic() + seconds + LONGEST_PROFILE
         self._probe = pool_probes.probes.get(request.worker_pid) if pool.uses_semaphore else None
         greenlet = green_pools.greenlet_of(pool, request.worker_pid) if pool.is_green else None
-        reader = stacks.Reader(request.id, greenlet)
+        reader = stacks.Reader(request.id, greenlet, request.request_dict)
         read = functools.partial(self._probe.read, request.id) if self._probe else reader.read
         self.busy = stacks.new_lock()
         self.busy.acquire()

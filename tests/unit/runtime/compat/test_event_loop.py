@@ -1,0 +1,37 @@
+"""The stack of a coroutine on the shared event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+
+from harness import WAIT_TIMEOUT
+
+from clusterkit.runtime._compat import event_loop
+
+
+def test_a_stack_omits_another_run_with_the_same_name_and_id() -> None:
+    blocks, release = threading.Event(), threading.Event()
+
+    async def waiting() -> None:
+        while not release.is_set():  # noqa: ASYNC110 - another thread releases it
+            await asyncio.sleep(0.01)
+
+    async def child() -> None:
+        blocks.set()
+        release.wait(WAIT_TIMEOUT)
+
+    async def parent() -> None:
+        await asyncio.gather(child())
+
+    name, task_id = "add", "same"
+    runs = [event_loop.Waiter(one(), f"{name}[{task_id}]") for one in (waiting, parent)]
+    for one in runs:
+        one.start()
+    try:
+        assert blocks.wait(WAIT_TIMEOUT)
+        own = [[name for file, _, name in one.stack() if file == __file__] for one in runs]
+    finally:
+        release.set()
+    assert all(one.wait(WAIT_TIMEOUT) for one in runs)
+    assert own == [["waiting"], ["parent", "child"]]
