@@ -120,6 +120,11 @@ def describe(
         " limit.": task["state"] == states.RECEIVED,
         "A worker node could not run this message, so it waits for a node of another release. It fails after"
         " the inventory's unknown_task_timeout.": task["state"] == history.DEFERRED,
+        "An attempt has no recorded end, so it may still be running and change the state.": (
+            task["state"] in states.READY_STATES
+            and len(task["attempts"]) > 1
+            and any(one["state"] == states.STARTED for one in task["attempts"])
+        ),
         "The app has its own result backend, so results and progress are not shown.": file.app_backend,
         "The result store has no result: the task ignores its result, or the result was forgotten, was"
         f" deleted for a retry, or has expired after {kept}.": task["state"] in states.READY_STATES
@@ -176,7 +181,10 @@ def _task(task_id: str, links: Json, marks: list[float | None], stored: bytes | 
         "error": error if done else event.get("exception"),
     }
     last, began = attempts[-1] if attempts else {}, unrecorded["started"] or (result.get("worker") and done)
-    if began and (not last or (began > last.get("ended", began) and unrecorded["state"] != last["state"])):
+    is_later = began and last and began > last.get("ended", began) and unrecorded["state"] != last["state"]
+    # While the last recorded attempt runs, a result may come from another message with the same id.
+    overlaps = done and "ended" not in last and done > last.get("started", done)
+    if (began and not last) or is_later or (overlaps and _is_other_message(result.get(SENT), attempts)):
         attempts.append(last := unrecorded)
     state = status
     if last and done:
@@ -195,19 +203,28 @@ def _task(task_id: str, links: Json, marks: list[float | None], stored: bytes | 
         "name": links.get("name") or event.get("name") or result.get("name") or "",
         "state": str(state),
         "error": error[:_LONGEST] if state != states.SUCCESS else "",
-        "attempts": [_attempt(one, before, is_last=one is last) for before, one in pairwise([{}, *attempts])],
+        "attempts": [
+            _attempt(one, before, attempts[number:])
+            for number, (before, one) in enumerate(pairwise([{}, *attempts]), 1)
+        ],
         "is_revoked": any(marks[:2]) and state not in states.READY_STATES,
         "links": links,
         "stored": result,
     }
 
 
-def _attempt(fields: Json, before: Json, *, is_last: bool) -> Json:
+def _is_other_message(sent: float | None, attempts: list[Json]) -> bool:
+    """Return whether the message that was sent at the time ``sent`` is certainly none of ``attempts``."""
+    return all(sent and one.get("sent") and one["sent"] != sent for one in attempts)
+
+
+def _attempt(fields: Json, before: Json, later: list[Json]) -> Json:
     started, ended, sent = (fields.get(name) for name in ("started", "ended", "sent"))
     due = max(sent or 0, _seconds(fields.get("eta")) or 0)
     due = due and max(due, before.get("ended") or 0)  # a requeued message keeps its time of sending
     return {
-        "state": fields["state"] if ended or is_last else UNKNOWN,  # its node was killed or cut off
+        # If its message has started again, its node was killed or cut off.
+        "state": fields["state"] if ended or _is_other_message(sent, later) else UNKNOWN,
         **{name: _time(fields.get(name)) for name in ("started", "ended", "due")},
         "wait": round(max(started - due, 0), 3) if started and due else None,
         "seconds": round(max(ended - started, 0), 3) if started and ended else None,

@@ -236,6 +236,32 @@ def test_keeps_the_latest_attempts_and_marks_one_without_an_outcome(store: Store
     assert [one["state"] for one in attempts[-3:]] == ["RETRY", "UNKNOWN", "STARTED"]
 
 
+@pytest.mark.parametrize(
+    ("sent_again", "is_recorded", "expected"),
+    [
+        pytest.param(2.0, True, ["STARTED", "SUCCESS"], id="a retry that does not throw"),
+        pytest.param(2.0, False, ["STARTED", "SUCCESS"], id="a short run with a reused id"),
+        pytest.param(1.0, True, ["UNKNOWN", "SUCCESS"], id="a redelivery"),
+        pytest.param(None, True, ["UNKNOWN", "SUCCESS"], id="a stock producer"),
+        pytest.param(1.0, False, ["STARTED"], id="its own result, before its end is recorded"),
+    ],
+)
+def test_an_attempt_keeps_running_while_another_message_with_its_id_succeeds(
+    store: Store, worker: Any, sent_again: float | None, is_recorded: bool, expected: list[str]
+) -> None:
+    task_id = str(uuid.uuid4())
+    first: Json = {SENT: 1.0}
+    second: Json = {SENT: sent_again}
+    history.write(worker, [record(task_id, "STARTED", 3.0, **first)], 600)
+    request = Context(second, task="add", hostname="node")
+    store.app("worker").backend.store_result(task_id, 3, "SUCCESS", request=request)
+    if is_recorded:
+        history.write(worker, [record(task_id, "SUCCESS", 4.0, **second)], 600)
+    task = describe(store, task_id)
+    assert (task["state"], [one["state"] for one in task["attempts"]]) == ("SUCCESS", expected)
+    assert any("may still be running" in one for one in task["notes"]) == (expected == ["STARTED", "SUCCESS"])
+
+
 def test_the_oldest_records_are_deleted_and_all_expire(
     store: Store, worker: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
