@@ -6,6 +6,7 @@ The workers have the narrow permissions of an external node.
 from __future__ import annotations
 
 import contextlib
+import io
 import json
 import os
 import re
@@ -25,11 +26,13 @@ from celery import Celery
 from harness import WAIT_TIMEOUT, eventually, suspended
 from labcluster import MEASUREMENTS
 from livecluster import LiveCluster
+from rich.console import Console
 from typer.testing import CliRunner
 from workers import ENTRY, Workers
 
 from clusterkit.ops.cli import main
-from clusterkit.ops.remote import session
+from clusterkit.ops.remote import logs, session
+from clusterkit.ops.remote.playbook import Outcome
 from clusterkit.ops.state import secrets
 from clusterkit.runtime._queues import running
 from clusterkit.runtime.contract import counters
@@ -261,6 +264,22 @@ def test_the_commands_list_the_longest_task_first_and_write_samples(node: Node, 
     eventually(lambda: "no running tasks" in node.command("list"), what="both have finished", every=0.5)
     with pytest.raises(BadInputError, match="is not running"):
         node.command("stack", first)
+
+
+@on("prefork")
+def test_the_logs_of_a_task_end_with_its_recorded_state(node: Node, cluster: LiveCluster) -> None:
+    def printed(task_id: str) -> str:
+        console = Console(file=(file := io.StringIO()))
+        logs.show_task(
+            cluster.model, task_id, "", entries=1, console=console, fetch=lambda *_: Outcome({}, [])
+        )
+        return file.getvalue()
+
+    assert printed(str(uuid.uuid4())).startswith("task state: PENDING. No worker has reported this task.")
+    task_id = node.start("deadlock")
+    eventually(lambda: "task state: STARTED since 20" in printed(task_id[:13]), what="it runs", every=0.5)
+    node.finish(task_id)
+    eventually(lambda: "task state: SUCCESS since 20" in printed(task_id), what="it has ended", every=0.5)
 
 
 @on("prefork")

@@ -5,13 +5,16 @@ from __future__ import annotations
 import itertools
 import json
 import time
+from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
 from celery import states
 from rich.text import Text
 
 from clusterkit.ops.remote import playbook, session
+from clusterkit.runtime._queues.dead_message import readable
 from clusterkit.runtime._util.suggest import did_you_mean
+from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 
 if TYPE_CHECKING:
@@ -64,7 +67,7 @@ def show_task(  # noqa: PLR0913 - options by name
     console: Console,
     fetch: Fetch | None = None,
 ) -> None:
-    """Print a task's log entries from all hosts in time order, then its state in the result store.
+    """Print a task's log entries from all hosts in time order, then its state as `task show` has it.
 
     At most ``entries`` entries are printed per service. If ``service`` is given, only its log is searched.
 
@@ -84,14 +87,14 @@ def show_task(  # noqa: PLR0913 - options by name
     ]
     Printer(console).show([(name, lines) for _, name, lines in sorted(logged)])
     with session.store(cluster) as store:
-        result = session.operator_app(cluster).AsyncResult(task_info.whole_id(store, task_id))
-    if result.state == states.PENDING:
-        state = "PENDING (the task was not sent, is queued or running, or its result has expired)"
-    else:
-        state = result.state + (
-            f" since {result.date_done:%Y-%m-%d %H:%M:%S} UTC" if result.date_done else ""
-        )
-    console.print(f"task state: {state}", highlight=False, soft_wrap=True)
+        file = ClusterFile.load(cluster.state_dir / "operator.json")
+        task = task_info.describe(store, file, task_info.whole_id(store, readable(task_id)))
+    state, last = task["state"], (task["attempts"] or [{}])[-1]
+    if state in {states.PENDING, task_info.UNKNOWN}:
+        state = ". ".join([state, " ".join(task["notes"])]).strip()
+    elif state == last.get("state") and (since := last["ended"] or last["started"]):
+        state += f" since {datetime.fromisoformat(since):%Y-%m-%d %H:%M:%S} UTC"
+    console.print(Text(f"task state: {readable(state)}"), soft_wrap=True)
     _raise_if_incomplete(cluster, outcome)
 
 
