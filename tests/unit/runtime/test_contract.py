@@ -15,6 +15,7 @@ import pytest
 
 from clusterkit.ops.inventory.model import WorkerNode
 from clusterkit.runtime import contract
+from clusterkit.runtime._config.app_setup import APP_FOLDER
 from clusterkit.runtime.contract import headers, manifest, node_file, replies, store_keys
 
 ROOT = Path(__file__).parents[3]
@@ -87,3 +88,16 @@ def test_commands_name_only_modules_that_older_releases_have() -> None:
         *("services.deadletter_notifier", "services.entry", "services.exporter"),
     }
     assert [name for name in named if not find_spec(f"clusterkit.runtime.{name}")] == []
+
+
+@pytest.mark.parametrize(
+    ("file", "shown"),
+    [
+        (f"/opt/r1/venv/lib/python3.11/site-packages/{APP_FOLDER}/shop/tasks.py", "shop/tasks.py"),
+        ("/opt/r1/venv/lib/python3.11/site-packages/redis/client.py", "redis/client.py"),
+        ("/usr/lib/python3.11/asyncio/tasks.py", "/usr/lib/python3.11/asyncio/tasks.py"),
+    ],
+)
+def test_a_stack_omits_the_path_of_the_release(file: str, shown: str) -> None:
+    text = replies.stack_text([{"file": file, "line": 7, "name": "add", "source": "pass"}])
+    assert text == f'  File "{shown}", line 7, in add\n    pass'

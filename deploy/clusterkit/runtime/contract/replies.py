@@ -5,6 +5,7 @@ A node that lacks a command, as in degraded mode, replies with only the key ``er
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING, Any, Final, NotRequired, TypedDict
 
 if TYPE_CHECKING:
@@ -80,12 +81,18 @@ class Frame(TypedDict):
     source: str
 
 
+def with_short_paths(traceback: str) -> str:
+    """Return ``traceback`` with its files relative to site-packages, or to the app's folder in there."""
+    return re.sub(r'(?<=File ")/[^"\n]*/site-packages/(app-source/)?', "", traceback)
+
+
 def stack_text(frames: list[Frame]) -> str:
     """Return ``frames``, the outermost call first, in the format of a traceback."""
-    return "\n".join(
+    text = "\n".join(
         f'  File "{one["file"]}", line {one["line"]}, in {one["name"]}\n    {one["source"]}'.rstrip()
         for one in frames
     )
+    return with_short_paths(text)
 
 
 class Profile(_Reply, total=False):

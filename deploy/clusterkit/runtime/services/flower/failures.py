@@ -25,6 +25,7 @@ from clusterkit.runtime._queues.messages import check_delivery_limit
 from clusterkit.runtime._queues.replay import CHORDS_STAY_FAILED
 from clusterkit.runtime._util import task_ids
 from clusterkit.runtime.contract import counters
+from clusterkit.runtime.contract.replies import with_short_paths
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
 from clusterkit.runtime.services.flower.failure_index import INDEXES, KEEP, Job, Listing
 from clusterkit.runtime.services.flower.page import Action, Page, explained
@@ -33,8 +34,6 @@ from clusterkit.runtime.services.flower.page import Action, Page, explained
 _SHOWN, _GROUPS, _CONFIRMED = 50, 20, 5
 #: Seconds that a confirmation waits for a current list. The proxy waits 60 s.
 _WAIT: Final = 40.0
-#: The directory of a release's packages, which would fill most of a traceback's column.
-_ENVIRONMENT: Final = re.compile(r'(?<=File ")/[^"\n]*/site-packages/')
 #: The query's filters, named as the options of `clusterkit failed`. `id` is its argument.
 _FILTERS: Final = ("id", "search", "kind", "task", "release", "since", "until")
 
@@ -205,5 +204,5 @@ def _row(dead: DeadLetter) -> dict[str, str]:
         "key": dead.key,
         "time": f"{dead.died:%Y-%m-%d %H:%M:%S}" if dead.died else "",
         "arguments": dead.arguments,
-        "traceback": "\n".join(map(readable, _ENVIRONMENT.sub("", dead.traceback).splitlines())),
+        "traceback": "\n".join(map(readable, with_short_paths(dead.traceback).splitlines())),
     }
