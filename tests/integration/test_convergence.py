@@ -79,8 +79,7 @@ def test_up_converges_after_each_of_its_steps_has_failed_once(cluster: LocalClus
         )
         if not done.returncode:
             break
-        # Ansible reports only a summary for a step with a loop.
-        assert "injected failure" in done.stderr or "One or more items failed" in done.stderr, done.stderr
+        assert "injected failure" in done.stderr, done.stderr
         assert failed.read_text() != before, done.stderr
     assert failed.read_text() == before, "a step failed, and the deployment succeeded"
     assert live_state(cluster) == clean

@@ -206,9 +206,12 @@ class Failure:
         """The failure message, followed by the last lines of the task's output."""
         if self.disk_full:
             return f"the disk is full, so Ansible cannot run there\n    {FREE_SPACE}"
-        lines = [str(self.result.get("msg") or "failed")]
+        # The message of a task with a loop is only "One or more items failed".
+        items = self.result.get("results") or ()
+        result = next((one for one in items if isinstance(one, dict) and one.get("failed")), self.result)
+        lines = [str(result.get("msg") or "failed")]
         for stream in ("stderr", "stdout", "module_stderr", "module_stdout"):
-            lines += [f"    {line}" for line in end_of(str(self.result.get(stream) or ""), _TAIL)]
+            lines += [f"    {line}" for line in end_of(str(result.get(stream) or ""), _TAIL)]
         return "\n".join(lines)
 
 

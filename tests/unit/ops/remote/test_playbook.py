@@ -250,6 +250,12 @@ def failure(host: str, task: str, message: str) -> playbook.Failure:
     return playbook.Failure(task, host, {"msg": message})
 
 
+def test_a_failed_loop_reports_the_error_of_its_item() -> None:
+    items = [{"msg": "OK", "failed": False}, {"msg": "Connection refused", "failed": True}]
+    looped = playbook.Failure("Wait", "h1", {"msg": "One or more items failed", "results": items})
+    assert str(looped) == "h1: Wait: Connection refused"
+
+
 def test_merges_repeated_failures() -> None:
     failures = [
         failure("h1", "Start", "it exited on h1 at 10:20"),
