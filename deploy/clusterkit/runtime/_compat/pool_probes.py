@@ -41,7 +41,9 @@ _PROMPT, _TIMEOUT, _POLL = 0.05, 0.5, 0.005
 _MIN_WAKEUPS: Final = 20
 _MAX_REQUEST, _MAX_REPLY, _MAX_SIZES = 4_096, 2**18, 4_096
 _DUMPED_LINE: Final = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
-_EVENT_LOOP: Final = "/_compat/event_loop.py"
+#: The function that runs the event loop, and the one that starts a coroutine there and waits for it. The
+#: coroutine can take the GIL before the wait begins.
+_RUNS_LOOP, _AWAITS = ("/_compat/event_loop.py", "_run"), ("/execute/coroutines.py", "_wait")
 
 #: Process id -> the probe of a live pool process.
 probes: Final[dict[int, Probe]] = {}
@@ -190,12 +192,12 @@ def parse_dump(dump: bytes, main_thread: int) -> list[stacks.Line]:
     for thread, text in zip(parts[1::2], parts[2::2], strict=True):
         threads[int(thread, 16)] = [(file, int(at), name) for file, at, name in _DUMPED_LINE.findall(text)]
 
-    def runs(lines: list[stacks.Line], function: str) -> bool:
-        return any(file.endswith(_EVENT_LOOP) and name == function for file, _, name in lines)
+    def runs(lines: list[stacks.Line], module: str, function: str) -> bool:
+        return any(file.endswith(module) and name == function for file, _, name in lines)
 
     lines = threads.get(main_thread, [])
-    if runs(lines, "wait"):
-        lines = next((one for one in threads.values() if runs(one, "_run")), lines)
+    if runs(lines, *_AWAITS):
+        lines = next((one for one in threads.values() if runs(one, *_RUNS_LOOP)), lines)
     return stacks.trimmed(lines[::-1])
 
 
