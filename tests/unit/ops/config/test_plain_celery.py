@@ -10,7 +10,7 @@ import nodeclient
 import pytest
 import stockcelery
 import vaults
-from celery.backends.base import compress_payload
+from celery.backends import base
 from resultstore import ADDRESSES, Store, cluster_file, wait_until
 
 from clusterkit.ops.config import cluster_files, plain_celery
@@ -88,7 +88,7 @@ def test_reads_results_only_from_a_verified_server(tmp_path: Path, program: str,
     try:
         store.start()
         result: Any = '{"task_id": "one", "status": "SUCCESS", "result": 42}'
-        result = result if replicated else compress_payload(result, "gzip")
+        result = result if replicated else base.compress_payload(result, "gzip")
         wait_until(
             "the master accepts writes", lambda: store.admin(ADDRESSES[0]).set("celery-task-meta-one", result)
         )
