@@ -57,7 +57,7 @@ class Scene:
         self.directory = cluster.home / "bench"
         self.log = self.directory / "log"
         self.directory.mkdir(exist_ok=True)
-        self._operator_file = str(cluster.state_dir / "operator.json")
+        self._operator_file = str(cluster.operator_file)
         operator = ClusterFile.load(self._operator_file)
         self._operator_url, self.result_url = operator.broker_url, operator.result_url
         self._peers_url = peers_url

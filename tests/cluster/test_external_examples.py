@@ -56,7 +56,7 @@ class Held:
     """Tasks that run until they are released."""
 
     def __init__(self, cluster: LabCluster, count: int = 1) -> None:
-        file = ClusterFile.load(cluster.model.state_dir / "operator.json")
+        file = ClusterFile.load(cluster.model.operator_file)
         self._store = store_client(file, retry_for=WAIT_TIMEOUT)
         self._key = f"clusterkit:executions:{uuid.uuid4()}"
         app = cluster.producer()

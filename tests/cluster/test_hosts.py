@@ -127,7 +127,7 @@ def test_celery_inspect_ping_reaches_every_node_with_operator_credentials(cluste
                 *(str(BIN / "celery"), "--app", "clusterkit.runtime.app:app"),
                 *("inspect", "ping", "--json", "--timeout", "5"),
             ],
-            env={**ENVIRONMENT, "CLUSTERKIT_CONFIG": str(cluster.model.state_dir / "operator.json")},
+            env={**ENVIRONMENT, "CLUSTERKIT_CONFIG": str(cluster.model.operator_file)},
             capture_output=True,
             text=True,
             check=True,

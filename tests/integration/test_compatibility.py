@@ -137,7 +137,7 @@ def test_says_that_an_older_release_has_no_parameters_to_compare(live: LiveClust
 
 
 def test_a_broker_that_does_not_answer_stops_a_release_but_no_rollback(live: LiveCluster) -> None:
-    path = live.model.state_dir / "operator.json"
+    path = live.model.operator_file
     original = path.read_text()
     path.write_text(original.replace(f":{live.model.ports.amqp}/", ":1/"))
     try:

@@ -57,7 +57,7 @@ def test_drill_task_is_registered_only_with_drills_enabled(cluster: LocalCluster
 
 
 def test_drill_is_refused_until_drills_enabled_is_deployed(cluster: LocalCluster) -> None:
-    path = cluster.model.state_dir / "operator.json"
+    path = cluster.model.operator_file
     deployed = ClusterFile.load(path)
     cluster_files.write(replace(deployed, drills=False), path)
     try:

@@ -91,7 +91,7 @@ def retry(cluster: LocalCluster, gate: str, source: Source = FAILURES) -> int:
 def test_every_pool_records_attempts_and_a_running_task(
     cluster: LocalCluster, app: Celery, store: Any, gate: str
 ) -> None:
-    file = ClusterFile.load(cluster.model.state_dir / "operator.json")
+    file = ClusterFile.load(cluster.model.operator_file)
 
     def recorded(result: AsyncResult, *states: str) -> Any:
         def read() -> Any:

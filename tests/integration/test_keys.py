@@ -49,7 +49,7 @@ def test_no_more_tasks_of_a_key_run_at_once_than_its_limit(cluster: LocalCluster
     key, queues = uuid.uuid4().hex, itertools.cycle(cluster.model.queues)
     sent = [app.send_task(drill.LIMITED, [key, number], queue=next(queues)) for number in range(6)]
     assert [one.get(timeout=WAIT_TIMEOUT) for one in sent] == list(range(6))
-    runs = Store(cluster.model.state_dir / "operator.json", key).executions()
+    runs = Store(cluster.model.operator_file, key).executions()
     assert len(runs) == 6
     assert most_at_once((run.start, run.end or 0) for run in runs) <= drill.LIMIT
 

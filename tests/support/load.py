@@ -190,7 +190,7 @@ class Load:
             return len(self._unchecked)
 
     def _store(self) -> Redis:
-        file = ClusterFile.load(self._cluster.model.state_dir / "operator.json")
+        file = ClusterFile.load(self._cluster.model.operator_file)
         return store_client(file, retry_for=WAIT_TIMEOUT)
 
     def executions(self) -> list[Execution]:

@@ -228,7 +228,7 @@ class Commands(Mover):
         super().__init__(faults)
         self.model = faults.cluster.model
         self.file = replace(faults.operator, broker_url=faults.tapped(faults.operator.broker_url))
-        cluster_files.write(self.file, self.model.state_dir / "operator.json")
+        cluster_files.write(self.file, self.model.operator_file)
 
     def retry(self) -> None:
         dead_letters.replay(self.model, Selection((self.put(DEAD_LETTERS, **DEATH),)), report=print)

@@ -226,7 +226,7 @@ def losing_nothing(lab: LabCluster, folder: Path, title: str, seconds: int) -> I
         load.sent += 1
 
     # The node consumes the queue again when it restarts.
-    control = client.connect(path=lab.model.state_dir / "operator.json", timeout=60).control
+    control = client.connect(path=lab.model.operator_file, timeout=60).control
     nodes = len(lab.model.expected_nodes())
     assert len(control.cancel_consumer(PARKED, reply=True, limit=nodes, timeout=60)) == nodes
     broker = lab.broker()  # a node replies before it has cancelled its consumer

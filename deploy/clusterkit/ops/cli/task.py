@@ -16,7 +16,7 @@ from clusterkit.ops.cli.options import ClusterName, Json, command_group, load_de
 from clusterkit.ops.common.tables import new_table
 from clusterkit.runtime._queues.dead_message import readable
 from clusterkit.runtime._util import task_ids
-from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER, ClusterFile
+from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.contract.replies import LONGEST_PROFILE, stack_text
 from clusterkit.runtime.errors import BadInputError
 
@@ -140,12 +140,8 @@ def show(task_id: TaskId, cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json 
       clusterkit task show 1adc7e9e-5b0c-4a3e-9d57-0c1f6b2a8e44
     """
     from clusterkit.ops.remote import session
-    from clusterkit.runtime._store import task_info
 
-    loaded = load_deployed(cluster, containers=True)
-    with session.store(loaded) as store:
-        whole = task_info.whole_id(store, readable(task_id))
-        task = task_info.describe(store, ClusterFile.load(loaded.state_dir / "operator.json"), whole)
+    task = session.describe_task(load_deployed(cluster, containers=True), readable(task_id))
     if as_json:
         print_json(task)
     else:

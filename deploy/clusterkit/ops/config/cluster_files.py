@@ -110,7 +110,7 @@ def write_here(cluster: Cluster, secrets: Secrets, tasks: dict[str, str | None])
     for old in (cluster.state_dir / _PRODUCERS).iterdir():
         if old not in files:
             old.unlink()
-    for path, role in {**files, cluster.state_dir / "operator.json": "operator"}.items():
+    for path, role in {**files, cluster.operator_file: "operator"}.items():
         write(cluster_file(cluster, secrets, role, tasks), path)
 
 

@@ -90,7 +90,7 @@ class FaultContext:
 
     def open_store(self) -> Store:
         """Return a new reader of the drill's task runs and results."""
-        return Store(self.cluster.state_dir / "operator.json", self.drill)
+        return Store(self.cluster.operator_file, self.drill)
 
     def node(self) -> tuple[str, WorkerNode]:
         """Choose a random prefork worker node, and return the pair (host name, worker node)."""

@@ -81,7 +81,7 @@ def run(cluster: Cluster, name: str, plan: Plan, console: Console) -> tuple[Run,
     cluster = addresses.resolved(cluster)
     impossible = obstacles(cluster)
     faults = chosen(name, plan.seed, impossible)
-    if not ClusterFile.load(cluster.state_dir / "operator.json").drills:
+    if not ClusterFile.load(cluster.operator_file).drills:
         raise PreflightError(
             f"cannot run drills on cluster {cluster.name!r} yet: `drills: true` is set, but not deployed",
             next_step=cluster.command("cluster up"),

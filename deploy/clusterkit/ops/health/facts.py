@@ -207,7 +207,7 @@ def _has_silent_node(found: Facts) -> bool:
 
 
 def _attempt(cluster: Cluster, query_hosts: Callable[[], Hosts], seconds: float, *, doctor: bool) -> Facts:
-    file = ClusterFile.load(cluster.state_dir / "operator.json")
+    file = ClusterFile.load(cluster.operator_file)
     app = join(configure(Celery("clusterkit")), file)
     if doctor:
         broker = session.administrator(cluster)

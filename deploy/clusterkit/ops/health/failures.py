@@ -28,7 +28,7 @@ class Failures:
 
     def read(self, cluster: Cluster) -> None:
         """Add the reports in the result store. Ignore an outage of the store, which the status reports."""
-        file = ClusterFile.load(cluster.state_dir / "operator.json")
+        file = ClusterFile.load(cluster.operator_file)
         store = store_client(file, retry_for=0, timeout=STORE_TIMEOUT)
         with contextlib.suppress(RedisError), contextlib.closing(store):
             self.add(counters.read(store))

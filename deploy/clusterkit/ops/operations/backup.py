@@ -540,7 +540,7 @@ def _write_inventory(backup: Backup, directory: Path) -> None:
 
 @contextlib.contextmanager
 def _result_store(cluster: Cluster) -> Iterator[Redis]:
-    file = ClusterFile.load(cluster.state_dir / "operator.json")
+    file = ClusterFile.load(cluster.operator_file)
     client = store_client(file, retry_for=RETRY_TIMEOUT, timeout=_STORE_TIMEOUT, decode_responses=True)
     try:
         with contextlib.closing(client):

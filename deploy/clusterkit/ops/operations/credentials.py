@@ -32,7 +32,7 @@ class Credentials:
 
     def write_operator_file(self, cluster: Cluster) -> None:
         """Rewrite `operator.json`, the connection settings that a deployment uses to query new workers."""
-        path = cluster.state_dir / "operator.json"
+        path = cluster.operator_file
         tasks = ClusterFile.load(path).tasks if path.exists() else {}
         self.write_ca(cluster)
         with keystore.publishing(cluster):

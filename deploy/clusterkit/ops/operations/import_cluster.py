@@ -173,11 +173,8 @@ class ClusterImport:
 
 
 def _stores(cluster: Cluster) -> set[tuple[str, int, int]]:
-    return {(place.host, place.port, place.database) for place in store_addresses(_file(cluster))}
-
-
-def _file(cluster: Cluster) -> ClusterFile:
-    return ClusterFile.load(cluster.state_dir / "operator.json")
+    file = ClusterFile.load(cluster.operator_file)
+    return {(place.host, place.port, place.database) for place in store_addresses(file)}
 
 
 def _no_room_for_failed_tasks(old: Cluster, new: Cluster, broker: Broker) -> Iterator[str]:
@@ -227,7 +224,8 @@ def _missing_pauses(old: Cluster, new: Cluster) -> Iterator[str]:
 @contextlib.contextmanager
 def _both_stores(old: Cluster, new: Cluster, *, decode: bool = False) -> Iterator[tuple[Any, Any]]:
     source, target = (
-        store_client(_file(one), retry_for=RETRY_TIMEOUT, decode_responses=decode) for one in (old, new)
+        store_client(ClusterFile.load(one.operator_file), retry_for=RETRY_TIMEOUT, decode_responses=decode)
+        for one in (old, new)
     )
     try:
         with source, target:

@@ -127,7 +127,7 @@ def opened(cluster: Cluster, request: Request) -> Iterator[Import]:
             raise BadInputError(
                 f"--queue: the cluster has no queue {new!r}", next_step=did_you_mean(new, cluster.queues)
             )
-    file = ClusterFile.load(cluster.state_dir / "operator.json")
+    file = ClusterFile.load(cluster.operator_file)
     known = request.queues or cluster.queues
     with (
         store_client(file, retry_for=RETRY_TIMEOUT) as store,

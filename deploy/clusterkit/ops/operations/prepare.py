@@ -208,7 +208,7 @@ def preflight(cluster: Cluster, console: Console) -> tuple[dict[str, HostFacts],
         _warn_of_advisories(cluster, hosts, progress)
         with vault.read_only():
             report = checks.of_servers(cluster, own=False, probe=True)
-            if (cluster.state_dir / "operator.json").exists() and any(one.running for one in hosts.values()):
+            if cluster.operator_file.exists() and any(one.running for one in hosts.values()):
                 report += checks.of_servers(cluster, own=True)
         return hosts, report
 
@@ -245,7 +245,7 @@ def check_hosts(
     hosts = {name: HostFacts.of(result) for name, result in found.items()}
     operators.check(cluster, hosts)
     # Without this file, the cluster was deployed from another machine and we cannot log in to its broker.
-    can_log_in = not taking_over and (cluster.state_dir / "operator.json").exists()
+    can_log_in = not taking_over and cluster.operator_file.exists()
     unchecked = cluster.hosts.keys() - hosts.keys()  # the broker may run on those
     if can_log_in and (unchecked or any(facts.running for facts in hosts.values())):
         _refuse_alarms(cluster)
@@ -272,7 +272,7 @@ def _check_offers(cluster: Cluster, hosts: dict[str, HostFacts], progress: Progr
 
 
 def _running_version(cluster: Cluster) -> str:
-    if not (cluster.state_dir / "operator.json").exists():
+    if not cluster.operator_file.exists():
         return ""
     try:
         return session.monitor(cluster).version()

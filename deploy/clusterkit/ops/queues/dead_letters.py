@@ -95,7 +95,7 @@ def count(cluster: Cluster) -> int:
 
 
 def _file(cluster: Cluster) -> ClusterFile:
-    return ClusterFile.load(cluster.state_dir / "operator.json")
+    return ClusterFile.load(cluster.operator_file)
 
 
 def sole_reader(cluster: Cluster, connection: Connection, queue: str) -> SoleReader:

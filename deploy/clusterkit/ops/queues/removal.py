@@ -98,7 +98,7 @@ def _check_names(cluster: Cluster, queue: str, to: str) -> None:
 
 
 def _check_not_paused(cluster: Cluster, queue: str, to: str) -> None:
-    file = ClusterFile.load(cluster.state_dir / "operator.json")
+    file = ClusterFile.load(cluster.operator_file)
     try:
         with store_client(file, retry_for=RETRY_TIMEOUT) as store:
             pause = pauses.read(store, [queue]).get(queue)

@@ -55,7 +55,7 @@ def connected(cluster: Cluster) -> Iterator[Connection]:
         ClusterUnreachableError: no broker is responding, or the connection was lost.
     """
     tolerate_unreadable_messages()
-    file = ClusterFile.load(cluster.state_dir / "operator.json")
+    file = ClusterFile.load(cluster.operator_file)
     connection = join(configure(Celery("operator")), file).connection_for_write(
         connect_timeout=_CONNECT_TIMEOUT
     )

@@ -14,7 +14,6 @@ from rich.text import Text
 from clusterkit.ops.remote import playbook, session
 from clusterkit.runtime._queues.dead_message import readable
 from clusterkit.runtime._util.suggest import did_you_mean
-from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 
 if TYPE_CHECKING:
@@ -86,9 +85,7 @@ def show_task(  # noqa: PLR0913 - options by name
         for entry in log["entries"]
     ]
     Printer(console).show([(name, lines) for _, name, lines in sorted(logged)])
-    with session.store(cluster) as store:
-        file = ClusterFile.load(cluster.state_dir / "operator.json")
-        task = task_info.describe(store, file, task_info.whole_id(store, readable(task_id)))
+    task = session.describe_task(cluster, readable(task_id))
     state, last = task["state"], (task["attempts"] or [{}])[-1]
     if state in {states.PENDING, task_info.UNKNOWN}:
         state = ". ".join([state, " ".join(task["notes"])]).strip()

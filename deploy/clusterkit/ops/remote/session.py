@@ -49,7 +49,7 @@ def operator_app(cluster: Cluster) -> Celery:
     """
     from clusterkit.runtime import client
 
-    return client.connect(path=cluster.state_dir / "operator.json")
+    return client.connect(path=cluster.operator_file)
 
 
 def monitor(cluster: Cluster) -> Broker:
@@ -84,7 +84,7 @@ def store_master(cluster: Cluster) -> str:
 
     if not cluster.sentinel:
         return next(iter(cluster.group("results")), "")
-    file = ClusterFile.load(cluster.state_dir / "operator.json")
+    file = ClusterFile.load(cluster.operator_file)
     with contextlib.closing(store_client(file, retry_for=RETRY_TIMEOUT)) as store:
         return master_of(cluster, store)
 
@@ -96,7 +96,7 @@ def store(cluster: Cluster) -> Iterator[Redis]:
 
     from clusterkit.runtime._store.connection import store_client
 
-    file = ClusterFile.load(cluster.state_dir / "operator.json")
+    file = ClusterFile.load(cluster.operator_file)
     try:
         with contextlib.closing(store_client(file, retry_for=0)) as client:
             yield client
@@ -105,6 +105,20 @@ def store(cluster: Cluster) -> Iterator[Redis]:
             f"the result store does not answer: {error}",
             next_step=f"check {cluster.command('cluster status')}",
         ) from error
+
+
+def describe_task(cluster: Cluster, task_id: str) -> dict[str, Any]:
+    """Return `task_info.describe` for a whole or shortened ``task_id``.
+
+    Raises:
+        BadInputError: several ids start with ``task_id``.
+        ClusterUnreachableError: the result store does not answer.
+    """
+    from clusterkit.runtime._store import task_info
+
+    with store(cluster) as client:
+        whole = task_info.whole_id(client, task_id)
+        return task_info.describe(client, ClusterFile.load(cluster.operator_file), whole)
 
 
 def merge_page_actions(cluster: Cluster) -> str:

@@ -33,7 +33,7 @@ def check_files(cluster: Cluster) -> None:
     from a cluster that another operator has since replaced.
     """
     try:
-        content = json.loads((cluster.state_dir / "operator.json").read_bytes())
+        content = json.loads(cluster.operator_file.read_bytes())
     except (OSError, ValueError):
         return
     if isinstance(content, dict) and "format" not in content and not snapshot.stamp(cluster):

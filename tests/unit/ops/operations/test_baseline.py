@@ -156,7 +156,7 @@ def test_a_broker_alarm_is_refused_even_if_only_a_new_host_is_checked(
 ) -> None:
     cluster = seven_hosts(inventory, 8)
     cluster.state_dir.mkdir(parents=True, exist_ok=True)
-    (cluster.state_dir / "operator.json").touch()
+    cluster.operator_file.touch()
     blank = asdict(HostFacts(**FACTS)) | {"running": False}
     monkeypatch.setattr(playbook, "run", lambda *_: Outcome({Task.FIND_PROBLEMS: {"h8": blank}}))
     broker = SimpleNamespace(alarms=lambda: ("h1: disk alarm",))

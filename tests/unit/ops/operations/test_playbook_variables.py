@@ -271,7 +271,7 @@ def test_destroy_leaves_only_the_audit_log(private: Cluster, handed: Handed) -> 
 
 
 def test_rewriting_the_operator_file_keeps_the_task_names(cluster: Cluster) -> None:
-    path = cluster.state_dir / "operator.json"
+    path = cluster.operator_file
     keys = Credentials.load(cluster)
     keys.write_operator_file(cluster)
     assert ClusterFile.load(path).tasks == {}

@@ -58,7 +58,7 @@ def test_accepts_the_hosts_once_the_old_version_has_destroyed_the_cluster(
             releases.Record.load(cluster).deployed("r1", "up", ".", {})
             shared.push(cluster)
             shared.clear(cluster)
-    (cluster.state_dir / "operator.json").write_text(OLD_FILE)  # as in another operator's clone
+    cluster.operator_file.write_text(OLD_FILE)  # as in another operator's clone
     with lock.cluster_lock(cluster):
         releases.Record.load(cluster).deployed("r2", "up", ".", {})
     shared.pull(cluster)

@@ -153,6 +153,11 @@ class Cluster(Settings):
         return self.root / ".cluster" / self.name
 
     @property
+    def operator_file(self) -> Path:
+        """The `ClusterFile` with which commands connect to the cluster. The first deployment writes it."""
+        return self.state_dir / "operator.json"
+
+    @property
     def shared_file(self) -> Path | None:
         """The file from which the inventory inherits settings (its `extends` key), or None."""
         return self.directory.parent / Path(self.extends).name if self.extends else None
