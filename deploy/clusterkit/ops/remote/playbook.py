@@ -197,21 +197,24 @@ class Failure:
         return f"{self.host}: {self.task}: {self.message}"
 
     @property
+    def _cause(self) -> dict[str, Any]:
+        """The result of a loop's first failed item. The task's own says only "One or more items failed"."""
+        items = self.result.get("results") or ()
+        return next((one for one in items if isinstance(one, dict) and one.get("failed")), self.result)
+
+    @property
     def disk_full(self) -> bool:
         """Whether Ansible could not unpack its module because the host's disk is full."""
-        return any(_DISK_FULL.search(str(self.result.get(key))) for key in ("module_stderr", "module_stdout"))
+        return any(_DISK_FULL.search(str(self._cause.get(key))) for key in ("module_stderr", "module_stdout"))
 
     @property
     def message(self) -> str:
         """The failure message, followed by the last lines of the task's output."""
         if self.disk_full:
             return f"the disk is full, so Ansible cannot run there\n    {FREE_SPACE}"
-        # The message of a task with a loop is only "One or more items failed".
-        items = self.result.get("results") or ()
-        result = next((one for one in items if isinstance(one, dict) and one.get("failed")), self.result)
-        lines = [str(result.get("msg") or "failed")]
+        lines = [str(self._cause.get("msg") or "failed")]
         for stream in ("stderr", "stdout", "module_stderr", "module_stdout"):
-            lines += [f"    {line}" for line in end_of(str(result.get(stream) or ""), _TAIL)]
+            lines += [f"    {line}" for line in end_of(str(self._cause.get(stream) or ""), _TAIL)]
         return "\n".join(lines)
 
 

@@ -256,6 +256,13 @@ def test_a_failed_loop_reports_the_error_of_its_item() -> None:
     assert str(looped) == "h1: Wait: Connection refused"
 
 
+def test_a_failed_loop_reports_a_full_disk() -> None:
+    items = [{"failed": True, "module_stderr": "OSError: [Errno 28] No space left on device"}]
+    looped = playbook.Failure("Copy", "h1", {"msg": "One or more items failed", "results": items})
+    assert looped.disk_full
+    assert looped.message.startswith("the disk is full")
+
+
 def test_merges_repeated_failures() -> None:
     failures = [
         failure("h1", "Start", "it exited on h1 at 10:20"),
