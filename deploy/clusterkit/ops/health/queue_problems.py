@@ -11,11 +11,14 @@ from clusterkit.ops.config.topology import DELAY_EXCHANGE, EXCHANGE
 from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.ops.health.problems import restart, restart_broker, up
 from clusterkit.ops.inventory import loader
+from clusterkit.ops.remote.replies import listening
 from clusterkit.runtime._config.capabilities import fitted
 from clusterkit.runtime._queues import health
 from clusterkit.runtime._util.quorum_members import UNKNOWN
 from clusterkit.runtime.contract import app_queues
 from clusterkit.runtime.contract.failure_record import FAILED
+from clusterkit.runtime.contract.node_name import logical
+from clusterkit.runtime.contract.queues import REVOKES
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
 
 if TYPE_CHECKING:
@@ -48,6 +51,7 @@ def check(facts: Facts, consumed: Collection[str]) -> Iterator[Finding]:
     wanted = fitted(topology.declared(cluster), facts.version)
     _accept_longer_timeouts(wanted, declared)
     yield from _missing(wanted, cluster, queues, declared)
+    yield from _without_revokes(cluster, queues, declared["bindings"])
     yield from _classic(cluster, queues)
     for one in health.of_queues(queues, cluster.queues, cluster.served_queues, consumed):
         severity = Severity.REMARK if one.is_remark else Severity.PROBLEM
@@ -104,6 +108,28 @@ def _missing(
     problems = [Finding(f"{health.subject(missing)} not declared", up(cluster))] if missing else []
     outdated = Finding(f"{health.subject(different)} different from the inventory", up(cluster))
     return problems + ([outdated] if different else [])
+
+
+def _without_revokes(
+    cluster: Cluster, queues: dict[str, Queue], bindings: list[dict[str, Any]]
+) -> Iterator[Finding]:
+    """Report worker nodes that would run a task that a producer has revoked.
+
+    A node binds its control queue when it connects. Deleting the task exchange removes that binding, and
+    `cluster up` restores only the bindings of the task queues. A restart also loads the missed revokes.
+    """
+    # A queue that was deleted since `queues` were listed has no bindings at all.
+    unbound = {one["destination"] for one in bindings}
+    unbound -= {one["destination"] for one in bindings if one["routing_key"] == REVOKES}
+    names = listening({name: one for name, one in queues.items() if name in unbound and one.type == "quorum"})
+    nodes = {name: node for name, node in cluster.expected_nodes(names) if name in map(logical, names)}
+    if nodes:
+        yield Finding(
+            f"revokes from producers do not reach {', '.join(nodes)}: the control queue has lost a binding",
+            restart(cluster, *sorted({f"worker-{node.name}" for node in nodes.values()})),
+            in_app=True,
+            blocks=False,
+        )
 
 
 def _policy_key(policy: dict[str, Any]) -> list[Any]:
