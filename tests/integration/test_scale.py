@@ -9,10 +9,12 @@ import contextlib
 import functools
 import json
 import subprocess
+import threading
 import time
 import uuid
 from collections import Counter
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -149,22 +151,58 @@ def scale(cluster: LocalCluster, node: str, size: int) -> dict[str, Any]:
     return result
 
 
+@contextlib.contextmanager
+def backlog(load: Load, queue: str) -> Iterator[None]:
+    """Keep 60 tasks unfinished during the block, so that no pool process is ever short of work."""
+    ended = threading.Event()
+
+    def refill() -> None:
+        while not ended.wait(0.2):
+            load.send(60 - len(load.results) + len(load.records("end")), 0.3, queue)
+
+    with ThreadPoolExecutor() as threads:
+        refilling = threads.submit(refill)
+        try:
+            yield
+        finally:
+            ended.set()
+    refilling.result()
+
+
 def test_scales_from_two_processes_to_eight_to_one_under_load(cluster: LocalCluster, load: Load) -> None:
     main = pid(cluster, "default")
-    load.send(260, 0.4, "default")
     cluster.variables.write_text("# Kept.\n" + cluster.variables.read_text())
-    up = scale(cluster, "default", 8)
-    assert (up["before"], up["after"], up["processes"]) == (2, 8, 8)
-    assert children(cluster, "default") == 8
-    # Keep all eight processes busy while seven are removed.
-    load.send(30, 0.4, "default")
-    down = scale(cluster, "default", 1)
+    with backlog(load, "default"):
+        up = scale(cluster, "default", 8)
+        assert (up["before"], up["after"], up["processes"]) == (2, 8, 8)
+        assert children(cluster, "default") == 8
+        down = scale(cluster, "default", 1)
     assert (down["before"], down["after"], down["processes"]) == (8, 1, 1)
     eventually(lambda: children(cluster, "default") == 1, what="seven processes have gone")
     load.ran_once()
     assert load.most_at_once() <= 8
     assert pid(cluster, "default") == main, "it was not restarted"
     assert cluster.variables.read_text().startswith("# Kept.\n")
+
+
+def test_shrinks_although_prefetched_tasks_keep_every_process_busy(
+    cluster: LocalCluster, load: Load, tmp_path: Path
+) -> None:
+    """Billiard admits one more task for each process that exits, so the other surplus ones are never idle."""
+    size = tmp_path / "size"
+    size.write_text('{"concurrency": 8}')
+    with vacated(cluster, "default"), contextlib.closing(Workers(cluster, "default", tmp_path)) as workers:
+        variables = {"CLUSTERKIT_APP": SETTINGS["celery_app"], "CLUSTERKIT_NODE_FILE": str(size)}
+        node = workers.launch(ENTRY, "--prefetch-multiplier", "8", **variables)
+        workers.wait_until_ready(node)
+        main = psutil.Process(workers.nodes[node].pid)
+        load.send(3, 6, "default")  # these processes are still busy when the others exit
+        with backlog(load, "default"):
+            wait_until_started(load, 16)
+            size.write_text('{"concurrency": 1}')
+            eventually(lambda: len(main.children()) == 1, what="seven processes have gone")
+            size.write_text('{"concurrency": 8}')
+        load.ran_once()
 
 
 def test_scales_greenlets_and_their_prefetch(cluster: LocalCluster, load: Load) -> None:

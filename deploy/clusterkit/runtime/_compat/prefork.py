@@ -60,8 +60,11 @@ def _counted(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
 class Pool(_Pool):
     """Celery's process pool, changed so that the main process replaces children at a task or memory limit."""
 
-    #: A process with this index or a higher one is stopped when it is idle. See `resize`.
+    #: A process is stopped after its job if it has this index or a higher one, or if there are more processes
+    #: than ``size_limit``. A busy pool may have no idle process to stop: billiard admits an extra job for
+    #: each process that exits, and that job waits for the next free process. See `resize`.
     index_limit: float = math.inf
+    size_limit: float = math.inf
 
     def __init__(
         self,
@@ -102,7 +105,7 @@ class Pool(_Pool):
             return
         done = self._done[process] = self._done.get(process, 0) + tasks
         memory = resident(process.pid) if self._max_kib else 0
-        if process.index >= self.index_limit:
+        if process.index >= self.index_limit or self._processes > self.size_limit:
             _remove(self, process)
         elif self._max_kib and memory > self._max_kib:
             logger.warning(
@@ -225,7 +228,7 @@ def process_ids(pool: BasePool) -> list[int]:
 
 
 def resize(pool: BasePool, wanted: int, max_starts: int, *, by_index: bool = False) -> None:
-    """Move ``pool`` towards ``wanted`` processes: start up to ``max_starts``, or stop idle processes.
+    """Move ``pool`` towards ``wanted`` processes: start up to ``max_starts``, or stop surplus ones.
 
     With ``by_index``, the processes that stay are those with the indexes below ``wanted``.
     """
@@ -235,6 +238,8 @@ def resize(pool: BasePool, wanted: int, max_starts: int, *, by_index: bool = Fal
         for process in _idle(processes):
             if process.index >= wanted:
                 _remove(processes, process)
+    else:
+        processes.size_limit = wanted
     change = wanted - processes._processes
     if change > 0:
         count = min(change, max_starts)
@@ -245,8 +250,6 @@ def resize(pool: BasePool, wanted: int, max_starts: int, *, by_index: bool = Fal
     elif change < 0 and not by_index:
         for process in _idle(processes)[:-change]:
             _remove(processes, process)
-        if processes._processes == wanted:
-            logger.info("pool: %d of its processes left", wanted)
 
 
 def _idle(pool: AsynPool) -> list[Any]:
@@ -266,6 +269,8 @@ def _idle(pool: AsynPool) -> list[Any]:
 
 def _remove(pool: AsynPool, process: Any) -> None:
     pool._processes -= 1  # so that it is not replaced
+    if pool._processes == pool.size_limit:
+        logger.info("pool: %d of its processes left", pool._processes)
     _retire(pool, process)
 
 
