@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import pickle
 from types import SimpleNamespace
 from typing import Any
 
@@ -57,8 +58,9 @@ def test_a_full_backlog_drops_the_oldest_events_and_says_so(
     assert "skips events" in caplog.text
 
 
+@pytest.mark.parametrize("restarts", [False, True])
 def test_the_search_index_has_the_last_state_of_exactly_the_kept_tasks(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, *, restarts: bool
 ) -> None:
     monkeypatch.setattr(Events, "on_event", Events.on_event)  # restored after the test
     flower_events.patch_event_backlog()
@@ -66,7 +68,10 @@ def test_the_search_index_has_the_last_state_of_exactly_the_kept_tasks(
     async def main() -> Any:
         events = Events(None, IOLoop.current(), max_tasks_in_memory=3)
         common: dict[str, Any] = {"hostname": "io@h1", "name": "add", "clock": 1, "local_received": 1.0}
-        for task_id, step in [*itertools.product("abcde", ("received", "succeeded")), ("f", "received")]:
+        if restarts:
+            events.state.event({"uuid": "d", "type": "task-received", "timestamp": 1.0, **common})
+            events.state = pickle.loads(pickle.dumps(events.state))  # noqa: S301 - as Flower saves it
+        for task_id, step in [*itertools.product("adbde", ("received", "succeeded")), ("f", "received")]:
             events.on_event({"uuid": task_id, "type": f"task-{step}", "timestamp": 1.0, **common})
         while "f" not in events.state.tasks:  # noqa: ASYNC110 - Flower has nothing to wait for
             await asyncio.sleep(0)
