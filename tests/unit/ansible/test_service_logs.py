@@ -108,6 +108,21 @@ def test_finds_task_entries_and_tracebacks_in_rotated_logs(read: Call, tmp_path:
     assert [entry["lines"] for entry in log["entries"]] == [failed]
 
 
+@pytest.mark.parametrize(
+    ("wanted", "found"),
+    [("order-1", "order-1"), ("1adc7e9e-5b0c", "1adc7e9e-5b0c-4a3e"), ("1adc7e9e-5b", "1adc7e9e-5b0c-4a3e")],
+)
+def test_omits_the_entries_and_crashes_of_other_tasks(
+    read: Call, tmp_path: Path, wanted: str, found: str
+) -> None:
+    ids = "order-10", "order-1-b", "reorder-1", "order-1", "1adc7e9e-5b0c-4a3e"
+    lines = {one: f"[2026-01-01 00:00:00,000: INFO/MainProcess] Task a[{one}] received" for one in ids}
+    dump = 'Fatal Python error: Segmentation fault\n\n  File "other.py", line 1 in other\n'
+    append(tmp_path / "a.log", "".join(f"{line}\n{dump}" for line in lines.values()))
+    (log,) = read(task_id=wanted)["logs"]
+    assert [entry["lines"] for entry in log["entries"]] == [[lines[found]]]
+
+
 def test_json_log_times_are_utc(read: Call, tmp_path: Path) -> None:
     line = '{"time": "1970-01-01T00:01:00.500+00:00", "message": "Task a[7] received"}'
     append(tmp_path / "a.log", f"{line}\n")

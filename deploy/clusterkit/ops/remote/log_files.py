@@ -35,6 +35,11 @@ _LINE_BYTES = 1000
 # {"time": "2026-01-01T00:00:00.000+00:00".
 _ENTRY = re.compile(r"(?:\[|\{\"time\": \")(\d{4}-\d\d-\d\d[ T]\d\d:\d\d:\d\d[,.]\d{3}(?:[+]00:00)?)[:\"]")
 
+# The start of a stack that `faulthandler` dumps. It names no process, so it belongs to no entry.
+_DUMP = "Fatal Python error:"
+# As in `clusterkit.runtime._util.task_ids`.
+_SHORT_ID = re.compile(r"[0-9a-f-]{8,31}")
+
 # Maximum lines per entry, enough for a traceback.
 _ENTRY_LINES = 500
 
@@ -66,22 +71,26 @@ def last_lines(path: Path | str, count: int = _TAIL_LINES) -> list[str]:
     return lines_since(path, 0)[-count:]
 
 
-def entries_of(word: str, lines: Iterable[str], count: int) -> list[dict[str, Any]]:
-    """Return the last `count` entries of a worker log that contain `word`, including their tracebacks.
+def entries_of(task_id: str, lines: Iterable[str], count: int) -> list[dict[str, Any]]:
+    """Return the last `count` entries of a worker log that name a task, including their tracebacks.
 
     Each entry is a dict with `time` (seconds since the epoch) and `lines`.
     """
     found: deque[dict[str, Any]] = deque(maxlen=count)
     entry: dict[str, Any] = {}
+    end = "" if _SHORT_ID.fullmatch(task_id) else r"(?!-?\w)"  # `order-1` is not `order-10`
+    named = re.compile(rf"(?<![\w-]){re.escape(task_id)}{end}")
     for line in lines:
         starts = _ENTRY.match(line)
         if starts:
             entry = {"time": starts[1], "lines": []}
-        elif not entry:  # output of another program, or the tail of an entry that was rotated away
+        elif line.startswith(_DUMP):
+            entry = {}
+        if not entry:  # output of another program, or the tail of an entry that was rotated away
             continue
         if len(entry["lines"]) < _ENTRY_LINES:
             entry["lines"].append(line.rstrip("\r\n"))
-            if word in line and (not found or found[-1] is not entry):
+            if task_id in line and named.search(line) and (not found or found[-1] is not entry):
                 found.append(entry)
     return [{**each, "time": datetime.fromisoformat(each["time"]).timestamp()} for each in found]
 
