@@ -27,7 +27,7 @@ def costs(
 
     Shows the table of Flower's Costs page, with totals since each worker node started. Nodes report every
     10 s. Memory/run is the heap memory that a run leaves allocated, averaged over a sample of the runs.
-    Peak growth is the amount by which all runs have raised the peak memory of their processes.
+    Peak growth is the amount by which all runs have raised the memory that their processes hold between runs.
 
     \b
     Examples:

@@ -23,7 +23,7 @@ NUMBERS: Final = {
 #: The pools that run one task at a time in each process, and those that give each task a thread.
 _ALONE, _THREADS = {"prefork", "solo"}, {"threads", "asyncio"}
 _KIB, _MINUTE = 1024, 60
-#: Bytes of peak growth that need no explanation: the runs of most tasks need a few MiB.
+#: Bytes of peak growth that need no explanation: the first runs of most tasks keep a few MiB.
 _ORDINARY_PEAK: Final = 10 * _KIB**2
 
 
@@ -76,14 +76,14 @@ def _notes(reports: Mapping[str, Report], rows: list[dict[str, Any]]) -> Iterato
     if silent := sorted(name for name, report in reports.items() if report.costs is None):
         yield f"Not included, because of an older release or degraded mode: {list_names(silent)}."
     if rows:
-        yield "Stopped nodes and running tasks add no time or memory. To see running tasks, use `task list`."
+        yield "Stopped nodes are left out. Killed and running tasks (`task list`) add no time or memory."
     pools = {row["pool"] for row in rows}
     if pools & _ALONE:
-        yield "A thread that a task leaves running adds its CPU time and memory to later tasks."
+        yield "A thread or subprocess that a task leaves running adds its costs to later tasks."
     if grown := sorted(filter(_is_unexplained, rows), key=lambda row: -row["peak"]):
         yield (
             f"Memory/run does not explain the peak growth of {list_names([row['task'] for row in grown])}."
-            " Such a task needs much memory while it runs, or has a leak that the samples miss."
+            " Such a task has loaded or cached something, or has a leak that the samples miss."
         )
     for pool in sorted(pools - _ALONE):
         if pool in _THREADS:
@@ -93,8 +93,8 @@ def _notes(reports: Mapping[str, Report], rows: list[dict[str, Any]]) -> Iterato
         yield f"Memory is unknown on {pool}, where tasks share a process. {cpu}."
     if any(row["pool"] in _ALONE and not row["samples"] for row in rows):
         yield (
-            "Memory/run is unknown without a sample. That needs a successful run after a task's first in a"
-            " process, and a heap that is small enough to scan."
+            "Memory/run is unknown without a sample. That needs a successful run after a task's first and a"
+            " process's second, and a heap that is small enough to scan."
         )
 
 

@@ -139,7 +139,7 @@ class Cost:
     growth: int
     """The bytes by which the heap grew during the ``samples``, which are some of the successful runs."""
     peak: int | None = None
-    """The bytes by which all runs raised their processes' peak resident size; None if tasks share one."""
+    """The bytes by which all runs raised their processes' peak size between runs; None if tasks share one."""
 
 
 class Counters:

@@ -148,7 +148,7 @@ METRICS: Final[dict[str, Metric]] = {
         "Heap memory that the sampled runs left allocated. Divide it by the number of samples.",
     ),
     "clusterkit_task_peak_memory_growth_bytes_total": Metric(
-        "counter", _TASK, "Growth of the processes' peak memory during all runs. Only on prefork and solo."
+        "counter", _TASK, "Growth of the processes' peak memory between runs. Only on prefork and solo."
     ),
     "clusterkit_queue_messages_ready": Metric(
         "gauge",

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import mmap
+from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
@@ -53,8 +55,31 @@ def test_samples_a_few_runs_unless_the_heap_is_too_large_or_cannot_be_read(
     meter.prepare({"pay": task}, SimpleNamespace(uses_semaphore=True))
     meter.allow_samples()
     run = meter.wrap(task, lambda: trace_ok_t(1, None, 0.1, "1"))
+    run(), run()
+    assert not (meter.read() or {})["pay"].samples, "a new process allocates memory for itself"
     assert [run().retstr for _ in range(20)] == ["1"] * 20
     assert (meter.read() or {})["pay"].samples == samples
+
+
+def test_peak_growth_shows_a_leak_after_a_run_that_has_freed_more_memory() -> None:
+    mib, kept = 2**20, []
+
+    def use(size: int) -> mmap.mmap:
+        memory = mmap.mmap(-1, size * mib)  # unlike `malloc`, this cannot reuse what other tests have freed
+        memory[::4096] = b"x" * (size * mib // 4096)
+        return memory
+
+    bodies: dict[str, Callable[[], object]] = {
+        "first": lambda: kept.append(use(30)),
+        "large": lambda: use(100).close(),
+        "leaks": lambda: kept.append(use(30)),
+    }
+    meter, tasks = costs.Meter(), {name: SimpleNamespace(name=name) for name in bodies}
+    meter.prepare(tasks, SimpleNamespace(uses_semaphore=True))
+    for name, body in bodies.items():
+        meter.wrap(tasks[name], body)()
+    peaks = {name: (cost.peak or 0) / mib for name, cost in (meter.read() or {}).items()}
+    assert peaks == pytest.approx({"first": 0, "large": 0, "leaks": 30}, abs=10)
 
 
 def report(pool: str, measured: dict[str, Cost] | None, **started: int) -> Report:

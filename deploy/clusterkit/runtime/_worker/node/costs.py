@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import mmap
+import os
 import resource
 import threading
 import time
@@ -19,6 +20,7 @@ from celery.exceptions import SoftTimeLimitExceeded
 from celery.utils.log import current_process_index
 
 from clusterkit.runtime._compat import heap
+from clusterkit.runtime._util.memory import resident
 from clusterkit.runtime.contract.counters import Cost
 
 if TYPE_CHECKING:
@@ -30,6 +32,8 @@ _ROWS: Final = 1_024
 _RUNS, _SECONDS, _CPU, _SAMPLES, _GROWTH, _PEAK, _CELLS = range(7)
 #: A process samples the memory growth of these runs of each task. The first run imports and connects.
 _EARLY_RUNS: Final = (2, 4, 8)
+#: Runs of any task before a process's first sample. The second allocates 32 KiB even in an empty task.
+_WARM_UP: Final = 2
 #: Later samples take at most this share of a process's time.
 _SHARE: Final = 0.001
 #: CPU seconds of a sample after which a process takes no more, because they would delay tasks noticeably.
@@ -40,11 +44,6 @@ def _process_time() -> float:
     """Return the CPU seconds of this process, and of the subprocesses that it has waited for."""
     children = resource.getrusage(resource.RUSAGE_CHILDREN)
     return time.process_time() + children.ru_utime + children.ru_stime
-
-
-def _peak_memory() -> int:
-    """Return the largest resident size that this process has had, in bytes."""
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1_024
 
 
 class Meter:
@@ -59,8 +58,9 @@ class Meter:
         self._is_alone = self._has_threads = self._may_sample = False
         #: Task name -> when this process samples it next, on the monotonic clock.
         self._due: dict[str, float] = {}
-        #: `_peak_memory` after this process's last run. The next run's arguments count for that run.
-        self._peak = 0
+        #: The largest resident size in bytes that this process has had after a run, and its page faults.
+        self._peak = self._faults = 0
+        self._runs = 0
         self._lock = threading.Lock()
 
     def prepare(self, tasks: Mapping[str, Any], pool: Any) -> None:
@@ -104,15 +104,27 @@ class Meter:
         def sampled(*call: Any) -> Any:
             nonlocal runs
             runs += 1
+            self._runs += 1
             is_due = runs in _EARLY_RUNS or (runs > 1 and time.monotonic() > self._due.get(name, 0))
-            before = self._peak or _peak_memory()
+            is_due &= self._may_sample and self._runs > _WARM_UP
             try:
-                return self._sample(name, first, timed, call) if is_due and self._may_sample else timed(*call)
+                return self._sample(name, first, timed, call) if is_due else timed(*call)
             finally:
-                self._peak = _peak_memory()
-                cells[first + _PEAK] += self._peak - before
+                cells[first + _PEAK] += self._raise_peak()
 
         return sampled if self._is_alone else timed
+
+    def _raise_peak(self) -> int:
+        """Return the bytes by which the resident size exceeds that after all earlier runs; 0 after the first.
+
+        The kernel's peak includes memory that a run has freed, so one large run would hide a later leak.
+        """
+        usage = resource.getrusage(resource.RUSAGE_SELF)
+        if (faults := usage.ru_minflt + usage.ru_majflt) == self._faults:
+            return 0  # a process grows only by page faults, and reading its size takes 9 µs
+        before, self._faults = self._peak, faults
+        self._peak = max(before, resident(os.getpid()) * 1_024)
+        return before and self._peak - before
 
     def _sample(self, name: str, first: int, run: Callable[..., Any], call: tuple[Any, ...]) -> Any:
         """Return ``run(*call)``, and record by how much a success has grown the heap."""
