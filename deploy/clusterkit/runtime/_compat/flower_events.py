@@ -40,8 +40,9 @@ def patch_event_backlog() -> None:
 
     def apply_slice(loop: Any) -> None:
         ends = time.monotonic() + _SLICE
-        changed: dict[Any, Any] = {}  # a task from Flower's saved state has no `cluster_state`
-        TaskSearchEngine.upsert = lambda _, task: changed.update({task: state})
+        changed: set[Any] = set()
+        state: Any = None  # Flower has only one. A task that it has loaded from disk has no `cluster_state`.
+        TaskSearchEngine.upsert = lambda _, task: changed.add(task)
         try:
             while waiting and time.monotonic() < ends:
                 state, event = waiting.popleft()
@@ -50,9 +51,9 @@ def patch_event_backlog() -> None:
             TaskSearchEngine.upsert = _upsert
             scheduled.release()
             schedule(loop)
-            for task, owner in changed.items():
-                if task.uuid in owner.tasks:
-                    owner.search_engine.upsert(task)
+            for task in changed:
+                if task.uuid in state.tasks:
+                    state.search_engine.upsert(task)
 
     def on_event(self: Any, event: dict[str, Any]) -> None:
         if len(waiting) == _MAX_WAITING and backoff.is_over():
