@@ -61,8 +61,8 @@ class Pool(_Pool):
     """Celery's process pool, changed so that the main process replaces children at a task or memory limit."""
 
     #: A process is stopped after its job if it has this index or a higher one, or if there are more processes
-    #: than ``size_limit``. A busy pool may have no idle process to stop: billiard admits an extra job for
-    #: each process that exits, and that job waits for the next free process. See `resize`.
+    #: than ``size_limit``. A busy pool may have no idle process to stop: billiard 4.3 (`_maintain_pool`)
+    #: admits an extra job for each process that exits, and that job takes the next free process.
     index_limit: float = math.inf
     size_limit: float = math.inf
 
