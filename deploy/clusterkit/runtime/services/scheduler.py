@@ -239,7 +239,7 @@ def scheduler_of(app: Celery, **options: Any) -> BeatScheduler:
 
 
 @beat_init.connect  # type: ignore[untyped-decorator]
-def _close_after_a_signal(**_: Any) -> None:
+def _close_after_a_signal(sender: Any, **_: Any) -> None:
     """Make SIGTERM and SIGINT only end beat's loop, which then saves the schedule and closes the connection.
 
     Celery 5.7 closes the connection inside the signal handler. If the signal arrives while a task is sent,
@@ -248,6 +248,7 @@ def _close_after_a_signal(**_: Any) -> None:
 
     def stop(*_: Any) -> None:
         stops.stop_all()  # or releasing the lock would wait forever for a store that refuses the login
+        sender.stop()  # Python ignores SystemExit if the signal arrives during `AsyncResult.__del__`
         sys.exit()
 
     if threading.current_thread() is threading.main_thread():

@@ -446,13 +446,25 @@ def test_reports_readiness_only_after_a_successful_tick(
     assert ready.read_text() == str(os.getpid())
 
 
-def test_a_signal_during_a_tick_closes_the_scheduler_only_after_the_tick_has_unwound(app: App) -> None:
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.parametrize("in_finalizer", [False, True])
+def test_a_signal_during_a_tick_closes_the_scheduler_only_after_the_tick_has_unwound(
+    app: App, *, in_finalizer: bool
+) -> None:
     calls = []
+
+    class Result:
+        def __del__(self) -> None:
+            signal.raise_signal(signal.SIGTERM)
 
     class Interrupted(Scheduler):
         def tick(self, *_: Any, **__: Any) -> float:
+            assert not calls, "beat has ignored the signal"
             try:
-                signal.raise_signal(signal.SIGTERM)
+                if in_finalizer:
+                    Result()
+                else:
+                    signal.raise_signal(signal.SIGTERM)
             finally:
                 calls.append("unwound")
             return 0
