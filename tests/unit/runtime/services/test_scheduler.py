@@ -451,7 +451,7 @@ def test_reports_readiness_only_after_a_successful_tick(
 def test_a_signal_during_a_tick_closes_the_scheduler_only_after_the_tick_has_unwound(
     app: App, *, in_finalizer: bool
 ) -> None:
-    calls = []
+    calls: list[str] = []
 
     class Result:
         def __del__(self) -> None:
