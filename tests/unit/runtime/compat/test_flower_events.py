@@ -71,7 +71,8 @@ def test_the_search_index_has_the_last_state_of_exactly_the_kept_tasks(
         if restarts:
             events.state.event({"uuid": "d", "type": "task-received", "timestamp": 1.0, **common})
             events.state = pickle.loads(pickle.dumps(events.state))  # noqa: S301 - as Flower saves it
-        for task_id, step in [*itertools.product("adbde", ("received", "succeeded")), ("f", "received")]:
+        order = "adbde" if restarts else "abcde"  # the saved task must get an event before it is evicted
+        for task_id, step in [*itertools.product(order, ("received", "succeeded")), ("f", "received")]:
             events.on_event({"uuid": task_id, "type": f"task-{step}", "timestamp": 1.0, **common})
         while "f" not in events.state.tasks:  # noqa: ASYNC110 - Flower has nothing to wait for
             await asyncio.sleep(0)
