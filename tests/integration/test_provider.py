@@ -105,7 +105,6 @@ class App(LocalCluster):
     def send_until(self, stop: threading.Event, pause: float) -> None:
         """Send a chord, a delayed task and a plain task every ``pause`` seconds. No call may raise."""
         app: Any = self.producer()
-        app.backend.retry_timeout = WAIT_TIMEOUT  # on a busy machine, the failover may take longer than 30 s
         for number in itertools.count():
             name = f"{self.name}-{number}"
             names = [f"{name}-part{part}" for part in range(3)]

@@ -142,7 +142,7 @@ _REPLACED: Final = {
         "a broker failover takes time",
     ),
     "result_backend_max_retries result_backend_base_sleep_between_retries_ms"
-    " result_backend_max_sleep_between_retries_ms": ("retries for 30 s, or forever in a service", _STORE),
+    " result_backend_max_sleep_between_retries_ms": ("retries for 30 or 90 s; forever in a service", _STORE),
     "task_send_sent_event": (
         "False, except in workers",
         "producers and the scheduler may not publish events",

@@ -43,9 +43,11 @@ if TYPE_CHECKING:
 
 logger = get_logger(__name__)
 
-#: Seconds for which producers retry a command. A failover takes about 10 s; a single server has to
-#: restart. Workers and schedulers retry forever.
+#: Seconds for which a command is retried, unless `retry_timeout_of` allows more.
 RETRY_TIMEOUT: Final = 30.0
+#: The same for a producer whose store has replicas. A failover takes about 10 s, but Sentinel postpones it by
+#: 30 s after a stall of 2 s (TILT mode), and by 30 s after a failed election (twice `failover-timeout`).
+_FAILOVER_TIMEOUT: Final = 90.0
 #: The following are also in seconds.
 RETRY_INTERVAL: Final = 0.5
 _LOG_INTERVAL = 10.0
@@ -335,11 +337,14 @@ def ping_store(cluster: ClusterFile, timeout: float) -> None:
     Raises:
         redis.exceptions.RedisError: the store is unreachable, or rejected the credentials.
     """
-    retry_for = max(timeout, RETRY_TIMEOUT) if cluster.store_is_replicated else 0
+    retry_for = max(timeout, retry_timeout_of(cluster) or RETRY_TIMEOUT) if cluster.store_is_replicated else 0
     with store_client(cluster, retry_for=retry_for, timeout=timeout) as store:
         store.ping()
 
 
 def retry_timeout_of(cluster: ClusterFile) -> float | None:
     """Return how many seconds this process retries a store command: None (forever) in workers and beat."""
-    return None if cluster.may_wait_for_broker else RETRY_TIMEOUT
+    if cluster.may_wait_for_broker:
+        return None
+    # An operator needs the error early, and can repeat the command.
+    return _FAILOVER_TIMEOUT if cluster.producer and cluster.store_is_replicated else RETRY_TIMEOUT

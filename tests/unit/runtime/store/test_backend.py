@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import math
+import signal
 import subprocess
 import threading
 import time
@@ -79,6 +80,7 @@ def cluster(tmp_path: Path) -> Iterator[Store]:
 def short_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the retry timeout to 1 s."""
     monkeypatch.setattr(connection, "RETRY_TIMEOUT", 1.0)
+    monkeypatch.setattr(connection, "_FAILOVER_TIMEOUT", 1.0)
 
 
 # Without a server.
@@ -97,6 +99,20 @@ def test_settings_contain_no_password() -> None:
 def test_url_password_is_unquoted() -> None:
     place = Address.parse("rediss://worker:a%2Fb%40c@10.0.0.1:6379/2")
     assert (place.username, place.password, place.port, place.database) == ("worker", "a/b@c", 6379, 2)
+
+
+@pytest.mark.parametrize(
+    ("role", "store_keys", "seconds"),
+    [
+        ("producer", {}, 30),
+        ("producer", {"result_master": "results"}, 90),
+        ("producer-web~2", {"store_replicas": 1}, 90),
+        ("operator", {"result_master": "results"}, 30),
+        ("worker", {"result_master": "results"}, None),
+    ],
+)
+def test_retry_timeout_depends_on_role_and_replicas(role: str, store_keys: Any, seconds: int | None) -> None:
+    assert connection.retry_timeout_of(cluster_file(role, **store_keys)) == seconds
 
 
 def test_retry_policy_raises_the_last_error_after_its_timeout() -> None:
@@ -694,6 +710,34 @@ def test_failover_loses_no_result_and_wakes_the_caller(cluster: Store) -> None:
         AsyncResult(f"{when}-{i}", app=producer).result for when in ("before", "after") for i in range(50)
     ]
     assert stored == [*range(50), *range(50)]
+
+
+def test_a_producer_outlasts_a_failover_that_tilt_mode_postpones(cluster: Store) -> None:
+    worker, waiting, asking = (cluster.app(role) for role in ("worker", "producer", "producer"))
+    worker.backend.store_result("before", 1, "SUCCESS")
+    for address in ADDRESSES:  # Sentinel promotes no replica that was cut off for ten times this long
+        sentinel = cluster.admin(address, cluster.sentinel_port)
+        run(sentinel, "SENTINEL", "SET", "results", "down-after-milliseconds", 15_000)
+    killed = cluster.master()
+    sentinels = [cluster.processes[f"sentinel-{address}"] for address in ADDRESSES]
+    for one in sentinels:
+        one.send_signal(signal.SIGSTOP)
+    cluster.processes[killed].kill()
+    cluster.processes[killed].wait()
+    with ThreadPoolExecutor() as threads:
+        calls = [
+            threads.submit(lambda: waiting.send_task("add", task_id="during").get(timeout=300)),
+            threads.submit(lambda: asking.AsyncResult("before").state),
+            threads.submit(ping_store, cluster.file("producer"), 5),
+        ]
+        time.sleep(10)  # a Sentinel that stalls for 2 s, as on a busy disk, does not act for 30 s
+        for one in sentinels:
+            one.send_signal(signal.SIGCONT)
+        wait_until("the failover", lambda: cluster.master() != killed)
+        worker.backend.store_result("during", 42, "SUCCESS")
+    assert [call.exception() or call.result() for call in calls] == [42, "SUCCESS", None]
+    for address in ADDRESSES:
+        assert "+tilt" in (cluster.home / f"sentinel-{address}" / "log").read_text()
 
 
 def test_clients_can_query_sentinel_but_not_reconfigure_it(cluster: Store) -> None:
