@@ -77,6 +77,12 @@ def _notes(reports: Mapping[str, Report], rows: list[dict[str, Any]]) -> Iterato
         yield f"Not included, because of an older release or degraded mode: {list_names(silent)}."
     if rows:
         yield "Stopped nodes are left out. Killed and running tasks (`task list`) add no time or memory."
+    counted = (item for report in reports.values() for item in report.tasks.items())
+    if returned := sorted({name for name, counts in counted if counts.requeued or counts.rejected}):
+        yield (
+            f"The failed column omits the requeued or rejected calls of {list_names(returned)}, such as those"
+            " whose process was killed. `failed list --dead` shows the calls that were given up."
+        )
     pools = {row["pool"] for row in rows}
     if pools & _ALONE:
         yield "A thread or subprocess that a task leaves running adds its costs to later tasks."

@@ -122,6 +122,13 @@ def test_table_names_the_tasks_whose_samples_do_not_explain_their_peak_growth() 
     assert any("the peak growth of only fails, leaks sometimes. " in note for note in found["notes"])
 
 
+def test_table_names_the_tasks_whose_failed_column_omits_requeued_or_rejected_calls() -> None:
+    node = report("prefork", {}, crashes=6, rejects=1, raises=1, works=1)
+    node.tasks["crashes"].requeued, node.tasks["rejects"].rejected, node.tasks["raises"].failed = 6, 1, 1
+    notes = table({"a@h1": node, "a@h2": node}, "failed")["notes"]
+    assert any("requeued or rejected calls of crashes, rejects, such as" in note for note in notes)
+
+
 def test_table_refuses_an_unknown_column() -> None:
     with pytest.raises(BadInputError, match="cannot sort by 'ram'"):
         table({}, "ram")
