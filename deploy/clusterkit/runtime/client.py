@@ -27,6 +27,7 @@ from celery.result import AsyncResult, GroupResult, ResultSet
 from kombu.exceptions import OperationalError
 
 from clusterkit.runtime._compat import internals
+from clusterkit.runtime._compat.result_consumer import try_reading
 from clusterkit.runtime._publish import connecting
 from clusterkit.runtime._setup import configure, is_configured, join
 from clusterkit.runtime._store import backend
@@ -98,7 +99,8 @@ def connect(
         app: The app; it is passed to `configure` if necessary. Default: a new `ScriptApp`.
         cluster: The name of a cluster that was deployed from this checkout.
         path: A cluster file (addresses and credentials). It takes precedence over `cluster`.
-        timeout: Seconds to wait for the broker, and again for the result store.
+        timeout: Seconds to wait for the broker, and again for the result store. A store with replicas gets
+            at least the time for a failover: 90 s for a producer.
 
     Raises:
         NoClusterError: The cluster file was not found.
@@ -410,7 +412,7 @@ def _wait_for_group(
     def check_predecessors() -> None:
         nonlocal due
         if time.monotonic() >= due:  # Celery calls this after every result
-            _raise_if_never_started(result)
+            try_reading(result.backend, partial(_raise_if_never_started, result))
             due = time.monotonic() + _PREDECESSOR_INTERVAL
 
     results = partial(tasks.iter_native, timeout, POLL_INTERVAL, on_interval=check_predecessors)

@@ -136,6 +136,15 @@ PATCHES: Final = (
         test="test_a_wait_for_a_chord_reads_the_header_in_bulk",
     ),
     Patch(
+        "result_consumer:patch_parent_checks",
+        fixes="`get()` checks the earlier tasks of a chain or chord without its timeout, so it blocks for as"
+        " long as the result store's client retries. The backend cannot tell that check from other reads.",
+        versions="Celery 5.7",
+        roles=Role.PRODUCER,
+        requires=("celery.result:AsyncResult._maybe_reraise_parent_error(self)",),
+        test="test_a_timeout_ends_a_wait_while_the_store_is_down",
+    ),
+    Patch(
         "ignored_results:patch_ignore_exception",
         fixes="A chord or chain never finishes if one of its tasks raises `Ignore`.",
         versions="Celery 5.7",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import redis.client
@@ -12,7 +13,7 @@ from celery import states
 from celery.backends import asynchronous
 from celery.backends import redis as celery_redis
 from celery.backends.asynchronous import greenletDrainer
-from celery.result import ResultSet
+from celery.result import AsyncResult, ResultSet
 from celery.utils.log import get_logger
 from kombu.utils.compat import detect_environment
 
@@ -33,6 +34,34 @@ _CHEAP, _INTERVAL_PAUSE = 0.001, 20
 #: Seconds for which a wait that has read more than `_BATCH` messages lets further ones accumulate.
 _GATHER: Final = 0.01
 _Consumer: Any = versions.base_class(celery_redis.ResultConsumer, backport_results.ResultConsumer)
+_check_parents: Final = AsyncResult._maybe_reraise_parent_error  # type: ignore[attr-defined, unused-ignore]
+
+
+def patch_parent_checks() -> None:
+    """Make ``get(timeout=...)`` of a chain or chord time out while the result store is down."""
+    AsyncResult._maybe_reraise_parent_error = _try_checking_parents  # type: ignore[attr-defined, unused-ignore]
+
+
+def _try_checking_parents(result: Any) -> None:
+    try_reading(result.backend, partial(_check_parents, result))
+
+
+def try_reading(backend: Any, read: Callable[[], object]) -> None:
+    """Call ``read``, a check that a wait repeats. A producer skips it while the result store is down.
+
+    The client's retries would ignore the caller's timeout. A worker keeps them: its waits must not fail.
+    """
+    consumer = getattr(backend, "result_consumer", None)
+    if not isinstance(consumer, ResultConsumer) or backend.retry_timeout is None:
+        read()
+    elif consumer._lost_since is None:
+        try:
+            with backend.without_retries() as errors:
+                read()
+        except CONNECTION_ERRORS as error:
+            if error not in errors or isinstance(error, redis.exceptions.AuthenticationError):
+                raise
+            consumer._mark_lost(error)
 
 
 def patch_group_waits() -> None:
@@ -164,7 +193,7 @@ class ResultConsumer(_Consumer):
                 if isinstance(result, ResultSet):
                     self._fetch(result.results)
                 else:
-                    super().on_wait_for_pending(result, **options)
+                    try_reading(self.backend, partial(super().on_wait_for_pending, result, **options))
             except self._connection_errors as error:
                 self._mark_lost(error)
 

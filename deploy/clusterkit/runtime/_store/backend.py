@@ -177,6 +177,7 @@ class Backend(EncodingBackend):
     """
 
     ResultConsumer = ResultConsumer
+    without_retries = staticmethod(without_retries)  # for `ResultConsumer`
 
     def get_key_for_task(self, task_id: Any, key: Any = "") -> bytes:
         """Return the key of a task's result, faster than Celery: a wait needs it several times per task."""

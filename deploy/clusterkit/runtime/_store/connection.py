@@ -74,7 +74,7 @@ _PERMANENT: Final = re.compile(
     "|Error compiling script|user_script:|ACL failure in script|The user executing the script",
     re.IGNORECASE,
 )
-_single_attempt: Final = ContextVar("single_attempt", default=False)
+_not_retried: Final[ContextVar[list[Exception] | None]] = ContextVar("not_retried", default=None)
 #: redis-py puts this between a pipeline's command, which may contain any text, and the error reply.
 _IN_PIPELINE: Final = " of pipeline caused error: "
 #: A refusal names the key only in a pipeline. Otherwise it names a command that only RedBeat sends.
@@ -168,7 +168,8 @@ class RetryPolicy(Retry):
                 probes.status.report_fault(probes.STORE, "")
 
     def _gives_up(self, error: Exception, waited: float) -> bool:
-        if _single_attempt.get():
+        if (errors := _not_retried.get()) is not None:
+            errors.append(error)
             return True
         if self.seconds is None:
             # Only a new replica can get new credentials. The unfinished task is delivered again.
@@ -178,13 +179,17 @@ class RetryPolicy(Retry):
 
 
 @contextlib.contextmanager
-def without_retries() -> Iterator[None]:
-    """Make every client of the result store raise its first error, in this thread or greenlet."""
-    token = _single_attempt.set(True)
+def without_retries() -> Iterator[list[Exception]]:
+    """Make every client of the result store raise its first error, in this thread or greenlet.
+
+    Yield the list that collects those errors. A task's stored exception can have the same class.
+    """
+    errors: list[Exception] = []
+    token = _not_retried.set(errors)
     try:
-        yield
+        yield errors
     finally:
-        _single_attempt.reset(token)
+        _not_retried.reset(token)
 
 
 def _refusal(error: redis.exceptions.RedisError, cluster: ClusterFile) -> NotAllowedError:

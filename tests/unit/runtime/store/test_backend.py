@@ -26,7 +26,8 @@ from celery.app.utils import filter_hidden_settings
 from celery.contrib.abortable import AbortableAsyncResult
 from celery.contrib.testing.worker import start_worker
 from celery.exceptions import TaskRevokedError
-from celery.result import AsyncResult
+from celery.exceptions import TimeoutError as CeleryTimeoutError
+from celery.result import AsyncResult, GroupResult
 from ports import free_ports
 from redbeat.schedulers import acquire_distributed_beat_lock, get_redis
 from resultstore import (
@@ -42,6 +43,7 @@ from resultstore import (
 from sqlalchemy import MetaData, StaticPool, create_engine
 
 from clusterkit.ops.state import pki
+from clusterkit.runtime import client
 from clusterkit.runtime._compat import result_consumer, versions
 from clusterkit.runtime._store import backend as results
 from clusterkit.runtime._store import chords, connection, revokes, settled
@@ -56,7 +58,7 @@ from clusterkit.runtime._worker.admit.rates import ClusterRate
 from clusterkit.runtime.contract import counters as counts
 from clusterkit.runtime.contract import schedule_keys
 from clusterkit.runtime.contract.size_limits import LARGEST_MESSAGE
-from clusterkit.runtime.errors import NotAllowedError, ResultTooLargeError
+from clusterkit.runtime.errors import NotAllowedError, ResultTooLargeError, WaitTimeoutError
 from clusterkit.runtime.outbox import backlog
 from clusterkit.runtime.outbox.database import add_tables
 from clusterkit.runtime.services.scheduler import Scheduler
@@ -738,6 +740,41 @@ def test_a_producer_outlasts_a_failover_that_tilt_mode_postpones(cluster: Store)
     assert [call.exception() or call.result() for call in calls] == [42, "SUCCESS", None]
     for address in ADDRESSES:
         assert "+tilt" in (cluster.home / f"sentinel-{address}" / "log").read_text()
+
+
+@pytest.mark.parametrize("kind", ["task", "chain", "chord", "group after a task"])
+def test_a_timeout_ends_a_wait_while_the_store_is_down(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    def result() -> Any:
+        first = producer.AsyncResult("first")
+        if kind == "group after a task":
+            return GroupResult("group", [producer.AsyncResult("last")], parent=first, app=producer)
+        parent = {"task": None, "chain": first, "chord": GroupResult("group", [first], app=producer)}[kind]
+        return producer.AsyncResult("last", parent=parent)
+
+    monkeypatch.setattr(connection, "RETRY_TIMEOUT", math.inf)  # only the caller's timeout can end the wait
+    result_consumer.patch_parent_checks()
+    with running(tmp_path, replicated=False) as store:
+        worker, producer = store.app("worker").backend, store.app("producer")
+        waited_for = result()
+        producer.backend.on_task_call(None, "last")  # subscribes, as sending does
+        store.stop()
+        with pytest.raises(WaitTimeoutError):
+            client.wait(waited_for, timeout=0.1)
+        with pytest.raises(CeleryTimeoutError):
+            waited_for.get(timeout=0.1)
+        store.start()
+        worker.store_result("last", 3, "SUCCESS")
+        assert client.wait(waited_for, timeout=120) == ([3] if "group" in kind else 3)
+
+
+def test_a_wait_raises_the_connection_error_of_a_parent_task(store: Store) -> None:
+    result_consumer.patch_parent_checks()
+    store.app("worker").backend.mark_as_failure("cache", redis.exceptions.ConnectionError("the app's cache"))
+    producer = store.app("producer")
+    with pytest.raises(redis.exceptions.ConnectionError, match="the app's cache"):
+        producer.AsyncResult("never starts", parent=producer.AsyncResult("cache")).get(timeout=60)
 
 
 def test_clients_can_query_sentinel_but_not_reconfigure_it(cluster: Store) -> None:
