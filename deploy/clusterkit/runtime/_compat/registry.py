@@ -136,7 +136,7 @@ PATCHES: Final = (
         test="test_a_wait_for_a_chord_reads_the_header_in_bulk",
     ),
     Patch(
-        "result_consumer:patch_parent_checks",
+        "parent_checks:patch_parent_checks",
         fixes="`get()` checks the earlier tasks of a chain or chord without its timeout, so it blocks for as"
         " long as the result store's client retries. The backend cannot tell that check from other reads.",
         versions="Celery 5.7",

@@ -13,7 +13,7 @@ from celery import states
 from celery.backends import asynchronous
 from celery.backends import redis as celery_redis
 from celery.backends.asynchronous import greenletDrainer
-from celery.result import AsyncResult, ResultSet
+from celery.result import ResultSet
 from celery.utils.log import get_logger
 from kombu.utils.compat import detect_environment
 
@@ -34,16 +34,6 @@ _CHEAP, _INTERVAL_PAUSE = 0.001, 20
 #: Seconds for which a wait that has read more than `_BATCH` messages lets further ones accumulate.
 _GATHER: Final = 0.01
 _Consumer: Any = versions.base_class(celery_redis.ResultConsumer, backport_results.ResultConsumer)
-_check_parents: Final = AsyncResult._maybe_reraise_parent_error  # type: ignore[attr-defined, unused-ignore]
-
-
-def patch_parent_checks() -> None:
-    """Make ``get(timeout=...)`` of a chain or chord time out while the result store is down."""
-    AsyncResult._maybe_reraise_parent_error = _try_checking_parents  # type: ignore[attr-defined, unused-ignore]
-
-
-def _try_checking_parents(result: Any) -> None:
-    try_reading(result.backend, partial(_check_parents, result))
 
 
 def try_reading(backend: Any, read: Callable[[], object]) -> None:

@@ -44,7 +44,7 @@ from sqlalchemy import MetaData, StaticPool, create_engine
 
 from clusterkit.ops.state import pki
 from clusterkit.runtime import client
-from clusterkit.runtime._compat import result_consumer, versions
+from clusterkit.runtime._compat import parent_checks, result_consumer, versions
 from clusterkit.runtime._store import backend as results
 from clusterkit.runtime._store import chords, connection, revokes, settled
 from clusterkit.runtime._store.connection import (
@@ -754,7 +754,7 @@ def test_a_timeout_ends_a_wait_while_the_store_is_down(
         return producer.AsyncResult("last", parent=parent)
 
     monkeypatch.setattr(connection, "RETRY_TIMEOUT", math.inf)  # only the caller's timeout can end the wait
-    result_consumer.patch_parent_checks()
+    parent_checks.patch_parent_checks()
     with running(tmp_path, replicated=False) as store:
         worker, producer = store.app("worker").backend, store.app("producer")
         waited_for = result()
@@ -770,7 +770,7 @@ def test_a_timeout_ends_a_wait_while_the_store_is_down(
 
 
 def test_a_wait_raises_the_connection_error_of_a_parent_task(store: Store) -> None:
-    result_consumer.patch_parent_checks()
+    parent_checks.patch_parent_checks()
     store.app("worker").backend.mark_as_failure("cache", redis.exceptions.ConnectionError("the app's cache"))
     producer = store.app("producer")
     with pytest.raises(redis.exceptions.ConnectionError, match="the app's cache"):
