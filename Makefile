@@ -41,7 +41,7 @@ only = $(if $(and $(filter 0,$(MAKELEVEL)),$(filter-out $(1) PYTHON,$(typed))),$
 yes = $(if $(and $(filter $(1),$(typed)),$(filter 1 yes true,$($(1)))),$(2))
 quoted = $(if $(filter $(1),$(typed)),$(foreach word,$(value $(1)),'$(subst ','\'',$(word))'))
 
-test: .venv/.ready-dev ## Run the unit tests and the core tests on a local cluster; needs no root [TESTS=].
+test: .venv/.ready-dev ## Run the quick tests: units, delivery, and one local cluster [TESTS=].
 	$(call only,TESTS)@.venv/bin/python tests/run.py $@
 
 test-integration: .venv/.ready-dev ## Run the remaining single-machine tests; installs system packages [TESTS=].

@@ -20,16 +20,18 @@ import livecluster
 import longruns
 import pytest
 import sharedbroker
+import tiers
 from cputime import CpuTime
 from labcluster import MEASUREMENTS
 from progress import Progress
-from tiers import COLLECTED, TIER, is_selected, may_have_tests
+from tiers import COLLECTED, is_selected, tier_of_path
 from xdist.scheduler import LoadScopeScheduling
 
 from clusterkit.ops.common.resources import prepare_for_ansible
 
 prepare_for_ansible()
 
+TIER = tiers.current()
 #: Files that deploy their own cluster on their own ports. Each is a separate group.
 ALONE = {
     "integration/test_benchmarks.py",
@@ -64,7 +66,7 @@ LAST = Path(__file__).parent / "cluster/test_autoscale.py"
 RESIZES = Path(__file__).parent / "integration/test_scale.py"
 EVERY_POOL = "integration, every pool"
 OTHER_SETTINGS = "integration, other settings"
-#: Groups that take more than five minutes, in the order in which they start. A group from another folder
+#: The longest groups of each tier, in the order in which they start. A group from another folder
 #: follows each lab: pytest removes a lab only when it leaves `cluster/`, and idle hosts use CPU time.
 LONGEST = (
     "cluster/test_slow_alerts.py",
@@ -75,10 +77,13 @@ LONGEST = (
     "compose",
     "Debian 14",
     "pytest_celery",
+    "smoke",
 )
-#: Timeout of a unit test in seconds. Other tests deploy clusters and get more (pyproject.toml).
+#: The folders whose tests need no deployment, and pass in any order.
+INDEPENDENT = ("tests/unit/", "tests/component/")
+#: Timeout of such a test in seconds. Other tests deploy clusters and get more (pyproject.toml).
 UNIT_TIMEOUT = 600
-#: If set, the seed of a random order for the files of unit tests, and for the tests in each file.
+#: If set, the seed of a random order for the files in those folders, and for the tests in each file.
 SEED = os.environ.get("TEST_SEED")
 _KEY = "clusterkit_measurements"
 
@@ -96,10 +101,11 @@ def pytest_configure(config: pytest.Config) -> None:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     cleanup = contextlib.ExitStack()
     config.add_cleanup(cleanup.close)
-    cpu_time = cleanup.enter_context(
-        contextlib.closing(CpuTime(containers=TIER in {"test-hosts", "test-long"}))
-    )
-    config.pluginmanager.register(cpu_time)
+    if os.environ.get("TEST_TIMES"):
+        config.option.durations = 20
+        cpu_time = CpuTime(containers=TIER in {"test-hosts", "test-long"})
+        cleanup.callback(cpu_time.close)
+        config.pluginmanager.register(cpu_time)
     cleanup.enter_context(sharedbroker.for_this_run())
     reporter = config.pluginmanager.getplugin("terminalreporter")
     if reporter and (TIER or config.getoption("numprocesses", None)):
@@ -120,9 +126,12 @@ def live(
 
 
 def pytest_ignore_collect(collection_path: Path) -> bool | None:
-    """Do not import the files of other tiers. `make test` needs them all, to check the list of long tests."""
-    if TIER in {"test-integration", "test-hosts"} and collection_path.match("test_*.py"):
-        return not may_have_tests(collection_path, TIER) or None
+    """Do not import the files of other tiers.
+
+    `test-integration` and `test-long` collect all folders: their markers may be in any file.
+    """
+    if TIER in {"test", "test-hosts"} and tier_of_path(collection_path) not in {TIER, ""}:
+        return True
     return None
 
 
@@ -140,7 +149,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         items.sort(key=_random_place)
     yield
     for item in items:
-        if item.nodeid.startswith("tests/unit/"):
+        if item.nodeid.startswith(INDEPENDENT):
             item.add_marker(pytest.mark.timeout(UNIT_TIMEOUT))
     order = {group: number for number, group in enumerate(LONGEST)}
     first: dict[str, int] = {}
@@ -170,7 +179,7 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
 
 
 def _random_place(item: pytest.Item) -> list[float]:
-    names = (group_of(item.nodeid), item.nodeid) if item.nodeid.startswith("tests/unit/") else ()
+    names = (group_of(item.nodeid), item.nodeid) if item.nodeid.startswith(INDEPENDENT) else ()
     return [random.Random(f"{SEED} {name}").random() for name in names]  # noqa: S311
 
 
@@ -183,15 +192,14 @@ class Groups(LoadScopeScheduling):
     """An xdist scheduler that assigns a whole group to a process at a time."""
 
     def _split_scope(self, nodeid: str) -> str:
-        group = group_of(nodeid)
-        return group.partition(",")[0] if TIER == "test" else group  # `make test` has one cluster
+        return group_of(nodeid)
 
 
 def group_of(nodeid: str) -> str:
     """Return the group of a test."""
     _, folder, rest = nodeid.split("/", 2)
     file = f"{folder}/{rest.partition('::')[0]}"
-    if folder == "unit" or file in ALONE:
+    if nodeid.startswith(INDEPENDENT) or file in ALONE:
         return file
     if file == VERSIONS and "[" in rest:
         return nodeid

@@ -19,6 +19,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from clusterkit.ops.build import conda
 from clusterkit.ops.common.makeflags import command_line_variables
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -27,35 +28,28 @@ PROMETHEUS = ROOT / ".cluster" / ".prometheus"
 #: With cgroup v1, all containers together get the CPU share of one session, and each local server is a
 #: session. The lab's hosts get seven shares, so that other tests do not starve them.
 CONTAINERS = Path("/sys/fs/cgroup/cpu/docker")
-#: Number of processes for a whole tier. Live tests wait for much of their time, so three keep two cores busy.
-PROCESSES = {"test": 3, "test-integration": 3, "test-hosts": 1}
-#: A whole tier stops at the fifth failure: once a test has broken the cluster, each later one waits for its
-#: deadline and buries the first failure. TEST_MAXFAIL sets another number, and 0 means no limit.
-WHOLE_TIER = ["--durations=20", f"--maxfail={os.environ.get('TEST_MAXFAIL', '5')}"]
 
 
 def main() -> None:
     """Replace this process with pytest, for the tier or for the tests that TESTS names."""
     os.chdir(ROOT)
+    sys.path.insert(0, str(ROOT / "tests" / "support"))
     target = sys.argv[1]
     variables = command_line_variables(os.environ.get("MAKEFLAGS", ""))
     named = shlex.split(variables.get("TESTS", ""))
+    options = []
     if target == "test-long":
-        tier, options = target, ["--override-ini=timeout=5400"]
+        options.append("--override-ini=timeout=5400")
         if minutes := variables.get("OLDEST"):
             if not minutes.isdecimal() or not int(minutes):
                 sys.exit(f"OLDEST={minutes} is not a number of minutes above 0; for an hour, use OLDEST=60")
             options.append(f"--oldest={minutes}")
-    elif named:
-        tier, options = "", []
-    else:
-        tier, options = target, [f"--numprocesses={PROCESSES[target]}", *WHOLE_TIER]
     if "--collect-only" not in named:
         _provide(target, named)
     if pins := os.environ.get("TEST_VERSIONS", "").split():
         os.environ["PYTHONPATH"] = str(_install_versions(pins))
     pytest = str(Path(sys.executable).parent / "pytest")
-    os.execve(pytest, [pytest, *options, *named], {**os.environ, "TEST_TIER": tier})  # noqa: S606
+    os.execve(pytest, [pytest, *options, *named], {**os.environ, "TEST_TIER": target})  # noqa: S606
 
 
 def _install_versions(pins: list[str]) -> Path:
@@ -79,11 +73,28 @@ def _install_versions(pins: list[str]) -> Path:
 def _provide(target: str, named: list[str]) -> None:
     """Install what the target's tests need, or the named tests of other tiers."""
     paths = " ".join(named)
+    if target == "test" and not named:
+        _provide_servers()
     whole_long = target == "test-long" and "tests/" not in paths
     if os.environ.get("CI") and (target == "test-hosts" or whole_long):
         _provide_engine()
-    if target == "test-integration" or whole_long or "tests/integration" in paths:
+    if (
+        target == "test-integration"
+        or whole_long
+        or "tests/integration" in paths
+        or "tests/component" in paths
+    ):
         _provide_packages()
+
+
+def _provide_servers() -> None:
+    """Download RabbitMQ and Valkey before a test waits for them. Exit if there are none."""
+    import testservers  # noqa: PLC0415 - found only after `main` has extended the path
+
+    try:
+        testservers.programs()
+    except conda.UnavailableError as error:
+        sys.exit("\n".join([f"error: {error}", *error.__notes__]))
 
 
 def _provide_packages() -> None:
@@ -97,7 +108,6 @@ def _provide_packages() -> None:
         _install("haproxy", "the tests of a provider's servers")
     if not PROMETHEUS.exists():
         _unpack("prometheus", PROMETHEUS, "the tests of alerts")
-    sys.path.insert(0, str(ROOT / "tests" / "support"))
     try:
         import cpython_tests  # noqa: PLC0415 - this import is what may fail
 

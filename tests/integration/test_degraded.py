@@ -19,7 +19,7 @@ from clusterkit.runtime._compat.versions import SUSPENDED
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.errors import DeadLetterError
-from tests.unit.ops.config.test_plain_celery import export
+from tests.component.ops.config.test_plain_celery import export
 
 NOTICE = "degraded mode: Celery 5.4.0 is untested"
 

@@ -38,8 +38,8 @@ from clusterkit.ops.queues.sources import RedisSource
 from clusterkit.ops.queues.transport import connected
 from clusterkit.ops.state import audit, pki
 from clusterkit.runtime.contract.size_limits import LARGEST_MESSAGE
+from tests.component.ops.config.test_plain_celery import TlsStore
 from tests.integration.test_client_certificates import Broker, broker  # noqa: F401 - a fixture
-from tests.unit.ops.config.test_plain_celery import TlsStore
 
 LIVE_SERVICES = ("worker-cpu",)
 QUEUE = "default"

@@ -19,7 +19,7 @@ from clusterkit.runtime._store import settled, task_info
 from clusterkit.runtime.contract import stored_results
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.executor import ClusterExecutor
-from tests.unit.ops.config.test_plain_celery import export
+from tests.component.ops.config.test_plain_celery import export
 
 LIVE = {"serializers": ["pickle"], "environment": {"C_FORCE_ROOT": "1"}}
 LIVE_SERVICES = ()

@@ -10,7 +10,7 @@ import shutil
 import subprocess
 import time
 import xmlrpc.client
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -19,10 +19,10 @@ import forkserver
 import httpx
 import psutil
 import pytest
+import tiers
 import yaml
 from celery import Celery
 from supervisor.xmlrpc import SupervisorTransport
-from tiers import TIER
 
 from clusterkit.ops.health import checks
 from clusterkit.ops.inventory.loader import load
@@ -50,15 +50,20 @@ if VERSIONS:
 #: Suffix of the name of a worker node's control queue.
 PIDBOX = ".celery.pidbox"
 #: Default timeout in seconds. It is generous because the machine may be busy; a passing test returns early.
-WAIT_TIMEOUT = 300
+#: The tests of `make test` get 60 (tiers.py).
+WAIT_TIMEOUT = int(os.environ.get("TEST_WAIT_TIMEOUT", "300"))
 #: Timeout in seconds for a make target. The slowest one deploys a cluster of seven hosts.
 MAKE_TIMEOUT = 1_800
 #: The number of this test process; each has its own cluster. `test-hosts` runs in parallel with
 #: `test-integration`, whose processes are 0 to 2.
-PROCESS = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) + 3 * (TIER == "test-hosts")
+PROCESS = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+if tiers.current() == "test-hosts":
+    PROCESS += 3
 #: First port of this process, which uses up to 2,000. They stay below the ports of the `local` cluster
 #: (24000). Set TEST_PORT_BASE to run tests in a second checkout.
 PORT_BASE = int(os.environ.get("TEST_PORT_BASE", "10000")) + 3_000 * PROCESS
+#: The servers that no test may stop, by name. Once one has exited, no wait can succeed.
+ESSENTIAL: dict[str, psutil.Process] = {}
 
 
 @dataclass
@@ -469,23 +474,40 @@ def printed_lines(command: list[str], variables: dict[str, str], folder: Path | 
     return done.stdout.splitlines()
 
 
-def eventually(
+def eventually(  # noqa: PLR0913 - all but the first are keywords
     condition: Callable[[], Any],
     *,
     what: str,
     within: float = WAIT_TIMEOUT,
     cluster: LocalCluster | None = None,
     every: float = 0.1,
+    needs: Collection[subprocess.Popen[Any]] = (),
 ) -> Any:
     """Poll ``condition`` and return its first true value; on timeout, fail with the services' logs.
 
-    A slow condition is polled less often, which leaves CPU time for the cluster.
+    Fail at once if one of the processes in ``needs``, or an `ESSENTIAL` one, has exited. A slow condition is
+    polled less often, which leaves CPU time for the cluster.
     """
-    deadline = time.monotonic() + within
+    deadline, reason = time.monotonic() + within, f"not within {within:g} s"
     while (started := time.monotonic()) < deadline:
+        exited = _exited(needs)  # first, because a process may fulfil the condition and then exit
         if value := condition():
             return value
+        if exited:
+            reason = f"{', '.join(exited)} exited before this happened"
+            break
         took = time.monotonic() - started
         time.sleep(max(every, min(3 * took, took + 2)))
     logs = cluster.logs() if cluster else ""
-    pytest.fail(f"not within {within:g} s: {what}\n{logs}")
+    pytest.fail(f"{reason}: {what}\n{logs}")
+
+
+def _exited(needs: Iterable[subprocess.Popen[Any]]) -> list[str]:
+    """Return the names of the processes in ``needs`` and `ESSENTIAL` that have exited."""
+    names = [str(process.args) for process in needs if process.poll() is not None]
+    for name, process in ESSENTIAL.copy().items():
+        with contextlib.suppress(psutil.NoSuchProcess):
+            if process.is_running() and process.status() != psutil.STATUS_ZOMBIE:
+                continue
+        names.append(name)
+    return names

@@ -150,12 +150,19 @@ def running(folder: Path, **settings: Any) -> Iterator[LiveCluster]:
     audit.path(model).touch(0o600)
     (server,) = store["services"]
     (cluster.home / "bin" / "rabbitmqctl").symlink_to(cluster.shared.model.home / "bin" / "rabbitmqctl")
-    with roles.spawn(store, server | {"command": f"{testservers.programs().valkey} settings.conf"}):
+    with roles.spawn(
+        store, server | {"command": f"{testservers.programs().valkey} settings.conf"}
+    ) as process:
         try:
             cluster.declare()
             cluster.write_files({})
             log = cluster.home / "log" / "valkey.log"
-            eventually(lambda: "Ready to accept" in log.read_text(), what="Valkey serves", cluster=cluster)
+            eventually(
+                lambda: "Ready to accept" in log.read_text(),
+                what="Valkey serves",
+                cluster=cluster,
+                needs=[process],
+            )
             yield cluster
         finally:
             cluster.remove()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import subprocess
-import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -14,6 +13,7 @@ from typing import Any
 import redis.exceptions
 import testservers
 from celery import Celery
+from harness import WAIT_TIMEOUT, eventually
 from ports import free_ports
 
 from clusterkit.ops.config import result_acl
@@ -46,14 +46,16 @@ def program() -> str:
     return testservers.programs().valkey
 
 
-def wait_until(what: str, condition: Callable[[], Any], timeout: float = 120.0) -> Any:
-    deadline = time.monotonic() + timeout
-    while True:
-        with contextlib.suppress(redis.exceptions.RedisError, OSError):
-            if value := condition():
-                return value
-        assert time.monotonic() < deadline, f"not within {timeout} s: {what}"
-        time.sleep(0.05)
+def wait_until(what: str, condition: Callable[[], Any], timeout: float = WAIT_TIMEOUT, **options: Any) -> Any:
+    """Like `eventually`, for a ``condition`` that queries a server which may not answer yet."""
+
+    def holds() -> Any:
+        try:
+            return condition()
+        except (redis.exceptions.RedisError, OSError):
+            return None
+
+    return eventually(holds, what=what, within=timeout, every=0.05, **options)
 
 
 @dataclass
@@ -76,11 +78,12 @@ class Store:
             self.start_server(address)
         for address in self.addresses if self.replicated else ():
             self.run(f"sentinel-{address}", address, self.sentinel_port, self.sentinel_settings(address))
+        servers = self.processes.values()
         if self.replicated:
-            wait_until("the master has replicas", lambda: self.replicas() == 2)
-            wait_until("the Sentinels know each other", self.sentinels_complete)
+            wait_until("the master has replicas", lambda: self.replicas() == 2, needs=servers)
+            wait_until("the Sentinels know each other", self.sentinels_complete, needs=servers)
         else:
-            wait_until("the server answers", lambda: self.admin(self.addresses[0]).ping())
+            wait_until("the server answers", lambda: self.admin(self.addresses[0]).ping(), needs=servers)
 
     def start_server(self, address: str) -> None:
         settings = ["save ''", f"appendonly {'no' if self.replicated else 'yes'}"]

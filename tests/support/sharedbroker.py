@@ -16,10 +16,11 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
 import roles
 import testservers
 import yaml
-from harness import ROOT, WAIT_TIMEOUT, eventually, kill_all, processes_of
+from harness import ESSENTIAL, ROOT, WAIT_TIMEOUT, eventually, kill_all, processes_of
 from ports import free_ports
 
 from clusterkit.ops.config.roles import rabbitmq
@@ -31,6 +32,7 @@ from clusterkit.runtime._util.rabbitmq_api import ERRORS, HttpApi
 VARIABLE = "TEST_RABBITMQ"
 PORTS = ("amqp", "distribution", "management", "epmd")
 _HOME = ".cluster/shared"
+_NAME = "the shared RabbitMQ"
 #: The servers that this process has started.
 _STARTED: list[subprocess.Popen[bytes]] = []
 
@@ -55,6 +57,10 @@ class SharedBroker:
                 roles.write_files(services := entry["service_set"])
                 _STARTED.extend(roles.spawn(services, one) for one in services["services"])
             self.version: str = eventually(self._version, what="the shared broker serves", every=0.3)
+        for process in processes_of(directory / _HOME):
+            with contextlib.suppress(psutil.NoSuchProcess):
+                if "beam" in process.name() and "rabbit" in process.cmdline():  # not a command line tool
+                    ESSENTIAL[_NAME] = process
 
     def _version(self) -> str:
         if _STARTED and _STARTED[-1].poll() is not None:
@@ -90,6 +96,7 @@ def _new_inventory(directory: Path) -> Cluster:
 
 def stop() -> None:
     """Kill the node, and delete its data."""
+    ESSENTIAL.pop(_NAME, None)
     if (_directory() / _HOME).exists():
         kill_all(_directory() / _HOME)
         shutil.rmtree(_directory() / _HOME)

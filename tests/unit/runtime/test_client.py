@@ -17,6 +17,7 @@ import pytest
 import redis.exceptions
 from celery import Celery, uuid
 from celery.result import AsyncResult, GroupResult
+from harness import WAIT_TIMEOUT
 from resultstore import Store, running
 
 from clusterkit.runtime import client
@@ -95,7 +96,7 @@ def test_any_exception_of_a_task_becomes_task_failed_error(
     elif shape == "group in a chain":
         result = app.GroupResult(uuid(), [app.AsyncResult(uuid())], parent=failed)
     with pytest.raises(TaskFailedError, match=f"failed: {type(error).__name__}: of the task"):
-        client.wait(result, timeout=120)
+        client.wait(result, timeout=WAIT_TIMEOUT)
 
 
 def test_a_nested_group_gives_a_nested_list(store: Store) -> None:

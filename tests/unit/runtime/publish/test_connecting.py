@@ -16,6 +16,7 @@ from celery import Celery
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
+from harness import WAIT_TIMEOUT
 
 from clusterkit.runtime._compat import dead_peers
 from clusterkit.runtime._setup import protect
@@ -23,7 +24,6 @@ from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.errors import PublishTimeoutError
 
 #: Seconds that the test waits for a call. Unpatched, each call would block for days.
-TIMEOUT = 300
 
 
 @pytest.fixture
@@ -82,7 +82,7 @@ def returns(call: Callable[[], None]) -> bool:
     """Return whether a call returns in time."""
     thread = threading.Thread(target=call, daemon=True)
     thread.start()
-    thread.join(TIMEOUT)
+    thread.join(WAIT_TIMEOUT)
     return not thread.is_alive()
 
 

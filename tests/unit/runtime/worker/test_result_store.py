@@ -18,6 +18,7 @@ from celery.concurrency import solo
 from celery.exceptions import SoftTimeLimitExceeded
 from celery.worker import state
 from fuzz import Fuzzed
+from harness import WAIT_TIMEOUT
 from resultstore import ADDRESSES, Store, error_count, running, unwritable, wait_until
 from workernode import Node
 
@@ -271,14 +272,14 @@ def test_a_soft_time_limit_while_waiting_for_the_store_does_not_fail_the_task(
             started.set()
             wait_until("a write is refused", lambda: "errorstat_MISCONF" in admin.info("errorstats"))
             os.kill(os.getpid(), signal.SIGUSR1)
-            raised.wait(120)
+            raised.wait(WAIT_TIMEOUT)
 
     started, raised = threading.Event(), threading.Event()
     handler = signal.signal(signal.SIGUSR1, on_limit)
     faulty = threading.Thread(target=fault)
     faulty.start()
     try:
-        assert started.wait(120)
+        assert started.wait(WAIT_TIMEOUT)
         outcome = worker.run(message)
     finally:
         faulty.join()

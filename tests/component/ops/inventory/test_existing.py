@@ -33,8 +33,8 @@ from clusterkit.ops.state.vault import PASSWORD_VARIABLE
 from clusterkit.runtime._setup import configure, join
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.errors import BadInputError
+from tests.component.ops.state.test_keystore import clone, read
 from tests.unit.ops.conftest import HOSTS, SETTINGS
-from tests.unit.ops.state.test_keystore import clone, read
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster

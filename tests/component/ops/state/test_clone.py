@@ -12,8 +12,8 @@ from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.state import scaled_hosts
 from clusterkit.ops.state.clone import Clone
 from clusterkit.ops.state.releases import Record
+from tests.component.ops.state.test_shared import changing
 from tests.unit.ops.conftest import HOSTS, SETTINGS, Inventory
-from tests.unit.ops.state.test_shared import changing
 
 WITH_H4 = HOSTS.replace("workers: {hosts: {", "workers: {hosts: {h4: , ")
 COMMIT = "git add --all && git commit --quiet --message Change"

@@ -9,8 +9,8 @@ import pytest
 
 from clusterkit.ops.build import project, release
 from clusterkit.ops.common.errors import ReleaseError
+from tests.component.ops.build.test_release import build
 from tests.unit.ops.build.test_app_wheel import git, make, write
-from tests.unit.ops.build.test_release import build
 
 PLAIN = '[project]\nname = "plain"\nversion = "1"\ndependencies = []\n'
 #: Relies on automatic package discovery, and takes its version from git.

@@ -16,6 +16,7 @@ import redis.exceptions
 from celery import Celery, chord, group, signals
 from celery.app.task import Context
 from celery.contrib.testing.worker import start_worker
+from harness import WAIT_TIMEOUT
 from resultstore import Store, running, unwritable, wait_until
 
 from clusterkit.ops.cli import task as command
@@ -40,12 +41,12 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
 
 @pytest.fixture(scope="module")
 def worker(store: Store) -> Any:
-    return store_client(store.file("worker"), retry_for=0, timeout=120)
+    return store_client(store.file("worker"), retry_for=0, timeout=WAIT_TIMEOUT)
 
 
 def describe(store: Store, task_id: str, event: Json | None = None, **settings: Any) -> Json:
     file = replace(store.file("flower"), **settings)
-    with store_client(file, retry_for=0, timeout=120) as client:
+    with store_client(file, retry_for=0, timeout=WAIT_TIMEOUT) as client:
         return task_info.describe(client, file, task_id, lambda one: (one == task_id and event) or {})
 
 
@@ -73,7 +74,7 @@ def busy_store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
 def app(busy_store: Store) -> Iterator[Celery]:
     """Return an app whose worker records each task's request, as a node's main process does."""
     app, attempts = busy_store.app("worker"), {}
-    worker = store_client(busy_store.file("worker"), retry_for=0, timeout=120)
+    worker = store_client(busy_store.file("worker"), retry_for=0, timeout=WAIT_TIMEOUT)
 
     def run(task: Any, *_: Any) -> None:
         assert task.name != "bad"
@@ -90,7 +91,7 @@ def app(busy_store: Store) -> Iterator[Celery]:
         app.task(name=name, bind=True, shared=False)(run)
     signals.task_prerun.connect(start)
     signals.task_postrun.connect(end)
-    with start_worker(app, perform_ping_check=False, shutdown_timeout=120):
+    with start_worker(app, perform_ping_check=False, shutdown_timeout=WAIT_TIMEOUT):
         yield app
     signals.task_prerun.disconnect(start)
     signals.task_postrun.disconnect(end)
@@ -405,7 +406,7 @@ def test_a_resumed_task_waits_from_the_end_of_its_previous_run(store: Store, wor
 @pytest.mark.parametrize("key", [f"{HISTORY}task:", "celery-task-meta-"])
 def test_expands_a_shortened_id_from_a_history_or_a_result(store: Store, key: str) -> None:
     task_id = f"{str(uuid.uuid4())[:-1]}f"
-    with store_client(store.file("operator"), retry_for=0, timeout=120) as operator:
+    with store_client(store.file("operator"), retry_for=0, timeout=WAIT_TIMEOUT) as operator:
         assert task_info.whole_id(operator, task_id[:13]) == task_id[:13]
         operator.set(key + task_id, "")
         assert task_info.whole_id(operator, task_id[:13]) == task_id
@@ -414,7 +415,7 @@ def test_expands_a_shortened_id_from_a_history_or_a_result(store: Store, key: st
 
 def test_flower_may_list_the_recorded_ids(store: Store, worker: Any) -> None:
     history.write(worker, [member("listed", 0, "STARTED")], 600)
-    with store_client(store.file("flower"), retry_for=0, timeout=120) as flower:
+    with store_client(store.file("flower"), retry_for=0, timeout=WAIT_TIMEOUT) as flower:
         assert {one for one in history.recorded_ids(flower) if "listed" in one} == {"listed-0", "listed-body"}
 
 

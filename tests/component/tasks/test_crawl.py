@@ -518,7 +518,6 @@ def test_no_proxy_is_taken_from_the_environment(site: Site, monkeypatch: pytest.
 
 
 @pytest.mark.usefixtures("names")
-@pytest.mark.integration
 def test_verifies_the_certificates_name_and_issuer(
     site: Site, certificate: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

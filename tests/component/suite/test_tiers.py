@@ -1,4 +1,4 @@
-"""Every test is in one tier, and the list of long tests is complete. `make test` collects all tiers."""
+"""Every test is in one tier, and the list of long tests is complete. `make test-integration` collects all."""
 
 from __future__ import annotations
 
@@ -83,3 +83,14 @@ def test_oldest_selects_the_least_recently_run_files_that_fill_the_time(tmp_path
 def test_oldest_finishes_the_running_file_when_the_time_is_over(tmp_path: Path) -> None:
     an_hour_passes = "request.config.pluginmanager.getplugin('recorder')._started -= 3_600"
     assert run_long(tmp_path, {"a": (2001, an_hour_passes), "b": (2001, "pass")}, 40) == {"a": "passed"}
+
+
+def test_plain_pytest_runs_the_quick_tier_and_imports_no_other_file() -> None:
+    variables = {
+        name: value for name, value in os.environ.items() if not name.startswith(("TEST_", "PYTEST_"))
+    }
+    command = [sys.executable, "-m", "pytest", "--collect-only", "--quiet"]
+    done = subprocess.run(command, cwd=ROOT, env=variables, capture_output=True, text=True, check=True)
+    assert set(re.findall(r"^tests/(\w+)/", done.stdout, re.MULTILINE)) == {"unit", "smoke"}
+    (deselected,) = re.findall(r"(\d+) deselected", done.stdout)
+    assert int(deselected) < 100  # only the tests in unit/ that a marker moves to another tier

@@ -122,7 +122,6 @@ def test_ipv4_and_ipv6_sources_get_separate_rules(firewall: ModuleType) -> None:
     assert "ip6 saddr { 2001:db8::/32 } tcp dport 5671 accept" in rules
 
 
-@pytest.mark.integration
 @pytest.mark.skipif(not shutil.which("nft") or os.geteuid() != 0, reason="needs nft, and root")
 def test_real_nft_accepts_the_rules(firewall: ModuleType, tmp_path: Path) -> None:
     file = tmp_path / "rules.nft"

@@ -352,7 +352,6 @@ for own in (False, True):
 """
 
 
-@pytest.mark.integration
 def test_django_celery_beat_follows_the_release_and_keeps_the_admins_entries(
     server: str, tmp_path: Path
 ) -> None:

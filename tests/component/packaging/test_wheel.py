@@ -12,8 +12,6 @@ import pexpect
 import pytest
 from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT
 
-pytestmark = pytest.mark.integration
-
 FOLDERS = ("ansible", "compose", "docs", "requirements")
 
 

@@ -15,8 +15,8 @@ from clusterkit.ops.build import conda, interpreter, python_version, release, re
 from clusterkit.ops.build.python_version import Wanted
 from clusterkit.ops.build.wheels import Target, own_target
 from clusterkit.ops.common.errors import ReleaseError
-from tests.unit.ops.build.test_release import cluster
-from tests.unit.ops.build.test_wheelhouse import wheel
+from tests.component.ops.build.test_release import cluster
+from tests.component.ops.build.test_wheelhouse import wheel
 
 OWN = own_target()
 OTHER = "3.13" if OWN.python == "3.12" else "3.12"

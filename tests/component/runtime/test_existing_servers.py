@@ -28,8 +28,6 @@ from clusterkit.runtime._store.connection import NotConfirmedError
 from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.errors import MessageTooLargeError
 
-pytestmark = pytest.mark.integration
-
 
 @pytest.fixture(scope="module")
 def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[provider.Store]:

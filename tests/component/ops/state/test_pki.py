@@ -123,7 +123,6 @@ def ca_rotation(cluster: Cluster) -> list[Pki]:
 
 @pytest.mark.parametrize("purpose", ["sslserver", "sslclient"])
 @pytest.mark.parametrize("host", IDENTITIES)
-@pytest.mark.integration
 def test_openssl_accepts_each_certificate_as_client_and_server_for_all_names(
     cluster: Cluster, host: str, purpose: str
 ) -> None:
@@ -138,7 +137,6 @@ def test_openssl_accepts_each_certificate_as_client_and_server_for_all_names(
             openssl("verify", "-x509_strict", "-purpose", purpose, "-CAfile", pki.ca_path, option, name, file)
 
 
-@pytest.mark.integration
 def test_certificate_is_not_valid_for_another_host_or_as_a_ca(cluster: Cluster) -> None:
     pki = ensure(cluster, IDENTITIES)
     file = cluster.root / "h1.crt"
@@ -150,7 +148,6 @@ def test_certificate_is_not_valid_for_another_host_or_as_a_ca(cluster: Cluster) 
     assert (basic.critical, basic.value.ca) == (True, False)
 
 
-@pytest.mark.integration
 def test_key_and_certificate_belong_together(cluster: Cluster) -> None:
     pki = ensure(cluster, IDENTITIES)
     for host in pki.hosts.values():

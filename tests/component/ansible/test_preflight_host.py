@@ -154,7 +154,6 @@ def test_systemd_services_are_not_leftovers(
     assert "still run" not in str(result["problems"])
 
 
-@pytest.mark.integration
 @pytest.mark.skipif(Path("/run/systemd/system").is_dir(), reason="this machine runs systemd")
 def test_systemd_backend_requires_systemd(preflight: Preflight) -> None:
     problems = preflight(service_backend="systemd")["problems"]
@@ -368,14 +367,12 @@ def test_reports_unwritable_directory_with_a_command_to_fix_it(
     assert second["next"] == 'sudo install -d -o "$(id -un)" /srv/reports'
 
 
-@pytest.mark.integration
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can switch to another user")
 def test_checks_write_access_before_service_user_exists(preflight: Preflight, tmp_path: Path) -> None:
     (problem,) = preflight(writable=[str(tmp_path)], writable_user="no-such-user")["problems"]
     assert problem["what"] == f"worker nodes run as no-such-user, who may not write to {tmp_path}"
 
 
-@pytest.mark.integration
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can switch to another user")
 def test_write_access_does_not_depend_on_the_program_test(monkeypatch: pytest.MonkeyPatch) -> None:
     with tempfile.TemporaryDirectory(dir="/tmp") as folder:  # other users cannot enter `tmp_path`

@@ -236,7 +236,6 @@ def test_pruning_keeps_the_environments_of_kept_releases_and_of_running_processe
     assert not draining.exists()
 
 
-@pytest.mark.integration
 def test_a_shipped_interpreter_runs_the_app_and_is_removed_with_its_last_release(host: Host) -> None:
     shipped = interpreter.pinned("3.13" if sys.version_info[:2] == (3, 12) else "3.12", platform.machine())
     assert shipped

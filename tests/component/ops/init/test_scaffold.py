@@ -5,16 +5,15 @@ from __future__ import annotations
 import re
 import shutil
 import socket
-import subprocess
 import sys
 import zipfile
 from pathlib import Path
 
+import actionlint
 import pytest
 import yaml
 from typer.testing import CliRunner
 
-from clusterkit.ops.build import conda
 from clusterkit.ops.build.tools import run
 from clusterkit.ops.cli import make, options
 from clusterkit.ops.cli.main import app
@@ -154,21 +153,8 @@ def test_workflow_runs_valid_commands_in_the_project_on_the_default_branch(shop:
         make.targets()[f"cluster-{verb}"].make_context(verb, arguments.split())
 
 
-@pytest.mark.integration
-def test_actionlint_accepts_the_workflow(shop: Path, tmp_path: Path) -> None:
-    try:
-        packages = conda.pinned(Path(__file__).with_name("actionlint.json"))
-    except conda.UnavailableError as error:
-        pytest.skip(f"actionlint: {error}")
-    conda.install(packages, tmp_path / "tools", lambda _: None)
+def test_actionlint_accepts_the_workflow(shop: Path) -> None:
     scaffold.init(shop, github=True)
-
-    def lint(text: str) -> tuple[int, str]:
-        tools = tmp_path / "tools/bin"
-        command = [f"{tools}/actionlint", f"-shellcheck={tools}/shellcheck", "-"]
-        done = subprocess.run(command, input=text, capture_output=True, text=True, check=False)
-        return done.returncode, done.stdout + done.stderr
-
     text = (shop / WORKFLOW).read_text()
-    assert lint(text) == (0, "")
-    assert "undefined variable" in lint(text.replace("vars.", "variables."))[1]
+    assert actionlint.problems(text) == ""
+    assert "undefined variable" in actionlint.problems(text.replace("vars.", "variables."))

@@ -1,0 +1,42 @@
+"""The README's first commands work: `make cluster-up` starts a cluster whose pools run tasks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+from harness import PORT_BASE, WAIT_TIMEOUT, LocalCluster, new_cluster
+
+#: Pool -> the only queue of its worker node.
+QUEUES = {"prefork": "default", "gevent": "io", "eventlet": "cpu"}
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    nodes = [
+        {"name": pool, "pool": pool, "queues": [queue], "concurrency": 2} for pool, queue in QUEUES.items()
+    ]
+    cluster = new_cluster(f"smoke{PORT_BASE}", tmp_path_factory.mktemp("clusters"), worker_nodes=nodes)
+    cluster.remove_leftovers()
+    try:
+        cluster.make("cluster-up")
+        yield cluster
+    finally:
+        cluster.remove_leftovers()
+
+
+def test_the_cluster_is_healthy_with_a_node_of_each_pool(cluster: LocalCluster) -> None:
+    nodes = cluster.healthy()["nodes"]
+    assert {node["pool"]: node["queues"] for node in nodes} == {
+        pool: [queue] for pool, queue in QUEUES.items()
+    }
+
+
+@pytest.mark.parametrize("pool", QUEUES)
+def test_a_task_runs_on_the_pool(cluster: LocalCluster, pool: str) -> None:
+    result = cluster.producer().send_task("tasks.hello.add", [1, 2], queue=QUEUES[pool])
+    assert result.get(timeout=WAIT_TIMEOUT) == 3
+
+
+def test_submit_prints_the_result(cluster: LocalCluster) -> None:
+    assert cluster.make("submit", "TASK=tasks.hello.add", "ARGS=[1, 2]").stdout.strip() == "3"
