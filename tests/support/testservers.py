@@ -29,9 +29,13 @@ def programs() -> Programs:
     """Return the pinned servers, downloaded if needed, or the machine's own; raise if there are none."""
     try:
         found = servers.cached(conda.pinned(ROOT / servers.LOCK), lambda _: None)
-    except conda.UnavailableError:
+    except conda.UnavailableError as error:
         own = system_programs()
         if not all(own.values()):
+            error.add_note(
+                "The machine has no RabbitMQ and Valkey or Redis of its own either."
+                " Run `make cluster-up` first: it installs the distribution's packages."
+            )
             raise
         return Programs(own["valkey-server"], Path(own["rabbitmq-server"]).parent, os.environ["PATH"])
     return Programs(str(found.valkey), found.rabbitmq.parent, f"{found.erlang}:{os.environ['PATH']}")

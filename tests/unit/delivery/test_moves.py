@@ -132,6 +132,7 @@ def test_acknowledges_the_original_after_the_confirm_of_a_faithful_copy(way: str
     copy = mover.take(WAYS[way].target)
     assert (zlib.decompress(copy.body), copy.headers["own"], copy.reply_to) == (BODY, 1, "caller")
     assert (copy.content_type, copy.content_encoding, copy.delivery_mode) == ("application/json", "utf-8", 2)
+    assert not copy.headers.pop("x-delivery-count", 0)  # RabbitMQ 3.10 also sets it on a first delivery
     assert not copy.headers.keys() & BROKER_HEADERS
     assert "expiration" not in copy.properties
     assert not state.active_requests | state.reserved_requests
