@@ -56,8 +56,8 @@ test-long: .venv/.ready-dev ## Run the long tests, or the least recently run for
 mutants: .venv/.ready-dev ## Mutate the code that settles messages, and list what the tests miss [MUTANTS=].
 	$(call only,MUTANTS)@PYTHONPATH=tests/support .venv/bin/python tests/mutants.py $(call quoted,MUTANTS)
 
-newest: .venv/.ready-dev ## Run tests with the newest release of each dependency; report updates and failures [TESTS=].
-	$(call only,TESTS)@PYTHON='$(subst ','\'',$(value PYTHON))' .venv/bin/python tests/newest.py
+newest: .venv/.ready-dev ## Run tests with the newest release of each dependency; report updates and failures [TESTS= UPSTREAM=no].
+	$(call only,TESTS UPSTREAM)@PYTHON='$(subst ','\'',$(value PYTHON))' .venv/bin/python tests/newest.py $(call yes,UPSTREAM,--upstream)
 
 bench: .venv/.ready-dev ## Benchmark the kit against other task queues in paired runs [BENCH= WORK= AGAINST= REPEATS= QUICK=no WRITE=no JSON=no].
 	$(call only,BENCH WORK AGAINST REPEATS QUICK WRITE JSON)@PYTHONPATH=tests/benchmarks/app:tests/support .venv/bin/python -m tests.benchmarks \

@@ -3,7 +3,7 @@
 
 The tests run in a clone of the last commit with its own virtual environment, which is kept until the next
 run. The output ends with the packages that are newer than in this checkout and the tests that failed. The
-exit code is nonzero if a test failed.
+exit code is nonzero if a test failed. With UPSTREAM=yes, Celery and kombu come from their main branches.
 """
 
 from __future__ import annotations
@@ -32,13 +32,14 @@ if TYPE_CHECKING:
 
 ROOT = Path(__file__).resolve().parents[1]
 CLONE = ROOT / ".cluster" / ".newest"
-#: The default tests: all unit tests, and the integration tests that exercise the most dependencies (every
-#: pool, the clients, Flower).
+#: The tests that run the development environment's Celery. A deployed release installs its own.
+WITHOUT_DEPLOYMENT = ["--numprocesses=2", "tests/unit", "tests/component"]
+#: The default tests also have the deployments that exercise the most dependencies.
 CHOICE = [
-    "--numprocesses=2",
-    "tests/unit",
+    *WITHOUT_DEPLOYMENT,
     *(f"tests/integration/test_{name}.py" for name in ("promises", "failure_reporting", "clients", "flower")),
 ]
+MAIN_BRANCHES = [f"git+https://github.com/celery/{name}@main" for name in ("celery", "kombu")]
 #: The version constraints to remove. A bare `<` in requirements/*.in stays: it marks a known incompatibility.
 _LIMIT = re.compile(r"(==|,<)\d[\d.]*")
 
@@ -55,9 +56,14 @@ def main() -> None:
     (CLONE / ".venv/cache").symlink_to(ROOT / ".venv/cache")  # reuse downloaded packages
     subprocess.run([CLONE / "requirements/pin", ROOT / ".venv/bin/uv"], check=True)
     subprocess.run(["make", ".venv/.ready-dev"], cwd=CLONE, check=True)
+    is_upstream = "--upstream" in sys.argv
+    if is_upstream:
+        # Without their dependencies: between releases, Celery's main branch may exclude kombu's version.
+        install = ["pip", "install", "--no-deps", "--python", str(CLONE / ".venv/bin/python")]
+        subprocess.run([ROOT / ".venv/bin/uv", *install, *MAIN_BRANCHES], check=True)
 
     report = CLONE / ".cluster" / "tests.xml"
-    tests = shlex.join(shlex.split(flags.get("TESTS", "")) or CHOICE)
+    tests = shlex.join(shlex.split(flags.get("TESTS", "")) or (WITHOUT_DEPLOYMENT if is_upstream else CHOICE))
     environment = {**os.environ, "PYTEST_ADDOPTS": f"--junit-xml={report}"}
     done = subprocess.run(["make", "test", f"TESTS={tests}"], cwd=CLONE, env=environment, check=False)
     console = Console()
