@@ -105,7 +105,7 @@ ifneq ($(call prefix_of,$(value PYTHON)),$(call prefix_of,.venv/bin/python))
 replace := --replace
 endif
 endif
-.venv/.ready: requirements/bootstrap.txt requirements/control.txt pyproject.toml deploy/pyproject.toml deploy/bootstrap
+.venv/.ready: requirements/bootstrap.txt requirements/control.txt pyproject.toml tasks/pyproject.toml deploy/bootstrap
 	@PYTHON='$(subst ','\'',$(value PYTHON))' deploy/bootstrap $(replace) requirements/control.txt
 	@touch $@
 

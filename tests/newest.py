@@ -50,7 +50,9 @@ def main() -> None:
     os.environ.pop("MAKELEVEL", None)
     shutil.rmtree(CLONE, ignore_errors=True)
     subprocess.run(["git", "clone", "--quiet", ROOT, CLONE], check=True)
-    for file in chain(CLONE.glob("requirements/*.in"), CLONE.glob("deploy/**/pyproject.toml")):
+    for file in chain(
+        CLONE.glob("requirements/*.in"), [CLONE / "pyproject.toml"], CLONE.glob("deploy/**/pyproject.toml")
+    ):
         file.write_text(_LIMIT.sub("", file.read_text(encoding="utf-8")), encoding="utf-8")
     (CLONE / ".venv").mkdir()
     (CLONE / ".venv/cache").symlink_to(ROOT / ".venv/cache")  # reuse downloaded packages

@@ -89,11 +89,10 @@ def measure(count: int) -> dict[str, Cost]:
 
 
 def _steps(count: int, source: Path) -> dict[str, Cost]:
-    shutil.copytree(ROOT / "tasks", source / "tasks")
-    shutil.copy(ROOT / "pyproject.toml", source)
+    shutil.copytree(ROOT / "tasks", source, dirs_exist_ok=True)
     _run("lab", "up", "--hosts", str(count))
     settings = _INVENTORY / "group_vars" / "all.yml"
-    settings.write_text(settings.read_text().replace("app_source: .", f"app_source: {source}"))
+    settings.write_text(settings.read_text().replace("app_source: tasks", f"app_source: {source}"))
     found = {
         "`cluster up` on blank hosts": _run("cluster", "up"),
         "`cluster up --full`, nothing to change": _run("cluster", "up", "--full"),

@@ -115,6 +115,8 @@ def test_upgrade_rollback_and_release_lose_no_task(clone: Path, tmp_path: Path) 
         try:
             assert load.stdout
             assert load.stdout.readline() == "ready\n"
+            settings = clone / "deploy" / "clusters" / NAME / "group_vars" / "all.yml"
+            settings.write_text(settings.read_text().replace("app_source: .\n", "app_source: tasks\n"))
             checkout.succeed(clone, "git checkout --quiet tested && ./clusterkit schema")
             kit("cluster preflight")
             kit("cluster up")

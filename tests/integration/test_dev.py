@@ -61,7 +61,7 @@ def test_dev_restarts_warmly_on_save_recovers_from_a_syntax_error_and_restores_t
     cluster: LocalCluster, app: Celery, tmp_path: Path
 ) -> None:
     source, output = tmp_path / "project", tmp_path / "output"
-    shutil.copytree(ROOT / "tasks", source / "src" / "tasks")
+    shutil.copytree(ROOT / "tasks/tasks", source / "src" / "tasks")
     module = source / "src" / "tasks" / "probes.py"
     code = module.read_text() + TASKS
     module.write_text(code + "VERSION = 1\n")

@@ -1,4 +1,4 @@
-"""Installs the wheel into an empty environment, and deploys unmodified apps with `clusterkit init`."""
+"""Installs clusterkit into an empty environment, and deploys unmodified apps with `clusterkit init`."""
 
 from __future__ import annotations
 
@@ -25,16 +25,12 @@ from clusterkit.ops.build.tools import run
 
 @pytest.fixture(scope="module")
 def tool(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The command in an environment that has only the wheel and its dependencies."""
+    """The command after `pip install .` in a new environment. uv adds the dependencies, from its cache."""
     folder = tmp_path_factory.mktemp("tool")
-    run(["uv", "build", "--wheel", "--python", sys.executable, "-o", str(folder), "deploy"], "building", ROOT)
+    python, pins = str(folder / "env/bin/python"), str(ROOT / "requirements/control.txt")
     run(["uv", "venv", "--python", sys.executable, "env"], "creating an environment", folder)
-    wheel, pins = next(folder.glob("*.whl")), ROOT / "requirements/control.txt"
-    run(
-        ["uv", "pip", "install", "--python", "env/bin/python", "-c", str(pins), str(wheel)],
-        "installing",
-        folder,
-    )
+    run(["uv", "pip", "install", "--python", python, "-c", pins, "-r", "pyproject.toml"], "installing", ROOT)
+    run(["pip", "--python", python, "install", "--no-compile", "."], "installing clusterkit", ROOT)
     return folder / "env/bin/clusterkit"
 
 

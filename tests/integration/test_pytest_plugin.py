@@ -60,7 +60,7 @@ def test_plugin_loads_once_and_needs_nothing_until_it_is_used(tmp_path: Path) ->
     userproject.run(project, "test_unused.py", python=python)
     assert "nor on PATH" in userproject.run(project, "test_cluster.py", python=python, code=1, PATH="")
     assert "extra `containers`" in userproject.run(project, "containers", python=python, code=4)
-    uv("pip", "install", "--python", python, "--no-deps", ROOT / "deploy")
+    uv("pip", "install", "--python", python, "--no-deps", ROOT)
     userproject.run(project, "test_unused.py", python=python)
 
 

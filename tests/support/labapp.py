@@ -110,9 +110,9 @@ def create(lab: LabCluster) -> None:
     """Write version "one" of the app."""
     folder = lab.root / source(lab)
     shutil.rmtree(folder, ignore_errors=True)
-    for package in (ROOT / "tasks", load.SOURCE / "ledger"):
+    for package in (ROOT / "tasks/tasks", load.SOURCE / "ledger"):
         shutil.copytree(package, folder / package.name, ignore=shutil.ignore_patterns("__pycache__"))
-    dependencies = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+    dependencies = tomllib.loads((ROOT / "tasks/pyproject.toml").read_text())["project"]["dependencies"]
     (folder / "pyproject.toml").write_text(_PYPROJECT.format(dependencies=dependencies))
     new_version(lab, "one")
 

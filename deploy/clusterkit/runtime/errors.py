@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from pathlib import Path
+from importlib.util import find_spec
 
 from kombu.exceptions import EncodeError, OperationalError
 
@@ -26,7 +26,7 @@ __all__ = [
 ]
 
 #: False where only the library is installed, such as on a web server or a worker host.
-IN_CHECKOUT = (Path(__file__).parent.parent / "ops").is_dir()
+IN_CHECKOUT = find_spec("clusterkit.ops") is not None
 
 
 class ClusterkitError(Exception):

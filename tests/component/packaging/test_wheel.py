@@ -12,7 +12,10 @@ import pexpect
 import pytest
 from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT
 
-FOLDERS = ("ansible", "compose", "docs", "requirements")
+from clusterkit.ops.build import release
+from clusterkit.runtime import __version__
+
+FOLDERS = ("ansible", "compose", "deploy/clusterkit/runtime", "docs", "requirements")
 
 
 def run(*command: str | Path, cwd: Path, code: int = 0, **variables: str) -> str:
@@ -32,13 +35,13 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The wheel, built through the sdist from a used checkout that no longer exists."""
     folder = tmp_path_factory.mktemp("wheel")
     kit = folder / "kit"
-    for name in tracked("LICENSE", "deploy", *FOLDERS):
+    for name in tracked():
         (kit / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / name, kit / name, follow_symlinks=False)
     for name in ("deploy/clusters/compose", "deploy/clusterkit/runtime/build", "ansible/.ansible"):
         (kit / name).mkdir(exist_ok=True)
         (kit / name / "leftover.yml").touch()
-    run(BIN / "uv", "build", "--no-build-isolation", "-p", sys.executable, "-o", folder, "deploy", cwd=kit)
+    run(BIN / "uv", "build", "--no-build-isolation", "-p", sys.executable, "-o", folder, cwd=kit)
     shutil.rmtree(kit)
     return next(folder.glob("celery_clusterkit-*.whl"))
 
@@ -64,14 +67,49 @@ def tool(wheel: Path) -> Path:
 def test_wheel_has_the_kits_files_and_no_leftovers(wheel: Path) -> None:
     wanted = {
         name.removeprefix("deploy/"): name
-        for name in tracked("deploy/clusterkit", "deploy/pytest_clusterkit.py")
+        for name in tracked("deploy/clusterkit", "deploy/pytest_clusterkit.py", ":!deploy/clusterkit/runtime")
     }
-    data = tracked("LICENSE", "deploy/clusters/compare", "deploy/clusters/compose", *FOLDERS)
+    data = tracked("deploy/clusters/compare", "deploy/clusters/compose", *FOLDERS)
     wanted |= {f"clusterkit/_kit/{name}": name for name in data}
     with zipfile.ZipFile(wheel) as archive:
-        assert {name for name in archive.namelist() if ".dist-info/" not in name} == set(wanted)
+        packed = {name for name in archive.namelist() if ".dist-info/" not in name}
+        assert packed == {*wanted, "celery_clusterkit.pth"}
         assert [name for name in wanted if archive.read(name) != (ROOT / wanted[name]).read_bytes()] == []
         assert archive.getinfo("clusterkit/_kit/compose/images/start").external_attr >> 16 & 0o111
+
+
+def test_wheel_has_a_readme_classifiers_a_licence_and_types(wheel: Path) -> None:
+    package = zipfile.Path(wheel)
+    folder = package / f"celery_clusterkit-{__version__}.dist-info"
+    metadata = (folder / "METADATA").read_text(encoding="utf-8")
+    assert (ROOT / "README.md").read_text() in metadata
+    assert "Classifier: Framework :: Celery\n" in metadata
+    assert (folder / "licenses/LICENSE").read_bytes() == (ROOT / "LICENSE").read_bytes()
+    assert (package / "clusterkit/ops/py.typed").exists()
+
+
+def test_command_and_library_share_an_environment_and_are_removed_separately(
+    wheel: Path, tmp_path: Path
+) -> None:
+    def pip(*arguments: str | Path) -> None:
+        run(BIN / "uv", "pip", *arguments, "--python", "env", cwd=tmp_path)
+
+    library, scripts = release.runtime_wheel(ROOT), tmp_path / "env/bin"
+    run(BIN / "uv", "venv", "--python", sys.executable, "env", cwd=tmp_path)
+    pip("install", "-c", ROOT / "requirements/control.txt", wheel, library)
+    assert __version__ in run(scripts / "clusterkit", "--version", cwd=tmp_path)
+
+    (module,) = tmp_path.glob("env/lib/*/site-packages/clusterkit/runtime/__init__.py")
+    module.unlink()  # a hard link into uv's cache
+    module.write_text('__version__ = "0.1"')
+    assert "celery-clusterkit-runtime 0.1," in run(scripts / "clusterkit", "--version", cwd=tmp_path, code=4)
+
+    pip("uninstall", "celery-clusterkit-runtime")
+    assert __version__ in run(scripts / "clusterkit", "--version", cwd=tmp_path)
+
+    pip("install", library)
+    pip("uninstall", "celery-clusterkit")
+    run(scripts / "python", "-c", "from clusterkit.runtime import configure", cwd=tmp_path)
 
 
 def test_builds_and_runs_playbooks_without_writing_to_the_installation(tool: Path, tmp_path: Path) -> None:
@@ -91,7 +129,10 @@ def test_builds_and_runs_playbooks_without_writing_to_the_installation(tool: Pat
 def test_hints_name_commands_and_files_that_exist(tool: Path, tmp_path: Path) -> None:
     command = tool / "bin/clusterkit"
     shutil.copytree(ROOT / "deploy/clusters/local", tmp_path / "deploy/clusters/local")
-    assert "clusterkit cluster up" in run(command, "submit", "--list", cwd=tmp_path, code=13)
+    (tmp_path / "tasks").mkdir()
+    hint = run(command, "submit", "--list", cwd=tmp_path, code=13)
+    assert "clusterkit cluster up" in hint
+    assert "on the control machine" not in hint
     hint = run(command, "compose", "up", cwd=tmp_path, code=13)
     assert "see docs/howto/compose.md\ndocs:  " in hint
     assert (

@@ -36,6 +36,7 @@ from clusterkit.ops.build.resolver import Additions
 from clusterkit.ops.build.wheels import Target, own_target
 from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import ReleaseError
+from clusterkit.ops.inventory import project_root
 from clusterkit.ops.state import shared
 from clusterkit.ops.state.archives import KEEP_DEPLOYED
 from clusterkit.ops.state.releases import Record
@@ -48,7 +49,7 @@ __all__ = ["Release", "Target", "build", "existing", "own_target"]
 
 Report = Callable[[str], None]
 #: The source of the runtime library that workers and producers install.
-RUNTIME: Final = resources.PACKAGE / "runtime"
+RUNTIME: Final = resources.KIT / "deploy" / "clusterkit" / "runtime"
 #: Pools that need the package of the same name.
 _GREEN_POOLS: Final = frozenset({"gevent", "eventlet"})
 
@@ -306,6 +307,11 @@ def _check_source(source: AppSource) -> None:
         raise ReleaseError(
             f"app_source: {path} does not exist",
             next_step="correct the path. For a package from the index, add a version: NAME==VERSION",
+        )
+    if project_root.is_kit(path):
+        raise ReleaseError(
+            f"app_source: {path} is clusterkit itself, not an app",
+            next_step="set app_source to your app's folder. For the example app, set app_source: tasks",
         )
     if source.kind == "wheel":
         try:

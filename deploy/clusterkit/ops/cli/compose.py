@@ -138,7 +138,8 @@ def _load(name: str) -> Cluster:
         copy = shlex.join(["cp", "-r", str(resources.KIT / "deploy" / "clusters" / name), str(clusters)])
         raise NoClusterError(
             f"no cluster {name!r} found in {clusters}",
-            next_step=f"copy the template with `{copy}`, and set its celery_app; see docs/howto/compose.md",
+            next_step=f"copy the template with `{copy}`, and set its celery_app and app_source;"
+            " see docs/howto/compose.md",
         )
     cluster = loader.load(name, ROOT)
     identity.check_inventory(cluster)

@@ -11,8 +11,8 @@ from typing import Final
 PACKAGE: Final = Path(__file__).resolve().parents[2]
 #: True if the kit was installed from a wheel, false if it runs from its checkout.
 INSTALLED: Final = (PACKAGE / "_kit").is_dir()
-#: The read-only directory with `ansible/`, `compose/` and `requirements/`. Inventories and state belong to
-#: the project instead (`Cluster.root`). In the kit's checkout, both are the same directory.
+#: The read-only directory with `ansible/`, `compose/`, `requirements/` and the runtime library's source.
+#: Inventories and state belong to the project instead (`Cluster.root`), which in a checkout is the same.
 KIT: Final = PACKAGE / "_kit" if INSTALLED else PACKAGE.parents[1]
 #: The guides, which messages name by paths such as `docs/howto/move.md`.
 DOCS: Final = KIT / "docs"

@@ -20,7 +20,7 @@ from clusterkit.ops.build import images
 from clusterkit.ops.build.images import docker
 from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.ops.inventory.loader import SCALED_FILE, VAULT_FILE
-from clusterkit.ops.inventory.project_root import SHARED_SETTINGS
+from clusterkit.ops.inventory.project_root import SHARED_SETTINGS, is_kit
 from clusterkit.ops.lab import machines, plan, ssh
 from clusterkit.ops.lab.machines import Lab
 from clusterkit.ops.state import snapshot
@@ -305,7 +305,8 @@ def _write_inventory(lab: Lab, addresses: dict[str, str]) -> None:
     (lab.inventory / ".gitignore").write_text("*\n", encoding="ascii")  # the addresses are machine-specific
     if not settings.exists():
         shared = SHARED_SETTINGS.name if (lab.root / SHARED_SETTINGS).exists() else ""
-        settings.write_text(plan.settings_file(lab.name, shared), encoding="utf-8")
+        source = "tasks" if is_kit(lab.root) else "."
+        settings.write_text(plan.settings_file(lab.name, shared, source), encoding="utf-8")
 
 
 def _remove_inventory(lab: Lab) -> None:

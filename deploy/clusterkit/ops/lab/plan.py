@@ -50,7 +50,7 @@ service_backend: systemd
 # Allow `clusterkit drill` to kill, stop and disconnect services.
 drills: true
 """
-_EXAMPLE_APP: Final = "celery_app: tasks.app:app\napp_source: ."
+_EXAMPLE_APP: Final = "celery_app: tasks.app:app\napp_source: {source}"
 _EXAMPLE_NODES: Final = """
 queues:
   default: {{}}
@@ -185,12 +185,12 @@ def hosts_file(lab: str, addresses: Mapping[str, str]) -> str:
     )
 
 
-def settings_file(lab: str, shared: str = "") -> str:
+def settings_file(lab: str, shared: str, source: str) -> str:
     """Return the initial text of group_vars/all.yml for the inventory of the test cluster named ``lab``.
 
     ``shared`` is the name of a file with the app's settings, which the text includes through `extends:`. If
-    ``shared`` is empty, the text configures the example app instead.
+    ``shared`` is empty, the text configures the example app instead, with ``source`` as its `app_source`.
     """
     if shared:
         return _SETTINGS_FILE.format(lab=lab, app=f"extends: ../{shared}")
-    return (_SETTINGS_FILE + _EXAMPLE_NODES).format(lab=lab, app=_EXAMPLE_APP)
+    return (_SETTINGS_FILE + _EXAMPLE_NODES).format(lab=lab, app=_EXAMPLE_APP.format(source=source))

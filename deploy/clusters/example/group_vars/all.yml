@@ -3,7 +3,7 @@
 
 # The app to run. For your own, set celery_app as for celery -A, and app_source to a path, a wheel or a git URL.
 celery_app: tasks.app:app
-app_source: .
+app_source: tasks
 
 # Networks that may submit tasks or open Flower. Operators are always allowed.
 client_networks: [192.0.2.0/24]

@@ -2,7 +2,7 @@
 
 # What to run. Your own app: its name as after celery -A, and app_source as a path, a wheel or a git URL.
 celery_app: tasks.app:app
-app_source: .
+app_source: tasks
 
 # A private supervisord runs the processes. All files go to .cluster/<inventory name>, here .cluster/local.
 service_backend: supervisor

@@ -192,6 +192,12 @@ def test_rejects_a_wheel_compiled_for_another_python(tmp_path: Path) -> None:
         build(tmp_path, wheel, OTHER)
 
 
+def test_rejects_clusterkit_itself_as_the_app(tmp_path: Path) -> None:
+    with pytest.raises(ReleaseError, match="is clusterkit itself") as refused:
+        build(tmp_path, str(ROOT))
+    assert "app_source: tasks" in refused.value.next_step
+
+
 def test_rejects_an_invalid_wheel_file_name(tmp_path: Path) -> None:
     (tmp_path / "latest.whl").touch()
     with pytest.raises(ReleaseError, match=r"app_source: Invalid wheel filename .*latest"):

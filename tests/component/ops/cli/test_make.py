@@ -34,7 +34,7 @@ def checkout(tmp_path_factory: pytest.TempPathFactory) -> Path:
     for file in ("requirements/bootstrap.txt", "requirements/control.txt", "pyproject.toml"):
         (folder / file).parent.mkdir(exist_ok=True)
         (folder / file).touch()
-    for file in ("deploy/pyproject.toml", "deploy/bootstrap", ".venv/bin/python"):
+    for file in ("tasks/pyproject.toml", "deploy/bootstrap", ".venv/bin/python"):
         (folder / file).parent.mkdir(parents=True, exist_ok=True)
         (folder / file).touch()
     (folder / ".venv/bin/python").write_text(STUB_PYTHON.format(python=sys.executable))

@@ -100,7 +100,7 @@ def test_a_process_exits_when_its_parent_is_killed(environment: dict[str, str]) 
 
 
 def test_an_import_error_shows_only_the_apps_frames(tmp_path: Path) -> None:
-    """As with the example app, the source folder also contains the launcher and a virtual environment."""
+    """The source folder may also contain the launcher and a virtual environment."""
     packages = tmp_path / ".venv" / "site-packages"
     packages.mkdir(parents=True)
     (packages / "library.py").write_text("raise OSError('in a library')")

@@ -21,6 +21,7 @@ OLD_FILE = '{"cluster": "test", "role": "operator", "result_url": "redis://127.0
 @pytest.mark.parametrize("command", ["up", "status"])
 def test_commands_refuse_old_files_and_change_nothing(command: str, tmp_path: Path) -> None:
     shutil.copytree(ROOT / "deploy/clusters/local", tmp_path / "deploy/clusters/local")
+    (tmp_path / "tasks").mkdir()
     state = loader.load("local", tmp_path).state_dir
     state.mkdir(parents=True)
     (state / "operator.json").write_text(OLD_FILE)

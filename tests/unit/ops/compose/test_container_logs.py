@@ -44,6 +44,7 @@ esac
 @pytest.fixture
 def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     shutil.copytree(ROOT / "deploy/clusters/compose", tmp_path / "deploy/clusters/compose")
+    (tmp_path / "tasks").mkdir()
     (tmp_path / "docker").write_text(DOCKER)
     (tmp_path / "docker").chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")

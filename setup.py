@@ -1,7 +1,7 @@
-"""Add the repository's playbooks, Compose files, pins and documentation to the wheel and the sdist.
+"""Add the runtime library, playbooks, Compose files, pins and documentation to the wheel and the sdist.
 
-setuptools has no setting for files outside the project's directory. `clusterkit.ops.common.resources` finds
-the files at run time. All other settings are in pyproject.toml.
+The wheel has them below `clusterkit/_kit/`, in the repository's layout, which no setting of setuptools can
+express. `clusterkit.ops.common.resources` finds them at run time. All other settings are in pyproject.toml.
 """
 
 import shutil
@@ -12,27 +12,28 @@ from setuptools import setup
 from setuptools.command.build_py import build_py
 from setuptools.command.sdist import sdist
 
-HERE = Path(__file__).resolve().parent
-#: An sdist has its own copy of the files.
-SOURCE = HERE / "_kit" if (HERE / "_kit").is_dir() else HERE.parent
-FOLDERS = ("ansible", "compose", "docs", "requirements")
+ROOT = Path(__file__).resolve().parent
+FOLDERS = ("ansible", "compose", "deploy/clusterkit/runtime", "docs", "requirements")
 #: Inventories are listed by file, because their directories may also hold secrets.
 FILES = (
-    "LICENSE",
     "deploy/clusters/compare/hosts.yml",
     "deploy/clusters/compare/group_vars/all.yml",
     "deploy/clusters/compose/hosts.yml",
     "deploy/clusters/compose/group_vars/all.yml",
 )
+LEFTOVERS = shutil.ignore_patterns(".*", "__pycache__", "*.egg-info", "build", "dist")
 
 
 def copy_kit(target: Path) -> None:
     """Copy the kit's files to ``target``. Symbolic links become files, because a wheel cannot hold links."""
     for name in FOLDERS:
-        shutil.copytree(SOURCE / name, target / name, ignore=shutil.ignore_patterns(".*", "__pycache__"))
+        # An sdist may already have hard links to some of the originals.
+        shutil.rmtree(target / name, ignore_errors=True)
+        shutil.copytree(ROOT / name, target / name, ignore=LEFTOVERS)
     for name in FILES:
         (target / name).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy(SOURCE / name, target / name)
+        (target / name).unlink(missing_ok=True)
+        shutil.copy(ROOT / name, target / name)
 
 
 class BuildPy(build_py):
@@ -43,6 +44,8 @@ class BuildPy(build_py):
         super().run()
         if not self.editable_mode:
             copy_kit(Path(self.build_lib, "clusterkit", "_kit"))
+            # site-packages/clusterkit/runtime belongs to celery-clusterkit-runtime (docs/decisions/0048).
+            Path(self.build_lib, "celery_clusterkit.pth").write_text("clusterkit/_kit/deploy\n", "ascii")
 
 
 class Sdist(sdist):
@@ -51,7 +54,7 @@ class Sdist(sdist):
     def make_release_tree(self, base_dir: str, files: list[str]) -> None:
         """Fill the directory that becomes the archive."""
         super().make_release_tree(base_dir, files)
-        copy_kit(Path(base_dir, "_kit"))
+        copy_kit(Path(base_dir))
 
 
 # setuptools never cleans its default directory, build/, so deleted files would reappear in later wheels.
