@@ -24,7 +24,7 @@ COMMANDS := \
   producer-list producer-export producer-rotate app-export app-rotate app-remove worker-export worker-rotate \
   lab-up lab-status lab-ssh lab-destroy compose-up compose-status compose-down \
   init check schema drill dev submit flower compare bundle
-.PHONY: targets help $(COMMANDS) test test-integration test-hosts test-long mutants newest bench bench-deploy lint format docs reference requirements
+.PHONY: targets help $(COMMANDS) test test-integration test-hosts test-long mutants newest bench bench-deploy lint format docs reference requirements dist
 
 targets:
 	@sed '/make help/q' docs/reference/targets.txt
@@ -94,6 +94,9 @@ requirements: .venv/.ready ## Pin the newest releases that requirements/*.in all
 	$(call only)@requirements/pin .venv/bin/uv
 	@.venv/bin/python -m clusterkit.ops.build.conda requirements/servers.in requirements/servers.json
 	@.venv/bin/python -m clusterkit.ops.build.interpreter
+
+dist: .venv/.ready ## Build the wheels, the sdist, SBOMs and checksums in dist/, and test the installation.
+	$(call only)@deploy/build-dist .venv
 
 # The virtual environment is created on first use, updated when a pinned requirement changes, and replaced when PYTHON=
 # names another interpreter. `make newest` uses PYTHON= for an environment of its own.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import subprocess
 import sys
@@ -12,7 +13,6 @@ import pexpect
 import pytest
 from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT
 
-from clusterkit.ops.build import release
 from clusterkit.runtime import __version__
 
 FOLDERS = ("ansible", "compose", "deploy/clusterkit/runtime", "docs", "requirements")
@@ -31,8 +31,8 @@ def tracked(*paths: str) -> list[str]:
 
 
 @pytest.fixture(scope="module")
-def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The wheel, built through the sdist from a used checkout that no longer exists."""
+def dist(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The output of `make dist` in a used checkout that no longer exists."""
     folder = tmp_path_factory.mktemp("wheel")
     kit = folder / "kit"
     for name in tracked():
@@ -41,15 +41,23 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     for name in ("deploy/clusters/compose", "deploy/clusterkit/runtime/build", "ansible/.ansible"):
         (kit / name).mkdir(exist_ok=True)
         (kit / name / "leftover.yml").touch()
-    run(BIN / "uv", "build", "--no-build-isolation", "-p", sys.executable, "-o", folder, cwd=kit)
+    (kit / ".venv").symlink_to(ROOT / ".venv")
+    run("make", "dist", "--assume-old=.venv/.ready", cwd=kit)
+    shutil.move(kit / "dist", folder)
     shutil.rmtree(kit)
-    return next(folder.glob("celery_clusterkit-*.whl"))
+    return folder / "dist"
+
+
+@pytest.fixture(scope="module")
+def wheel(dist: Path) -> Path:
+    """The command's wheel, which was built from the sdist."""
+    return dist / f"celery_clusterkit-{__version__}-py3-none-any.whl"
 
 
 @pytest.fixture(scope="module")
 def tool(wheel: Path) -> Path:
     """The virtual environment that `uv tool install` creates."""
-    folder = wheel.parent
+    folder = wheel.parents[1]
     options = ("--python", sys.executable, "--constraints", f"{ROOT}/requirements/control.txt")
     run(
         BIN / "uv",
@@ -62,6 +70,28 @@ def tool(wheel: Path) -> Path:
         UV_TOOL_BIN_DIR=f"{folder}/bin",
     )
     return folder / "tools/celery-clusterkit"
+
+
+def test_dist_has_checksums_of_the_sdist_and_of_each_wheel_and_sbom(dist: Path) -> None:
+    names = [f"celery_clusterkit{part}-{__version__}" for part in ("", "_runtime")]
+    files = {
+        f"{names[0]}.tar.gz",
+        *(name + end for name in names for end in ("-py3-none-any.whl", ".cdx.json")),
+    }
+    assert {path.name for path in dist.iterdir()} == {*files, "SHA256SUMS"}
+    checked = run("sha256sum", "--check", "SHA256SUMS", cwd=dist, LC_ALL="C")
+    assert set(checked.splitlines()) == {f"{name}: OK" for name in files}
+
+
+@pytest.mark.parametrize(("name", "has_ansible"), [("clusterkit", True), ("clusterkit_runtime", False)])
+def test_sbom_lists_the_pinned_dependencies(dist: Path, name: str, has_ansible: bool) -> None:
+    text = (dist / f"celery_{name}-{__version__}.cdx.json").read_text()
+    sbom = json.loads(text)
+    versions = {component["name"]: component["version"] for component in sbom["components"]}
+    assert sbom["metadata"]["component"]["version"] == __version__
+    assert f"\nkombu=={versions['kombu']} " in (ROOT / "requirements/control.txt").read_text()
+    assert ("ansible-core" in versions) == has_ansible
+    assert "file://" not in text
 
 
 def test_wheel_has_the_kits_files_and_no_leftovers(wheel: Path) -> None:
@@ -94,7 +124,7 @@ def test_command_and_library_share_an_environment_and_are_removed_separately(
     def pip(*arguments: str | Path) -> None:
         run(BIN / "uv", "pip", *arguments, "--python", "env", cwd=tmp_path)
 
-    library, scripts = release.runtime_wheel(ROOT), tmp_path / "env/bin"
+    library, scripts = next(wheel.parent.glob("*_runtime-*.whl")), tmp_path / "env/bin"
     run(BIN / "uv", "venv", "--python", sys.executable, "env", cwd=tmp_path)
     pip("install", "-c", ROOT / "requirements/control.txt", wheel, library)
     assert __version__ in run(scripts / "clusterkit", "--version", cwd=tmp_path)
