@@ -2,7 +2,8 @@
 """Submit a task by name and print its result, as in: minimal.py tasks.hello.add '[1, 2]'.
 
 Copy this file into your own project. It needs only the files of `clusterkit producer export`: install the
-wheel, and set $CLUSTERKIT_CONFIG to the path of cluster.json.
+wheel, and set $CLUSTERKIT_CONFIG to the path of cluster.json. In a clone of clusterkit, run it with
+.venv/bin/python; it then finds the cluster `local`.
 """
 
 import argparse

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
+import checkout
 import psutil
 import pytest
 from harness import BIN, ENVIRONMENT, ROOT, LocalCluster, eventually
@@ -26,6 +27,11 @@ LICENCES = Path("/usr/share/common-licenses")
 def test_submit_prints_the_result(cluster: LocalCluster) -> None:
     done = cluster.run_client("submit.py", "tasks.compute.fibonacci", "[30]", "--wait")
     assert (done.returncode, json.loads(done.stdout)) == (0, 832040)
+
+
+def test_minimal_client_runs_from_a_clone_as_the_readme_says(cluster: LocalCluster) -> None:
+    (command,) = re.findall(r"`([^`]+ clients/minimal\.py [^`]+)`", (ROOT / "README.md").read_text())
+    assert checkout.succeed(ROOT, f"CLUSTER={cluster.name} {command}") == "3\n"
 
 
 def test_make_submit_prints_the_result(cluster: LocalCluster) -> None:
