@@ -9,10 +9,12 @@ from __future__ import annotations
 import contextlib
 import time
 from dataclasses import dataclass
+from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, Final
 
 import celery
 import celery.local
+import kombu
 from amqp.serialization import dumps as amqp_dumps
 from celery import signals, uuid
 from celery.app.routes import MapRoute
@@ -34,7 +36,6 @@ from clusterkit.runtime.errors import BadInputError
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    import kombu
     from celery import Celery
 
 #: Seconds for which a template is reused, which bounds the error of its publish time, ETA and expiry.
@@ -236,14 +237,25 @@ def can_use_template(app: Celery, task: celery.Task | str) -> bool:
         return False
     if not all(isinstance(maybe_evaluate(route), MapRoute) for route in app.amqp.routes):
         return False
-    if isinstance(task, str):
-        return True
-    kind = type(task)
-    return (
-        kind.apply_async is celery.Task.apply_async
-        and kind.shadow_name is celery.Task.shadow_name
-        and not internals.converts_arguments(task)
+    steps = [app.amqp.create_task_message, app.amqp.send_task_message, kombu.Producer.publish]
+    if not isinstance(task, str):
+        steps.append(task.shadow_name)
+    return not (
+        has_custom_call(app, task) or any(map(_is_custom, steps)) or internals.converts_arguments(task)
     )
+
+
+def has_custom_call(app: Celery, task: celery.Task | str) -> bool:
+    """Return whether ``apply_async`` or ``send_task`` is overridden, wrapped or replaced for ``task``."""
+    calls = (getattr(task, "apply_async", app.send_task), app.send_task, celery.Celery.send_task)
+    return any(map(_is_custom, calls))
+
+
+def _is_custom(method: Any) -> bool:
+    # A wrapper can copy `__module__`, and a proxy can pass `isinstance`.
+    function = method.__func__ if type(method) is MethodType else method
+    module = function.__globals__.get("__name__", "") if type(function) is FunctionType else ""
+    return not module.startswith(("celery.", "kombu.", "clusterkit."))
 
 
 class _Template:

@@ -21,7 +21,7 @@ from celery.exceptions import SoftTimeLimitExceeded
 from clusterkit.runtime._compat import internals, versions
 from clusterkit.runtime._config import task_keys
 from clusterkit.runtime._publish import tracing
-from clusterkit.runtime._publish.frames import CapturingProducer, Maker, can_use_template
+from clusterkit.runtime._publish.frames import CapturingProducer, Maker, can_use_template, has_custom_call
 from clusterkit.runtime._publish.pipeline import FULL, WINDOW, Message, Pipeline
 from clusterkit.runtime._publish.producer import AMQP, MAX_NODE_TIMEOUT, Producer, in_group
 from clusterkit.runtime.contract import size_limits
@@ -87,10 +87,6 @@ def _outside(members: Iterable[Any]) -> Iterator[Any]:
         yield member
 
 
-def _is_inherited(method: Any, function: Any) -> bool:
-    return getattr(method, "__func__", None) is function
-
-
 def _uses_default_retries(app: Celery, options: Mapping[str, Any]) -> bool:
     """Return whether a call with ``options`` retries a failed publish for as long as any other call."""
     retry = options.get("retry")
@@ -99,18 +95,10 @@ def _uses_default_retries(app: Celery, options: Mapping[str, Any]) -> bool:
 
 def _may_copy(app: Any, task: Any, options: Mapping[str, Any]) -> bool:
     """Return whether no code but Celery's and clusterkit's would see a call of ``task``, a task or a name."""
-    is_wrapped = any(
-        hasattr(one, "__wrapped__") for one in (celery.Task.apply_async, celery.Celery.send_task)
-    )
-    is_plain_app = _is_inherited(app.send_task, celery.Celery.send_task) or hasattr(app, "requests_results")
-    is_plain_task = isinstance(task, str) or (
-        task.app is app and _is_inherited(task.apply_async, celery.Task.apply_async)
-    )
     return (
-        is_plain_app
-        and is_plain_task
+        (isinstance(task, str) or task.app is app)
         and type(app.amqp) is AMQP
-        and not (is_wrapped or tracing.is_on() or options.get("chain") or options.get("connection"))
+        and not (tracing.is_on() or options.get("chain") or options.get("connection"))
         and getattr(task, "name", task) not in task_keys.MAPS
         and _OWN_HEADERS.isdisjoint(options.get("headers") or ())
         and _uses_default_retries(app, options)
@@ -239,10 +227,8 @@ class _Group(CapturingProducer):
 
         A call with its own handling of publish errors keeps ``producer``, which waits for the confirm.
         """
-        task = self.app.tasks.get(name)
-        is_custom = task is not None and not _is_inherited(task.apply_async, celery.Task.apply_async)
         if (
-            not is_custom
+            not has_custom_call(self.app, self.app.tasks.get(name, name))
             and getattr(producer, "is_pooled", False)
             and _uses_default_retries(self.app, options)
         ):

@@ -22,6 +22,7 @@ from celery.app.task import Context
 from celery.exceptions import SoftTimeLimitExceeded, TaskRevokedError
 from faults import OF_A_PUBLISH, Faults, of
 from harness import WAIT_TIMEOUT, eventually
+from kombu import Producer
 from kombu.exceptions import EncodeError
 from livecluster import LiveCluster
 
@@ -29,6 +30,7 @@ from clusterkit.runtime import configure
 from clusterkit.runtime._publish import frames, pipeline
 from clusterkit.runtime._setup import join
 from clusterkit.runtime._store import revokes
+from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.contract.queues import EXCHANGE
 from clusterkit.runtime.errors import MessageTooLargeError, PublishTimeoutError
@@ -135,9 +137,9 @@ def test_similar_members_are_copied_from_a_template(
     faults: Faults, app: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(frames, "_MAX_AGE", WAIT_TIMEOUT)
-    built = app.amqp.create_task_message = mock.Mock(wraps=app.amqp.create_task_message)
+    built = app.amqp.router.route = mock.Mock(wraps=app.amqp.router.route)
     chord(members(app, 100), app.tasks["other"].s()).delay()
-    assert built.call_count < SIZE
+    assert 0 < built.call_count < SIZE
     assert numbers(faults) == [*range(100)]
 
 
@@ -329,6 +331,39 @@ def test_signals_and_routers_see_every_member(faults: Faults, app: Any) -> None:
         ]
         group(members(routed)).delay()
     assert numbers(faults, "cpu") == [*range(1, SIZE, 2)]
+
+
+@pytest.mark.parametrize("in_bulk", [False, True], ids=["group", "submit_many"])
+@pytest.mark.parametrize(
+    "method",
+    [
+        *("Task.apply_async", "task.apply_async", "Task.shadow_name", "Celery.send_task", "app.send_task"),
+        *("amqp.create_task_message", "amqp.send_task_message", "Producer.publish"),
+    ],
+)
+def test_a_replaced_method_sees_every_member(faults: Faults, app: Any, method: str, in_bulk: bool) -> None:
+    task, (owner, name) = app.tasks["one"], method.split(".")
+    owners = {
+        "Task": Task,
+        "task": task,
+        "Celery": Celery,
+        "app": app,
+        "amqp": app.amqp,
+        "Producer": Producer,
+    }
+    original, calls = getattr(owners[owner], name), []
+
+    def replacement(*args: Any, **options: Any) -> Any:
+        calls.append(args)
+        return original(*args, **options)
+
+    replacement.__module__ = original.__module__
+    with mock.patch.object(owners[owner], name, replacement):
+        if in_bulk:
+            submit_many(task, [(number,) for number in range(SIZE)], app=app)
+        else:
+            group(members(app)).delay()
+    assert (len(calls), numbers(faults)) == (SIZE, [*range(SIZE)])
 
 
 def test_a_custom_apply_async_and_a_generators_own_calls_wait_for_their_confirms(
