@@ -207,16 +207,6 @@ def test_tasks_requeued_by_a_warm_shutdown_are_first_deliveries(workers: BatchWo
     assert not any(run["redelivered"] for run in workers.wait_for(*range(40)))
 
 
-@pytest.mark.parametrize("pool", ["threads", "gevent", "solo"])
-def test_reference_cycles_of_tasks_are_collected_before_memory_grows_far(
-    workers: BatchWorkers, pool: str
-) -> None:
-    workers.send(300, dict.fromkeys(range(300), "cycle"))  # 1,200 MiB in all
-    workers.start("--pool", pool)
-    sizes = [run["kib"] for run in workers.wait_for(*range(300))]
-    assert max(sizes) - sizes[0] < 200 * KIB
-
-
 def test_each_task_is_logged_once_although_its_process_dies_later(workers: BatchWorkers) -> None:
     workers.send(WARM + 20, {WARM - 50: "eager", WARM: "crash"})
     node = workers.start()

@@ -28,7 +28,7 @@ leaked: list[bytes] = []
 
 
 @app.task(bind=True, ignore_result=True, name="step")  # type: ignore[untyped-decorator]
-def step(task: Any, number: int, action: str = "") -> int:  # noqa: C901, PLR0912 - one branch per action
+def step(task: Any, number: int, action: str = "") -> int:  # noqa: C901 - one branch per action
     """Record this run, perform ``action`` and return ``number``."""
     runs = Path(os.environ["RUNS"])
     run = {
@@ -66,7 +66,4 @@ def step(task: Any, number: int, action: str = "") -> int:  # noqa: C901, PLR091
         time.sleep(0.4)
     elif action == "leak":
         leaked.append(b"x" * 4 * MEBIBYTE)
-    elif action == "cycle":
-        cycle: list[Any] = [b"x" * 4 * MEBIBYTE]
-        cycle.append(cycle)
     return number

@@ -26,7 +26,6 @@ from clusterkit.runtime._compat.consumer import intercept_jobs
 from clusterkit.runtime._compat.internals import snapshot
 from clusterkit.runtime._compat.request import decoded_body
 from clusterkit.runtime._config.task_keys import TaskKeyError
-from clusterkit.runtime._worker.node import gc_tuning
 from clusterkit.runtime._worker.protocols import Connected, PoolOwner, Settling
 from clusterkit.runtime._worker.settle import deferral
 from clusterkit.runtime._worker.settle.failures import HardTimeLimit
@@ -121,7 +120,6 @@ class ErrorBoundary:
                     (failed if isinstance(outcome, ExceptionInfo) else succeeded)(outcome)
             finally:
                 run.finished = True
-                gc_tuning.growth.check()
 
         return finish
 

@@ -7,6 +7,7 @@ therefore need no place in the replies of the pool, and they outlive a replaced 
 from __future__ import annotations
 
 import contextlib
+import gc
 import mmap
 import os
 import resource
@@ -172,6 +173,13 @@ class Meter:
         return found
 
 
+def _freeze_imports(**_: Any) -> None:
+    """Exempt the imported modules from garbage collection. Each sample and fork would scan them for 90 ms."""
+    gc.collect()
+    gc.freeze()
+
+
 meter: Final = Meter()
-# A sample collects garbage, which is quick only because `gc_tuning` freezes the app's objects at this signal.
+# `celery worker` sends it after importing the app and before forking. A worker embedded in tests does not.
+signals.celeryd_after_setup.connect(_freeze_imports)
 signals.celeryd_after_setup.connect(meter.allow_samples, weak=False)

@@ -5,8 +5,6 @@ from __future__ import annotations
 import subprocess
 import sys
 
-from clusterkit.runtime._worker.node.gc_tuning import THRESHOLD
-
 PRELUDE = """
 import gc, os, weakref
 import clusterkit.runtime._worker.consumer
@@ -31,16 +29,15 @@ print(left())
     assert printed(code) == ["False", "None"]
 
 
-def test_pool_processes_keep_pythons_default_gc_threshold() -> None:
+def test_a_worker_lets_no_more_garbage_pile_up_than_python_does() -> None:
+    """Such as the database connections of a task's helper threads, which only the collector closes."""
     code = """
-print(gc.get_threshold()[0], flush=True)
+class Cycle: pass
+threshold, alive, most = gc.get_threshold()[0], weakref.WeakSet(), 0
 start_worker()
-if os.fork(): os.wait()
-print(gc.get_threshold()[0])
+for _ in range(20_000):
+    cycle = Cycle(); cycle.itself = cycle; alive.add(cycle); most = max(most, len(alive))
+print(most, threshold)
 """
-    usual, in_the_pool, in_the_main_process = printed(code)
-    assert (in_the_pool, in_the_main_process) == (usual, str(THRESHOLD))
-
-
-def test_keeps_a_gc_threshold_that_the_app_has_set() -> None:
-    assert printed("gc.set_threshold(100); start_worker(); print(gc.get_threshold()[0])") == ["100"]
+    most, threshold = map(int, printed(code))
+    assert most <= 2 * threshold
