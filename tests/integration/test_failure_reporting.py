@@ -158,7 +158,8 @@ def test_oversized_result_fails_alone_and_in_a_chain(app: Celery) -> None:
     for queue in POOLS:
         first = app.signature("promises.app.many", [LARGEST_MESSAGE], queue=queue)
         assert isinstance(error_of(first.apply_async()), ResultTooLargeError)
-        error = error_of((first | app.signature(ECHO, queue=queue)).apply_async())
+        storable = app.signature("promises.app.many", [LARGEST_MESSAGE - 2], queue=queue)
+        error = error_of((storable | app.signature(ECHO, queue=queue)).apply_async())
         assert isinstance(error, MessageTooLargeError)
         assert f"the message for {ECHO} has 16,777," in str(error)
 

@@ -328,6 +328,8 @@ class Lifecycle(BaseConsumer):
                     f"the task returned {result!r}, which Celery does not run. If it is a coroutine, make the"
                     " task `async def` and await the coroutine. If it is a generator, return a list instead"
                 )
+            if (request.chain or request.callbacks) and not is_handler:
+                failures.check_storable(task, result)
             return result
 
         checked = deferral.check_arguments(task, call) if body == task.run else call

@@ -29,9 +29,12 @@ from clusterkit.runtime._store import revokes as revoked
 from clusterkit.runtime._worker.consumer import Consumer
 from clusterkit.runtime._worker.execute import revokes
 from clusterkit.runtime.contract.headers import SENT
+from clusterkit.runtime.contract.size_limits import LARGEST_MESSAGE
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
+
+UNSTORABLE: dict[str, Callable[[], object]] = {"no JSON": object, "too large": lambda: "x" * LARGEST_MESSAGE}
 
 
 class Worker:
@@ -57,7 +60,7 @@ class Worker:
                     task.update_state(state="STARTED", meta={"done": 1})
                 except SoftTimeLimitExceeded:
                     return "cleaned up"
-            return value
+            return UNSTORABLE[value]() if value in [*UNSTORABLE] else value
 
         self.task = echo
         self.node = Node(self.app, solo.TaskPool, Consumer)
@@ -71,6 +74,12 @@ class Worker:
         """Deliver ``message``; return "ack", "requeue" or "dead"."""
         self.node.receive(message, again=again)
         return self.node.outcome(self.node.number)
+
+    def sent_by(self, message: Fuzzed, *, again: bool = False) -> list[Any]:
+        """Deliver ``message``; return the first argument of each task that the worker then sends."""
+        with frames.captured(self.app) as sent:
+            self.run(message, again=again)
+        return [captured.args_body[0][0] for captured in sent]
 
     def retry_of(self, message: Fuzzed) -> Fuzzed:
         with frames.captured(self.app) as sent:
@@ -201,6 +210,21 @@ def test_revoking_a_stamp_does_not_revoke_the_id(worker: Worker, arrives: str) -
     assert worker.id not in state.revoked
     worker.run(worker.publish("unstamped"))
     assert worker.runs == ["unstamped"]
+
+
+# Later steps.
+
+
+@pytest.mark.parametrize("value", UNSTORABLE)
+@pytest.mark.parametrize("option", ["chain", "link"])
+def test_a_result_that_cannot_be_stored_stops_the_later_steps(
+    worker: Worker, option: str, value: str
+) -> None:
+    step = worker.task.si("next")
+    later, options = step.freeze(), {option: [step], "link_error": worker.app.signature("elsewhere")}
+    assert worker.sent_by(worker.publish(value, **options)) == [worker.id], "only the error callback"
+    assert (worker.result[0], later.state) == ("FAILURE", "FAILURE" if option == "chain" else "PENDING")
+    assert worker.sent_by(worker.publish(value, ignore_result=True, **options)) == ["next"]
 
 
 # Error replies.

@@ -49,6 +49,7 @@ def stock_differences(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
         " Flower shows a rejection"
     )
     yield "Flower: a short task reports its arrival when it ends, so its count of retries can be one too low"
+    yield "results: one that cannot be stored stops the task's chain and callbacks; Celery may run them"
     yield "Ignore: a task that raises it fails the rest of its chain or chord, which would wait forever"
     yield "hard time limit: error callbacks and task_failure are called once; Celery calls them twice"
     yield "prefork: a pool process has one more thread, which is idle until somebody reads a task's stack"

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from billiard.einfo import ExceptionInfo
 from celery import states
 from celery.app.trace import TraceInfo, trace_ok_t
+from celery.backends.base import BaseKeyValueStoreBackend
 from celery.exceptions import Reject, WorkerTerminate
 from celery.utils.log import get_logger
 from celery.worker import state
@@ -20,7 +21,8 @@ from kombu.utils.encoding import safe_repr
 
 from clusterkit.runtime._compat import green_pools
 from clusterkit.runtime._compat.internals import exception_of, ignores_result, is_process_terminating
-from clusterkit.runtime.contract import publish_ids
+from clusterkit.runtime._store.backend import Backend
+from clusterkit.runtime.contract import publish_ids, size_limits
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -81,6 +83,17 @@ def log_errors(handler: Callable[..., Any]) -> Callable[..., Any]:
             logger.exception("task handler %r raised an error; the task's outcome is unchanged", handler)
 
     return call
+
+
+def check_storable(task: Any, result: Any) -> None:
+    """Raise the `EncodeError` that storing ``result`` would, before Celery sends the task's next steps."""
+    backend = task.backend
+    # The second is django-celery-results. Other backends, such as SQLAlchemy's, may not use `encode`.
+    encodes = isinstance(backend, BaseKeyValueStoreBackend) or hasattr(backend, "encode_content")
+    if encodes and not ignores_result(task, task.request):
+        encoded = backend.encode(backend.prepare_value(result))
+        if isinstance(backend, Backend):
+            size_limits.check_result(encoded)
 
 
 def outcome_after(error: BaseException, task: Any, request: Context) -> Any:
