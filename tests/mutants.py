@@ -34,7 +34,7 @@ TARGETS = {
     "runtime/_worker/settle/republish": "copy_of _through_app publish move _acknowledge _requeue to_queue",
     "runtime/_worker/settle/failed_tasks": "_keeping release is_requeued resend _acknowledge _give_up _store",
     "runtime/_worker/settle/interruptions": "hand_over",
-    "runtime/_worker/settle/deferral": "defer",
+    "runtime/_worker/settle/deferral": "defer seconds_left",
     "runtime/_worker/settle/requeue": "requeue",
     "runtime/_worker/lifecycle": "defer_ack _abandon _requeue _dead_letter acknowledge",
     "runtime/_worker/execute/error_boundary": "should_requeue abandon",

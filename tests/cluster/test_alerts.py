@@ -16,7 +16,6 @@ from webhook import Hook
 from clusterkit.ops.config import urls
 from clusterkit.ops.state import secrets
 from clusterkit.runtime import client
-from clusterkit.runtime.contract.headers import NEVER_DEFERRED
 
 pytestmark = pytest.mark.long
 NAME = f"{LAB}-alerts"
@@ -166,7 +165,7 @@ def test_each_fault_fires_an_alert_that_resolves_after_the_repair(
             app.send_task(TASK, (-1,), queue="cpu")
         for _ in range(9):
             app.send_task(TASK, (1,), queue="io")
-        app.send_task("tasks.nobody.knows", queue="cpu", headers=NEVER_DEFERRED)
+        app.send_task("tasks.nobody.knows", queue="cpu")
         monitored.on("h1", f"{WATERMARK} 0.00001")
 
     def repair() -> None:

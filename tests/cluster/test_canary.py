@@ -90,7 +90,7 @@ def one_host(folder: Path) -> Iterator[Site]:
         "queues": {"default": {}},
         "worker_nodes": [node],
     }
-    settings |= {"unknown_task_timeout": 600, "stop_timeout": 3600}  # as on hosts
+    settings |= {"stop_timeout": 3600}  # as on hosts
     cluster = new_cluster(f"canary{PORT_BASE}", folder, app_source=str(source), canary=CANARY, **settings)
     cluster.remove_leftovers()
     try:

@@ -9,7 +9,6 @@ from labcluster import LabCluster, up_result
 from clusterkit.ops.config import topology
 from clusterkit.ops.queues import transport
 from clusterkit.ops.remote import session
-from clusterkit.runtime.contract.headers import NEVER_DEFERRED
 from clusterkit.runtime.errors import DeadLetterError
 
 pytestmark = pytest.mark.long
@@ -39,9 +38,7 @@ def test_queue_policy_sets_consumer_timeout_and_delayed_retry(forky: LabCluster)
 
 def test_caller_gets_an_error_when_its_task_is_dead_lettered(forky: LabCluster) -> None:
     with pytest.raises(DeadLetterError, match="NotRegistered"):
-        forky.producer().send_task("tasks.nobody.knows", queue="default", headers=NEVER_DEFERRED).get(
-            timeout=WAIT_TIMEOUT
-        )
+        forky.producer().send_task("tasks.nobody.knows", queue="default").get(timeout=WAIT_TIMEOUT)
 
 
 def test_priorities_are_strict(forky: LabCluster) -> None:

@@ -31,7 +31,6 @@ from clusterkit.ops.health import checks
 from clusterkit.ops.queues import transport
 from clusterkit.ops.remote import session
 from clusterkit.runtime.bulk import submit_many
-from clusterkit.runtime.contract.headers import NEVER_DEFERRED
 from clusterkit.runtime.errors import ClusterkitError, DeadLetterError, NotAllowedError
 
 pytestmark = pytest.mark.long
@@ -73,7 +72,7 @@ def leave_work(cluster: LocalCluster) -> dict[str, str]:
     parts = [app.signature(ECHO, [queue], queue=queue) for queue in ("default", PARKED)]
     sent = {
         "done": app.send_task(ECHO, ["done"]),
-        "dead": app.send_task("tasks.nobody.knows", queue="default", headers=NEVER_DEFERRED),
+        "dead": app.send_task("tasks.nobody.knows", queue="default"),
         "revoked": app.send_task(ECHO, ["revoked"], queue=PARKED),
         "delayed": app.send_task(ECHO, ["delayed"], queue="io", countdown=DELAY),
         "chord": chord(parts, app.signature(ECHO, queue="default"), app=app).apply_async(),

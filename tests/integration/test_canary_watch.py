@@ -21,7 +21,7 @@ from clusterkit.ops.remote import session
 from clusterkit.ops.remote.handover import Pair
 from clusterkit.runtime._queues.dead_message import FAILURES, Selection
 
-LIVE = {"unknown_task_timeout": 600}
+LIVE = {"defer_calls_by_name": True}
 LIVE_SERVICES = ()
 #: Limits that a test does not reach, so that a slow machine cannot end the comparison early.
 PATIENT = Canary(tasks=100_000, seconds=WAIT_TIMEOUT, require_evidence=True)

@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 import pytest
+import twoversions
 from celery import Celery, chord
+from celery.exceptions import TaskRevokedError
 from harness import WAIT_TIMEOUT, LocalCluster, eventually
 from workers import Workers
 
+from clusterkit.ops.queues import dead_letters
 from clusterkit.ops.remote.session import operator_app
+from clusterkit.runtime._queues.dead_message import Selection
 from clusterkit.runtime._store import task_info
 from clusterkit.runtime.contract.counters import BAD_OUTCOMES
 from clusterkit.runtime.contract.failure_record import FAILED
@@ -25,7 +31,7 @@ TIMEOUT = 3_600
 LIVE = {"unknown_task_timeout": TIMEOUT}
 LIVE_SERVICES = ()
 #: The tasks of `twoversions` that get a new keyword, each defined in another way.
-CHANGED = ("scale", "decorated", "custom", "retried", "keyed", "early", "awaited")
+CHANGED = ("scale", "decorated", "claimed", "lenient", "custom", "retried", "keyed", "early", "awaited")
 
 
 @pytest.fixture(scope="module")
@@ -43,6 +49,19 @@ def workers(shared: Workers) -> Iterator[Workers]:
     for name in list(shared.nodes)[1:]:
         shared.stop(name)  # after a kill, the old node could receive a message again
         shared.join(name)
+
+
+@pytest.fixture
+def app(cluster: LocalCluster) -> Celery:
+    """A producer with the code of the new release."""
+    return twoversions.define(cluster.producer(), is_new=True)
+
+
+@pytest.fixture(params=["with the node's code", "by name"])
+def same(cluster: LocalCluster, request: pytest.FixtureRequest) -> Celery:
+    """A producer that gives no evidence of another release."""
+    producer = cluster.producer()
+    return producer if request.param == "by name" else twoversions.define(producer, is_new=False)
 
 
 def ask(workers: Workers, command: str) -> Any:
@@ -83,7 +102,7 @@ def test_a_correct_release_causes_no_failure_beside_an_old_node(workers: Workers
         what="the old node has deferred each task",
     )
     assert [one.result for one, _ in sent if one.ready()] == []
-    assert "'times'" in ask(workers, "stats")["clusterkit_incompatible"]["retried"]
+    assert "has no parameter times" in ask(workers, "stats")["clusterkit_incompatible"]["retried"]
     assert f"total[{unknown.id}] is deferred for up to {TIMEOUT} s" in workers.log(next(iter(workers.nodes)))
     with operator_app(workers.cluster.model) as operator:
         store, file = operator.backend.client, operator.conf.clusterkit_cluster_file
@@ -117,27 +136,61 @@ def test_does_not_defer_a_call_that_works_or_that_fails_inside_the_task(
     with pytest.raises(TypeError, match="unsupported operand"):
         app.send_task("decorated", [None]).get(timeout=WAIT_TIMEOUT)
     workers.cluster.take(FAILED, 1)
-    steps = [app.signature("scale", [1]), app.signature("scale"), app.signature("of.other.nodes", queue="io")]
+    steps = [app.signature("scale", [1]), app.signature("scale"), app.signature("total", queue="io")]
     (steps[0] | steps[1] | steps[2]).delay()
     (last,) = workers.cluster.take("io", 1)
     assert "clusterkit-release" not in last.headers, "a node of this release would not defer it"
+    assert last.headers["clusterkit-parameters"] == "total(numbers)"
     assert counted(workers, "incompatible") == before
 
 
-@pytest.mark.parametrize("sender", ["the same release", "a producer"])
-def test_fails_a_call_that_no_release_can_run(workers: Workers, app: Celery, sender: str) -> None:
-    cluster, before = workers.cluster, counted(workers, "incompatible")
-    if sender == "a producer":
-        nearly = {DEFERRED: TIMEOUT - 1}
-        calls: Any = (("nobody.knows", [], {}), ("scale", [1], {"tims": 2}))
-        unknown, unfit = (app.send_task(*one, headers=nearly) for one in calls)
-        before |= {name: before.get(name, 0) + 1 for name, _, _ in calls}
-    else:
-        unknown, unfit = map(app.AsyncResult, app.send_task("misspell").get(timeout=WAIT_TIMEOUT))
+def test_a_wrong_keyword_behind_a_decorator_fails_and_is_kept(workers: Workers, same: Celery) -> None:
+    result = same.send_task("claimed", [time.time_ns()], {"times": 2})
+    with pytest.raises(TypeError, match="times"):
+        result.get(timeout=WAIT_TIMEOUT)
+    assert workers.cluster.take(FAILED, 1)[0].headers["id"] == result.id
+
+
+def test_mistakes_fail_at_once_and_delay_no_correct_step(workers: Workers, same: Celery) -> None:
+    before = counted(workers, "incompatible")
     with pytest.raises(DeadLetterError, match="NotRegistered"):
-        unknown.get(timeout=WAIT_TIMEOUT)
-    with pytest.raises(TypeError, match="tims"):
-        unfit.get(timeout=WAIT_TIMEOUT)
-    for queue, result in ((DEAD_LETTERS, unknown), (FAILED, unfit)):
-        assert [one.headers["id"] for one in cluster.take(queue, 1)] == [result.id]
+        same.send_task("scael", [1]).get(timeout=WAIT_TIMEOUT)
+    workers.cluster.take(DEAD_LETTERS, 1)
+    assert (
+        same.send_task("scale", [1], link_error=same.signature("nobody.has")).get(timeout=WAIT_TIMEOUT) == 1
+    )
+    with pytest.raises(TypeError, match="positional"):
+        (same.signature("scale", [1]) | same.signature("scale", [2])).delay().get(timeout=WAIT_TIMEOUT)
+    workers.cluster.take(FAILED, 1)
     assert counted(workers, "incompatible") == before
+
+
+def test_a_step_that_gets_an_argument_from_apply_async_does_not_wait(workers: Workers, same: Celery) -> None:
+    result = (same.signature("scale", [1]) | same.signature("injected")).delay()
+    assert result.get(timeout=WAIT_TIMEOUT) == [1, "acme"]
+
+
+def test_keeps_a_deferred_call_that_expires_with_the_reason(workers: Workers, app: Celery) -> None:
+    # As a header, without the TTL by which a slow broker would expire the first delivery itself.
+    expires = datetime.now(UTC) + timedelta(seconds=2)
+    result = app.send_task(
+        "lenient", [2], {"times": 3}, headers={DEFERRED: 1, "expires": expires.isoformat()}
+    )
+    with pytest.raises(TaskRevokedError):
+        result.get(timeout=WAIT_TIMEOUT)
+    eventually(lambda: workers.cluster.waiting(DEAD_LETTERS), what="the call is kept")
+    ((_, dead),) = dead_letters.read(workers.cluster.model, Selection(), print)
+    assert dead.worker
+    assert dead.worker.detail == (
+        "expired while it waited for another release: on this node, lenient passes times to **kwargs"
+    )
+    assert workers.cluster.take(DEAD_LETTERS, 1)[0].headers["id"] == result.id
+
+
+def test_runs_a_call_whose_release_never_came_only_if_forced(workers: Workers, app: Celery) -> None:
+    result = app.send_task("lenient", [2], {"times": 3}, headers={DEFERRED: TIMEOUT - 1})
+    with pytest.raises(DeadLetterError, match="lenient passes times to"):
+        result.get(timeout=WAIT_TIMEOUT)
+    eventually(lambda: workers.cluster.waiting(DEAD_LETTERS), what="the call is kept")
+    workers.cluster.make("failed-retry", f"ID={result.id}", "DEAD=yes", "FORCE=yes")
+    assert app.AsyncResult(result.id).get(timeout=WAIT_TIMEOUT) == 2

@@ -9,6 +9,7 @@ import shutil
 import signal
 import subprocess
 import uuid
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -384,3 +385,40 @@ def test_next_release_completes_an_interrupted_one(cluster: LocalCluster, source
     release(cluster)
     status = cluster.healthy()
     assert len({service["name"].partition(".")[0] for service in status["services"]}) == len(before)
+
+
+ORDERS = """
+import functools
+
+def claiming(function):
+    @functools.wraps(function)
+    def call(order, **kwargs):
+        if app.backend.client.rpush(f"clusterkit:executions:{{order}}", "") == 1:
+            return function(order, **kwargs)
+    return call
+
+@app.task(name="ship", shared=False)
+@claiming
+def ship(order{express}):
+    return "shipped"
+
+@app.task(name="purge", shared=False)
+def purge(n{dry_run}, **kwargs):
+    return "counted" if locals().get("dry_run") else "purged"
+"""
+
+
+def test_an_old_node_runs_no_code_for_a_call_with_a_new_keyword(cluster: LocalCluster, source: Path) -> None:
+    """This test comes last, because a later release would have to keep its tasks."""
+    new_version(source, "orders", ORDERS.format(express="", dry_run=""))
+    release(cluster)
+    code, web = ORDERS.format(express=", express=False", dry_run=", dry_run=False"), cluster.producer()
+    exec(code, {"app": web, "__name__": "web"})  # noqa: S102 - the web app is deployed before its workers
+    shipped = [web.tasks["ship"].delay(uuid.uuid4().hex, express=True) for _ in range(36)]
+    purged = [web.tasks["purge"].delay(number, dry_run=True) for number in range(36)]
+    assert running_version(cluster) == "orders", "the old node has received them all"
+    new_version(source, "express", code)
+    done = cluster.make("cluster-release")
+    results = Counter(result.get(timeout=WAIT_TIMEOUT) for result in (*shipped, *purged))
+    assert results == {"shipped": 36, "counted": 36}
+    assert "purge moves dry_run out of **kwargs" in done.stderr

@@ -312,7 +312,7 @@ def test_a_node_can_consume_only_its_own_queues_and_delete_none(cluster: LiveClu
 def test_a_node_with_only_its_own_queues_publishes_defers_pauses_and_takes_commands(
     cluster: LiveCluster, replicas: Replicas, app: Celery
 ) -> None:
-    replicas.file = replace(replicas.file, unknown_task_timeout=1)
+    replicas.file = replace(replicas.file, unknown_task_timeout=1, defer_calls_by_name=True)
     name = replicas.start(replicas.export(concurrency=2))
     app.send_task("step", [0, "send"], queue=QUEUE)
     for queue in ("celery", "cpu"):

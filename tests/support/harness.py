@@ -379,7 +379,6 @@ class LocalCluster:
             "port_base": PORT_BASE,
             "stop_timeout": 20,
             "drills": True,
-            "unknown_task_timeout": 0,  # many tests wait for an unknown task or a bad call to fail
             # A task that kills its process costs a new process per delivery; the default of 20 is too slow.
             "queues": {"default": {}, "cpu": {}, "io": {"delivery_limit": 3}},
             "producers": [{"name": "web", "revoke": True, "inspect": True}],

@@ -19,7 +19,7 @@ def send(to: str, urgent: bool = False) -> None:
 
 
 def audit(result: None) -> None:
-    """Do nothing. A node defers a chain whose later step it lacks."""
+    """Do nothing."""
 
 
 app.task(send, name="send")

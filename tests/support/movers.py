@@ -35,6 +35,7 @@ from clusterkit.runtime._setup import configure, join
 from clusterkit.runtime._worker.admit.step import Answer, Policy
 from clusterkit.runtime._worker.consumer import Consumer
 from clusterkit.runtime._worker.settle import deferral, republish
+from clusterkit.runtime.contract import parameters
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.headers import DEFERRED, SENT
 from clusterkit.runtime.contract.queues import DELAY_EXCHANGE, EXCHANGE
@@ -45,6 +46,8 @@ QUEUE, OTHER, OLD = "cpu", "io", "old"
 DELAY, DELAYED = 2**10, "celery_delayed_10"
 BODY = json.dumps([["é"], {}, {}], ensure_ascii=False).encode()
 DEATH = {"x-death": [{"queue": QUEUE, "reason": "rejected", "count": 1}]}
+#: The headers of a call of the task `unknown`, which its sender has.
+OF_NEXT_RELEASE: dict[str, Any] = {parameters.HEADER: "unknown()", DEFERRED: 4 * DELAY}
 
 
 class Way(NamedTuple):
@@ -208,12 +211,12 @@ class Worker(Mover, Policy):
     def defer(self) -> None:
         self.run("defer")
 
-    def defer_unknown(self) -> None:
+    def defer_unknown(self, **headers: Any) -> None:
         self.app.conf.clusterkit_cluster_file = replace(
             self.app.conf.clusterkit_cluster_file, unknown_task_timeout=10 * DELAY
         )
         with mock.patch.object(deferral, "_LONGEST_DELAY", DELAY):
-            self.run("unknown", **{DEFERRED: 4 * DELAY})
+            self.run("unknown", **OF_NEXT_RELEASE | headers)
 
     def pause(self) -> None:
         self.run("hold")

@@ -8,12 +8,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from celery import Celery, Task, chord
+from celery import Celery, Task, chord, signature
 
 from clusterkit.runtime import configure
-
-app = configure(Celery("twoversions"))
-IS_NEW = os.environ.get("CLUSTERKIT_RELEASE") == "new"
 
 
 class WithTenant(Task):
@@ -47,33 +44,67 @@ async def new_awaited(number: int, times: int = 1) -> int:
     return number * times
 
 
-scale: Any = new_scale if IS_NEW else old_scale
-app.task(scale, name="scale")
-app.task(logged(scale), name="decorated")
-app.task(scale, name="custom", base=WithTenant)
-app.task(scale, name="retried", autoretry_for=(Exception,), max_retries=0)
-app.task(scale, name="keyed", clusterkit_concurrency_limit=1, clusterkit_concurrency_key="{number}")
-app.task(scale, name="early", acks_late=False)
-app.task(new_awaited if IS_NEW else old_awaited, name="awaited")
+class SendsTenant(Task):
+    """Supplies an argument that the task's function requires."""
+
+    def apply_async(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
+        return super().apply_async(args, {"tenant": "acme", **(kwargs or {})}, **options)
 
 
-@app.task(name="misspell")  # type: ignore[untyped-decorator]
-def misspell() -> list[str]:
-    return [app.send_task("nobody.knows").id, app.send_task("scale", [1], {"tims": 2}).id]
+def claiming(function: Callable[..., int]) -> Callable[..., int | None]:
+    @functools.wraps(function)
+    def call(number: int, **kwargs: Any) -> int | None:
+        try:
+            Path(f"claim-{number}").touch(exist_ok=False)
+        except FileExistsError:
+            return None
+        return function(number, **kwargs)
+
+    return call
 
 
-if IS_NEW:
+def lenient(number: int, **_: Any) -> int:
+    return number
 
-    @app.task(name="total")  # type: ignore[untyped-decorator]
-    def total(numbers: list[int]) -> int:
-        return sum(numbers)
 
-    @app.task(name="explain")  # type: ignore[untyped-decorator]
-    def explain(request: Any, error: Exception, _traceback: Any) -> None:
-        with Path(os.environ["RUNS"]).open("a", encoding="utf-8") as file:
-            file.write(f"{request.id} {type(error).__name__}\n")
+def injected(number: int, tenant: str) -> list[Any]:
+    return [number, tenant]
 
-    @app.task(name="order")  # type: ignore[untyped-decorator]
-    def order(number: int) -> str:
-        parts = [app.signature("scale", [number]), app.signature("scale", [number], {"times": 2})]
-        return str(chord(parts, total.s())().id)
+
+def total(numbers: list[int]) -> int:
+    return sum(numbers)
+
+
+def explain(request: Any, error: Exception, _traceback: Any) -> None:
+    with Path(os.environ["RUNS"]).open("a", encoding="utf-8") as file:
+        file.write(f"{request.id} {type(error).__name__}\n")
+
+
+def order(number: int) -> str:
+    parts = [signature("scale", [number]), signature("scale", [number], {"times": 2})]
+    return str(chord(parts, signature("total"))().id)
+
+
+def define(app: Celery, *, is_new: bool) -> Celery:
+    """Register the tasks of one version with ``app``, and return ``app``."""
+    task = functools.partial(app.task, shared=False, lazy=False, ignore_result=False)
+    scale: Any = new_scale if is_new else old_scale
+    task(scale, name="scale")
+    task(logged(scale), name="decorated")
+    task(claiming(scale), name="claimed")
+    task(scale if is_new else lenient, name="lenient")
+    task(scale, name="custom", base=WithTenant)
+    task(injected, name="injected", base=SendsTenant)
+    task(scale, name="retried", autoretry_for=(Exception,), max_retries=0)
+    task(scale, name="keyed", clusterkit_concurrency_limit=1, clusterkit_concurrency_key="{number}")
+    task(scale, name="early", acks_late=False)
+    task(new_awaited if is_new else old_awaited, name="awaited")
+    if is_new:
+        task(total, name="total")
+        task(explain, name="explain")
+        task(order, name="order")
+    return app
+
+
+if release := os.environ.get("CLUSTERKIT_RELEASE"):  # in a worker; tests call `define` for their producers
+    app = define(configure(Celery("twoversions")), is_new=release == "new")

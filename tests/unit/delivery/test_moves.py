@@ -24,7 +24,7 @@ from celery.worker import state
 from faults import OF_A_PUBLISH, Faults, of
 from harness import WAIT_TIMEOUT, eventually
 from livecluster import LiveCluster
-from movers import BODY, DEATH, DELAY, DELAYED, OLD, OTHER, QUEUE, WAYS, Commands, Worker
+from movers import BODY, DEATH, DELAY, DELAYED, OF_NEXT_RELEASE, OLD, OTHER, QUEUE, WAYS, Commands, Worker
 
 from clusterkit.ops.operations import importing
 from clusterkit.ops.queues import dead_letters, dump, files, shovel
@@ -198,25 +198,23 @@ def test_a_copy_is_persistent_and_has_no_time_to_live(way: str, mover: Any) -> N
 # The worker.
 
 
-def test_a_deferral_publishes_one_copy_unless_its_time_is_over(worker: Worker, faults: Faults) -> None:
-    def defer(timeout: int) -> tuple[bool, list[str]]:
-        conf = worker.app.conf
-        conf.clusterkit_cluster_file = replace(conf.clusterkit_cluster_file, unknown_task_timeout=timeout)
-        faults.tap.events.clear()
-        with mock.patch.object(deferral, "_LONGEST_DELAY", DELAY):
-            is_deferred = deferral.defer(worker.held, "a test")
-        worker.settle()
-        return is_deferred, faults.tap.settled
-
-    worker.run("hold", **{DEFERRED: 4 * DELAY})
-    worker.held.delivery_info["redelivered"] = True
-    assert defer(4 * DELAY) == (False, []), "the caller must settle the message"
-    assert defer(10 * DELAY) == (True, MOVED)
+def test_a_deferral_publishes_one_copy_that_stays_flagged_as_redelivered(
+    worker: Worker, faults: Faults
+) -> None:
+    worker.defer_unknown(**{REDELIVERED: True})
+    assert faults.tap.settled == MOVED
     assert worker.take(DELAYED).headers[REDELIVERED]
-    assert defer(10 * DELAY) == (True, []), "the message is already settled"
-    worker.held.is_orphan = True  # its message was deleted with its queue
-    assert defer(10 * DELAY) == (True, ["confirm"])
-    worker.take(DELAYED)
+
+
+@pytest.mark.parametrize("headers", [{DEFERRED: 10 * DELAY}, {"expires": "2020-01-01T00:00:00+00:00"}])
+def test_a_call_that_can_be_deferred_no_longer_is_dead_lettered(worker: Worker, headers: Any) -> None:
+    worker.defer_unknown(**headers)
+    worker.take(DEAD_LETTERS)
+
+
+def test_a_deferred_call_that_reaches_its_release_too_late_is_dead_lettered(worker: Worker) -> None:
+    worker.run("succeed", expires="2020-01-01T00:00:00+00:00", **{DEFERRED: 1})
+    worker.take(DEAD_LETTERS)
 
 
 def test_an_unknown_task_stays_in_the_node_while_the_broker_takes_no_copy(
@@ -239,7 +237,7 @@ def test_a_deferred_message_that_waits_for_the_broker_does_not_delay_a_failure(
     conf = worker.app.conf
     conf.clusterkit_cluster_file = replace(conf.clusterkit_cluster_file, unknown_task_timeout=10 * DELAY)
     with mock.patch.object(worker.keeper, "_is_still_blocked", return_value=True):
-        deferred = worker.put(QUEUE, "unknown", **{DEFERRED: 4 * DELAY})
+        deferred = worker.put(QUEUE, "unknown", **OF_NEXT_RELEASE)
         worker.start(worker.fetch())
         worker.put(QUEUE, "fail")
         worker.start(worker.fetch())

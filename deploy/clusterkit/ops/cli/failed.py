@@ -54,7 +54,9 @@ Until = Annotated[str, typer.Option("--until", help="Filter by latest failure: a
 Kind = Annotated[str, typer.Option("--kind", help="Filter by the exact class name of the error.")]
 Search = Annotated[str, typer.Option("--search", help="Filter by words in any field, as in Flower's search.")]
 To = Annotated[str, typer.Option("--to", help="Publish to this queue instead of the original one.")]
-Force = Annotated[bool, typer.Option("--force", help="Also retry expired and unregistered tasks.")]
+Force = Annotated[
+    bool, typer.Option("--force", help="Also retry expired, unregistered and incompatible calls.")
+]
 FromStart = Annotated[bool, typer.Option("--from-start", help="Forget checkpoints; run every step again.")]
 Redact = Annotated[bool, typer.Option("--redact", help="Hide arguments, results and other message content.")]
 

@@ -47,6 +47,7 @@ def cluster_file(
         existing_broker=not cluster.own_broker,
         result_expires=cluster.result_expires,
         unknown_task_timeout=cluster.unknown_task_timeout,
+        defer_calls_by_name=cluster.defer_calls_by_name,
         priority_order=cluster.priority_order,
         force_acks_late=cluster.force_acks_late,
         keep_db_connections=cluster.keep_db_connections,

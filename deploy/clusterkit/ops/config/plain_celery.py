@@ -23,7 +23,7 @@ _COPIED: Final = (
     *("_compat/loader", "_compat/bindings"),
     *("contract/custom_properties", "contract/inspection", "contract/priority_order"),
     *("_compat/refusals", "contract/app_queues"),
-    "contract/stored_results",
+    *("contract/parameters", "contract/stored_results", "contract/workflow"),
 )
 _MODULE: Final = Template('''\
 """Celery settings of producer `$name` of cluster `$cluster`. This file contains passwords."""

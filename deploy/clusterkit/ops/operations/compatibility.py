@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 _CHANGES: Final = "these changes can break calls that were sent for the running release:"
 _OUTCOME: Final = (
-    "a call that no longer fits fails or is dead-lettered, and one with shifted arguments runs with them"
+    "a call that no longer fits fails or is dead-lettered, and one with shifted arguments may run with them"
 )
 
 
@@ -55,6 +55,8 @@ def check(
     compared = [one for one in old if review.required_tasks(one.tasks) and (is_back or one != new)]
     if not all(one.signatures and new.signatures for one in compared):
         notes.append("the tasks' parameters were not compared, because one release did not record them")
+    for release in old:
+        notes += signatures.newly_named(release.signatures, new.signatures)
     found = [signatures.changes(one.tasks, one.signatures, new.tasks, new.signatures) for one in old]
     changes = list(dict.fromkeys(change for some in found for change in some))
     if not changes:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import base64
 import contextlib
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from celery import states
 from celery.app.task import Context
@@ -19,12 +19,11 @@ from kombu.serialization import prepare_accept_content
 from clusterkit.runtime._compat import internals
 from clusterkit.runtime._store.backend import BUILT_IN
 from clusterkit.runtime.contract import custom_properties
+from clusterkit.runtime.contract.workflow import ERRBACKS
 
 if TYPE_CHECKING:
     import celery
     from celery import Celery
-
-ERRBACKS: Final = "clusterkit.errbacks"
 
 
 def register(app: Celery) -> None:

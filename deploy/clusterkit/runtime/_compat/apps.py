@@ -256,12 +256,17 @@ def assigned(app: Celery) -> dict[str, Any]:
     return dict(app.conf.changes if app.configured else app._preconf)
 
 
+def registered_tasks(app: Celery) -> Any:
+    """Return the tasks that ``app`` has so far, by name. ``app.tasks`` would finalize the app."""
+    return app._tasks
+
+
 def renew_tasks(app: Celery, settings: Container[str]) -> None:
     """Update the already registered tasks of ``app`` with the current values of the named ``settings``.
 
     Celery copies settings into a task's class only once. Values that the task defines itself are kept.
     """
-    tasks = list(app._tasks.values())  # `app.tasks` would finalize the app
+    tasks = list(registered_tasks(app).values())
     # Tasks inherit the values that Celery copied into a base class.
     leaves = [*map(type, tasks), vars(app).get("Task", object)]
     for kind in {base for leaf in leaves for base in leaf.__mro__ if vars(base).get("__bound__")}:

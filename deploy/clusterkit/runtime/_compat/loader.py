@@ -25,7 +25,13 @@ from kombu.transport import pyamqp
 from kombu.utils import json
 from kombu.utils.url import parse_url
 
-from clusterkit.runtime.contract import custom_properties, inspection, priority_order, stored_results
+from clusterkit.runtime.contract import (
+    custom_properties,
+    inspection,
+    parameters,
+    priority_order,
+    stored_results,
+)
 
 from .bindings import DESTINATION, Bindings, UnroutableError
 from .refusals import patch_access_refused
@@ -122,12 +128,20 @@ def _route(  # noqa: PLR0913, PLR0917 - Celery's signature
 
 
 def _create_sender(publisher: Any) -> Any:
-    """Return Celery's function that publishes a task message, which applies `priority_order: redis`."""
+    """Return the function that publishes a task message, with the tasks' parameters and `priority_order`."""
     send, loader = _stock_sender(publisher), publisher.app.loader
-    if not (isinstance(loader, Loader) and loader.has_redis_order):
+    if not isinstance(loader, Loader):
         return send
-    steps = priority_order.steps_of(loader.own_settings.broker_transport_options)
-    return priority_order.converting(send, steps)
+    if loader.has_redis_order:
+        steps = priority_order.steps_of(loader.own_settings.broker_transport_options)
+        send = priority_order.converting(send, steps)
+
+    def send_task_message(producer: Any, name: str, message: Any, **options: Any) -> Any:
+        if described := parameters.of_message(publisher.app._tasks, name, message.body, {}):
+            message.headers[parameters.HEADER] = parameters.to_header(described)
+        return send(producer, name, message, **options)
+
+    return send_task_message
 
 
 def _broadcast(

@@ -63,6 +63,8 @@ def main() -> None:
         sys.stderr.write(text.lstrip())
         if previous["tasks"] and "signatures" not in previous:
             sys.stderr.write("warning: the tasks' parameters were not compared, as --previous lacks them\n")
+        for warning in signatures.newly_named(previous.get("signatures"), found["signatures"]):
+            sys.stderr.write(f"warning: {warning}\n")
         changes = _changes(file, node, found, previous, advice=not options.allow_missing)
         if changes and not options.allow_missing:
             step = (

@@ -5,16 +5,13 @@ Only the shape of a call is compared, not types or defaults. The CLI imports thi
 
 from __future__ import annotations
 
-import inspect
-import sys
 from dataclasses import dataclass
-from enum import Enum
-from inspect import Parameter
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.runtime._deploy.review import required_tasks
 from clusterkit.runtime.contract import calls
 from clusterkit.runtime.contract.calls import Call
+from clusterkit.runtime.contract.parameters import Parameters, Problem, SafeWay, of_task
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -24,102 +21,6 @@ if TYPE_CHECKING:
     from clusterkit.runtime.contract.manifest import Signatures
 
 GUIDE: Final = "docs/howto/signatures.md"
-#: The parameters of a task that hides its real ones.
-_ANY: Final = "(*args, **kwargs)"
-#: Stands for a keyword that neither version of a task names.
-_OTHER: Final = "**"
-#: The modules whose wrappers pass the arguments on unchanged.
-_TRANSPARENT: Final = ("celery.", "clusterkit.")
-#: The methods of a task class that can change the arguments of a call.
-_HOOKS: Final = ("__call__", "apply_async", "before_start")
-_POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
-_VARIADIC: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
-
-
-class SafeWay(Enum):
-    """How to make each kind of change in two releases. If several apply, the first is shown."""
-
-    TASK = "first stop sending the task; remove it in a later release"
-    KEEP = "keep the old parameter, and add any new one at the end, both with defaults; remove it later"
-    ORDER = "keep the order and add parameters at the end; reorder after all callers use keywords"
-    DEFAULT = "give the new parameter a default; require it in a later release"
-
-
-class Problem(NamedTuple):
-    """Why a task cannot take a call."""
-
-    text: str
-    way: SafeWay
-
-
-@dataclass(frozen=True)
-class Parameters:
-    """The parameters of a task, as a caller sees them."""
-
-    positional: tuple[str, ...]
-    keywords: frozenset[str]
-    required: tuple[str, ...]
-    more_positional: bool
-    more_keywords: bool
-
-    @classmethod
-    def parse(cls, text: str) -> Self:
-        """Parse an entry of `Signatures.parameters`."""
-        words = [word for word in text[1:-1].split(", ") if word]
-        star = next((at for at, word in enumerate(words) if word.startswith("*")), len(words))
-        slash = words.index("/") if "/" in words else 0
-
-        def names(part: Iterable[str]) -> tuple[str, ...]:
-            return tuple(word.partition("=")[0] for word in part if word[0] not in "*/")
-
-        return cls(
-            names(words[:star]),
-            frozenset(names(words[slash:])),
-            names(word for word in words if "=" not in word),
-            any(word[0] == "*" and word[1:].isidentifier() for word in words),
-            any(word.startswith("**") for word in words),
-        )
-
-    def problems(self, positional: int | None, keywords: Collection[str]) -> list[Problem]:
-        """Return why Python cannot bind a call. Without the number of ``positional``, check only names."""
-        found = [
-            Problem(f"has no {'**kwargs' if name == _OTHER else f'parameter {name}'}", SafeWay.KEEP)
-            for name in keywords
-            if name not in self.keywords and not self.more_keywords
-        ]
-        if positional is None:
-            return found
-        if positional > len(self.positional) and not self.more_positional:
-            found.append(Problem(f"takes at most {len(self.positional)} positional", SafeWay.KEEP))
-        filled, named = self.positional[:positional], self.keywords.intersection(keywords)
-        found += [Problem(f"gets two values for {name}", SafeWay.ORDER) for name in filled if name in named]
-        missing = [name for name in self.required if name not in filled and name not in named]
-        return found + [Problem(f"requires {name}", SafeWay.DEFAULT) for name in missing]
-
-    def shifted(self, new: Parameters, positional: int) -> Iterator[Problem]:
-        """Yield the ``positional`` arguments that ``new`` accepts, but passes to another parameter.
-
-        A new name in the same position is only a rename, unless the other version has either name too.
-        """
-        for at in range(positional):
-            was, now = (one.positional[at] if at < len(one.positional) else "*args" for one in (self, new))
-            if was == now or (now == "*args" and not new.more_positional):
-                continue
-            if was in {"*args", *new.positional, *new.keywords} or now in {*self.positional, *self.keywords}:
-                yield Problem(f"passes argument {at + 1} to {now} instead of {was}", SafeWay.ORDER)
-
-    def examples(self, new: Parameters) -> Iterator[tuple[int, list[str]]]:
-        """Yield valid calls such that ``new`` takes every valid call if it takes all of these.
-
-        Each has some positional arguments, the remaining required ones by keyword, and at most one more.
-        """
-        most = max(len(self.positional), len(new.positional) + 1 if self.more_positional else 0)
-        for count in range(most + 1):
-            needed = [name for name in self.required if name not in self.positional[:count]]
-            optional = sorted({*self.keywords, *new.keywords, _OTHER}.difference(needed))
-            for keywords in (needed, *([*needed, name] for name in optional)):
-                if not self.problems(count, keywords):
-                    yield count, keywords
 
 
 @dataclass(frozen=True)
@@ -134,7 +35,7 @@ class Change:
         old, new = Parameters.parse(self.old), Parameters.parse(self.new)
         if old.problems(positional, keywords):  # it fails anyway
             return []
-        return [*new.problems(positional, keywords), *old.shifted(new, positional or 0)]
+        return old.differences(new, positional, keywords)
 
     def breaks(self, call: Call) -> bool:
         """Return whether the old version of the task can run ``call`` correctly, and the new one cannot."""
@@ -170,6 +71,17 @@ def changes(
     return [change for change in found if change.problems()]
 
 
+def newly_named(old: Signatures | None, new: Signatures | None) -> Iterator[str]:
+    """Yield a warning for each task with a new parameter that its ``old`` version passes to ``**kwargs``."""
+    for task in sorted(old["parameters"].keys() & new["parameters"].keys()) if old and new else ():
+        before, after = (Parameters.parse(side["parameters"][task]) for side in (old, new) if side)
+        if before.more_keywords and (names := sorted(after.keywords - before.keywords)):
+            yield (
+                f"{task} moves {', '.join(names)} out of **kwargs. An old node defers such a call only if the"
+                " sender has the task's code: do not pass it by task name until all nodes are updated"
+            )
+
+
 def scheduled(found: Signatures | None) -> dict[str, Call]:
     """Return the call of each schedule entry, by the entry's name."""
     return {name: Call(*call) for name, call in found["schedule"].items()} if found else {}
@@ -189,7 +101,7 @@ def of_schedule(found: Signatures | None) -> tuple[list[str], list[str]]:
 
 def of(app: Celery, names: Iterable[str], entries: Mapping[str, Mapping[str, Any]]) -> Signatures:
     """Return the parameters of the tasks ``names``, and the calls of the schedule's ``entries``."""
-    found = {name: _inspect(app.tasks[name]) for name in required_tasks(names)}
+    found = {name: of_task(app.tasks[name]) for name in required_tasks(names)}
     return {
         "parameters": {name: text for name, (text, _) in found.items()},
         "wrapped": [name for name, (_, is_wrapped) in found.items() if is_wrapped],
@@ -199,44 +111,3 @@ def of(app: Celery, names: Iterable[str], entries: Mapping[str, Mapping[str, Any
             if isinstance(entry.get("task"), str)
         },
     }
-
-
-def _inspect(task: Any) -> tuple[str, bool]:
-    """Return the parameters of ``task``, and whether the app's own code can change a call on its way."""
-    if hasattr(task, "flush_interval"):  # celery-batches passes a list of requests instead
-        return _ANY, True
-    try:
-        parameters, _ = _unwrapped(task.__call__)
-        is_wrapped = False
-        if any(one.kind in _VARIADIC for one in parameters):
-            parameters, is_wrapped = _unwrapped(task.run)
-    except (TypeError, ValueError):  # compiled code may have no signature
-        return _ANY, True
-    is_wrapped |= not all(_is_transparent(getattr(type(task), name)) for name in _HOOKS)
-    plain = [
-        Parameter(one.name, one.kind, default=one.empty if one.default is one.empty else ...)
-        for one in parameters
-    ]
-    return str(inspect.Signature(plain)).replace("=Ellipsis", "=..."), is_wrapped
-
-
-def _unwrapped(function: Any) -> tuple[list[Parameter], bool]:
-    """Return the parameters of the outermost function that names all of them, or else of the innermost.
-
-    Also return whether one of the app's decorators was skipped.
-    """
-    bound, is_wrapped = 0, False
-    for _ in range(sys.getrecursionlimit()):
-        if inspect.ismethod(function):
-            function, bound = function.__func__, bound + 1
-        parameters = list(inspect.signature(function, follow_wrapped=False).parameters.values())
-        if not (hasattr(function, "__wrapped__") and any(one.kind in _VARIADIC for one in parameters)):
-            kept = [one for at, one in enumerate(parameters) if at >= bound or one.kind not in _POSITIONAL]
-            return kept, is_wrapped
-        function, is_wrapped = function.__wrapped__, is_wrapped or not _is_transparent(function)
-    raise ValueError("the function wraps itself")
-
-
-def _is_transparent(function: Any) -> bool:
-    # Not `__module__`, which `functools.wraps` copies.
-    return bool(getattr(function, "__globals__", {}).get("__name__", "").startswith(_TRANSPARENT))

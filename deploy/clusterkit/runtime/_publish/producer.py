@@ -28,7 +28,7 @@ from clusterkit.runtime._publish import argsrepr, connecting, priorities, refusa
 from clusterkit.runtime._publish.routes import Router
 from clusterkit.runtime._util import causes, server_waits
 from clusterkit.runtime.contract import priority_order, publish_ids, size_limits
-from clusterkit.runtime.contract.headers import DEFERRED, FIRST_SENT, RELEASE, SENT, Headers, extended
+from clusterkit.runtime.contract.headers import FIRST_SENT, SENT, Headers, extended
 from clusterkit.runtime.errors import PublishTimeoutError
 
 if TYPE_CHECKING:
@@ -285,7 +285,7 @@ class AMQP(CapturableAMQP, BaseAMQP):
     def wrap_task_sender(self, send: Callable[..., Any]) -> Callable[..., Any]:
         """Return a wrapper for ``send``, Celery's function that publishes a task message.
 
-        The wrapper adds headers for the publish time, the release and tracing. Unless the caller sets these
+        The wrapper adds headers for the publish time, the sender and tracing. Unless the caller sets these
         options, it also passes ``mandatory=True``, and the app's ``task_default_priority`` as ``priority``.
         With `priority_order: redis`, it converts the priority instead.
         """
@@ -307,12 +307,7 @@ class AMQP(CapturableAMQP, BaseAMQP):
             if SENT in carried:
                 own[FIRST_SENT] = publish_ids.called_at(carried)
             headers = options["headers"] = extended(carried, own)
-            if release or RELEASE in headers:
-                headers[RELEASE] = sender.release_of(self.app, release, name, message)
-                if not headers[RELEASE]:
-                    del headers[RELEASE]
-            if DEFERRED in headers and self.app.current_task:  # a retry may wait as long as a new call
-                del headers[DEFERRED]
+            sender.describe(self.app, release, name, message, headers)
             delays.round_up(self.app, message, options)
             try:
                 with tracing.sending(name, message.headers.get("id", ""), headers):

@@ -1,15 +1,13 @@
-"""Decides which release a task message names as its sender, in the header `RELEASE`."""
+"""Describes the sender in a task message: its release, and the parameters that the tasks have in its code."""
 
 from __future__ import annotations
 
-import contextlib
-import functools
-import inspect
 import operator
 import os
 from typing import Any
 
-from clusterkit.runtime._publish import workflow
+from clusterkit.runtime._compat import apps
+from clusterkit.runtime.contract import parameters
 from clusterkit.runtime.contract.headers import DEFERRED, RELEASE
 from clusterkit.runtime.contract.node_file import UNNAMED_RELEASE
 
@@ -23,48 +21,29 @@ def own_release(app: Any) -> str:
     return "" if release == UNNAMED_RELEASE else release
 
 
-def release_of(app: Any, own: str, name: str, message: Any) -> str:
-    """Return the release that chose the arguments of ``message``, a call of task ``name``; "" if unknown.
+def describe(app: Any, release: str, name: str, message: Any, headers: dict[str, Any]) -> None:
+    """Set the sender's ``headers`` of ``message``, a call of task ``name`` from a process of ``release``.
 
-    That is ``own``, unless the message repeats the running task's call, as most retries do. Nor does a
-    node name its release if it may be unable to run a later step of the running task's workflow. Nodes of
-    that release would fail the step, instead of deferring it.
+    The message keeps the release of the running task's sender if it repeats that call, as most retries do,
+    or if it passes on a step that only that sender has.
     """
-    running = app.current_task
-    if running is None:
-        return own
-    request = running.request
-    first = str((request.headers or {}).get(RELEASE) or "")
-    if first == own or (running.name == name and _repeats(request, message)):
-        return first
-    has_waited = DEFERRED in (request.headers or ())  # or each step could wait for the whole timeout
-    return own if has_waited or _knows_workflow(app, running, name, message) else first
-
-
-def accepts(task: Any, step: workflow.Step) -> bool:
-    """Return whether the function of ``task``, without its decorators, takes the arguments of ``step``."""
-    try:
-        signature = _signature(task)
-        (signature.bind if step.is_complete else signature.bind_partial)(*step.args, **step.kwargs)
-    except (TypeError, ValueError):
-        return False
-    return True
-
-
-@functools.lru_cache(maxsize=1_024)
-def _signature(task: Any) -> inspect.Signature:
-    return inspect.signature(task.run)
-
-
-def _knows_workflow(app: Any, running: Any, name: str, message: Any) -> bool:
-    request, body = running.request, message.body
-    with contextlib.suppress(Exception):  # a malformed signature fails when it is sent, not here
-        steps = [*workflow.steps(running.name, request.args, request.kwargs, request)]
-        # Before Celery 5.7, the request's chain no longer has the step that is being sent.
-        if not isinstance(body, dict) and body[2]["chain"] is not None and request.chain is not None:
-            steps.append(workflow.Step(name, body[0], body[1], None, is_complete=True))
-        return all(one.name in app.tasks and accepts(app.tasks[one.name], one) for one in steps)
-    return True
+    running, tasks = app.current_task, apps.registered_tasks(app)
+    received = (running.request.headers or {}) if running else {}
+    inherited = parameters.from_header(
+        headers.pop(parameters.HEADER, None) or received.get(parameters.HEADER)
+    )
+    described = parameters.of_message(tasks, name, message.body, inherited)
+    if described:
+        headers[parameters.HEADER] = parameters.to_header(described)
+    if running:
+        headers.pop(DEFERRED, None)  # a retry may wait as long as a new call
+        if not described.keys() <= tasks.keys() or (
+            running.name == name and _repeats(running.request, message)
+        ):
+            release = received.get(RELEASE) or ""
+    headers.pop(RELEASE, None)
+    if release:
+        headers[RELEASE] = release
 
 
 def _repeats(request: Any, message: Any) -> bool:

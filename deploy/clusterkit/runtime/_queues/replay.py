@@ -17,7 +17,7 @@ import redis.exceptions
 from clusterkit.runtime._queues.dead_message import readable
 from clusterkit.runtime._store import history, rejections, settled
 from clusterkit.runtime._store.connection import store_client
-from clusterkit.runtime.contract import publish_ids, store_keys
+from clusterkit.runtime.contract import parameters, publish_ids, store_keys
 from clusterkit.runtime.contract.headers import (
     DEATHS,
     DEFERRED,
@@ -167,6 +167,8 @@ class Results:
         self, dead: DeadLetter, destination: Destination, publisher: Publisher, reader: Reader, done: Replayed
     ) -> bool:
         """`resend` or skip ``dead``, and count the outcome in ``done``. Return whether it left its queue."""
+        if destination.force and not dead.has_expired:  # overriding an expiry must not also end deferrals
+            dead.message.headers.pop(parameters.HEADER, None)
         if reason := destination.skip_reason(dead):
             done.left[reason] += 1
         elif self.resend(dead, destination.queue(dead), publisher, reader):

@@ -146,15 +146,10 @@ class Lifecycle(BaseConsumer):
         return on_task_received
 
     def _defers(self, message: Message) -> bool:
-        """Defer ``message`` and return True if only another release may have its task, or its later steps."""
+        """Defer ``message`` and return True if only another release can run it."""
         fields, body = message.headers, message.payload
         name: str = fields.get("task") or (body.get("task", "") if isinstance(body, dict) else "")
-        if name in self.strategies:
-            if not validation.has_steps(name, body):
-                return False
-            reason = deferral.workflow_problem(self.app, name, message)
-        else:
-            reason = deferral.UNKNOWN if name and deferral.seconds_left(self.app, fields) else ""
+        reason = deferral.obstacle(self.app, name, message)
         if not reason:
             return False
         if isinstance(body, dict):  # protocol 1
@@ -174,7 +169,14 @@ class Lifecycle(BaseConsumer):
             decoded=True,
         )
         request.defer_ack = self.defer_ack
-        return request.revoked() or deferral.defer(request, reason)
+        request.obstacle = reason
+        if request.revoked():
+            return True
+        if deferral.seconds_left(self.app, message.headers):
+            deferral.defer(request, reason)
+        else:
+            self._dead_letter(message, deferral.IncompatibleCallError(f"no other release came: {reason}"))
+        return True
 
     # 2. Validate. Besides `validation.check`, kombu and Celery report invalid messages through these hooks.
 
@@ -310,8 +312,6 @@ class Lifecycle(BaseConsumer):
                         checkpoints.resume(task, attempt)
                 if attempt.run:
                     interruptions.conclude(attempt.run, error)
-                if isinstance(error, TypeError) and not is_handler:
-                    deferral.raise_if_unbound(task, error, args, kwargs)
                 if isinstance(error, Exception) or failures.is_termination(error):
                     raise
                 raise failures.TaskExitedError(
@@ -332,8 +332,7 @@ class Lifecycle(BaseConsumer):
                 failures.check_storable(task, result)
             return result
 
-        checked = deferral.check_arguments(task, call) if body == task.run else call
-        return checked if is_handler else task_keys.checking_maps(task, checked)
+        return call if is_handler else task_keys.checking_maps(task, call)
 
     # 5. Settle. Back in the main process, the outcome decides what happens to the message.
 
@@ -347,7 +346,8 @@ class Lifecycle(BaseConsumer):
                     request.is_revoked = True
                     return request.revoked()
                 if outcome[0] and isinstance(handover := exception_of(outcome[1]), Handover):
-                    return self._hand_over(request, handover)
+                    request.record_history(history.INTERRUPTED)
+                    return interruptions.hand_over(request, handover, self.pauses.queue_of(request))
                 if not outcome[0] and outcome[2] is not None:  # None: a duplicate, which did not run
                     counters.succeeded(request.type, outcome[2])
                     counters.sent_by(sender_of(request.request_dict), request.type, "succeeded")
@@ -358,13 +358,6 @@ class Lifecycle(BaseConsumer):
             if not isinstance(error, Exception) and failures.is_termination(error):
                 raise
             return self.boundary.abandon(request, error)
-
-    def _hand_over(self, request: Request, handover: Handover) -> None:
-        if not isinstance(handover, deferral.Mismatch):
-            request.record_history(history.INTERRUPTED)
-            interruptions.hand_over(request, handover, self.pauses.queue_of(request))
-        elif not deferral.defer(request, str(handover)):  # the message's body has overridden its headers
-            self.boundary.abandon(request, TypeError(str(handover)))
 
     def settle_unparsed(self, deliveries: list[wire.Delivery], totals: fast_path.Totals) -> bool:
         """Acknowledge successful tasks in bulk, without creating a Celery ``Request`` for each message.
@@ -444,6 +437,8 @@ class Request(KeptRequest):
     defer_ack: Callable[[Message], bool] = staticmethod(lambda _: False)
     #: Whether the admission step has yet to decide on this task, which therefore cannot join a batch.
     awaits_admission: bool = False
+    #: Why this node cannot run the message, if only another release can.
+    obstacle: str = ""
     _counted: bool = False
     _is_requeued: bool = False
     #: Set once the task's history has a record of this run.
@@ -530,10 +525,19 @@ class Request(KeptRequest):
         return has_progress
 
     def revoked(self) -> bool:
-        """Discard the task and return True if it is revoked or has expired."""
+        """Discard the task and return True if it is revoked or has expired.
+
+        A message that was deferred until it expired is kept as a dead letter.
+        """
         if self.is_revoked and not was_revoked(self):
             logger.info("Discarding revoked task: %s[%s]", self.name, self.id)
             self.announce_revoked()
+        if DEFERRED in self.request_dict and not self.acknowledged and self.maybe_expire():
+            reason = self.obstacle or "an earlier node could not run it"
+            error = deferral.IncompatibleCallError(f"expired while it waited for another release: {reason}")
+            # With `ran`, the notifier leaves the state REVOKED that Celery stores below.
+            rejections.recorder(self.app, self.hostname).write(self.message, error, ran=True)
+            self.reject()
         return bool(super().revoked())
 
     def send_event(self, type: str, **fields: Any) -> None:  # noqa: A002 - Celery's name

@@ -58,6 +58,7 @@ class ClusterFile:
         result_master: The Sentinel master name of a replicated result store.
         result_expires: How long results are kept, in seconds.
         unknown_task_timeout: Seconds for which a worker defers a message that its code cannot run.
+        defer_calls_by_name: Whether that includes the calls of senders that do not have the task's code.
         priority_order: ``redis`` if a lower priority number runs first, otherwise ``amqp``.
         force_acks_late: Whether workers override the task options that acknowledge an unfinished task.
         keep_db_connections: Whether Django's rules for requests apply to the database connections of tasks.
@@ -93,6 +94,7 @@ class ClusterFile:
     result_master: str = ""
     result_expires: int = 86_400
     unknown_task_timeout: int = 0
+    defer_calls_by_name: bool = False
     priority_order: str = "amqp"
     force_acks_late: bool = False
     keep_db_connections: bool = False

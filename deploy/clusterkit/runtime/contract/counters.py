@@ -114,7 +114,7 @@ class Counts:
     interrupted: int = 0
     """Runs that stopped at a checkpoint, to resume from a copy of their message."""
     incompatible: int = 0
-    """Messages that were deferred for another release. With unfit arguments, they also count as started."""
+    """Messages that were deferred for another release."""
     waited: Histogram = field(default_factory=Histogram)
     """The time from the publish or the ETA to the start."""
     ran: Histogram = field(default_factory=Histogram)

@@ -31,7 +31,6 @@ from kombu.utils import json as kombu_json
 from redis.exceptions import DataError, RedisError
 
 from clusterkit.runtime._builtin.calls import CALL
-from clusterkit.runtime._builtin.errbacks import ERRBACKS
 from clusterkit.runtime._compat import internals, registry
 from clusterkit.runtime._compat.events import without_confirms
 from clusterkit.runtime._queues import messages, replay
@@ -40,10 +39,11 @@ from clusterkit.runtime._store import backend as results
 from clusterkit.runtime._store import checkpoints, history, rejections, settled
 from clusterkit.runtime._worker.receive import validation
 from clusterkit.runtime.app import app
-from clusterkit.runtime.contract import counters, x_death
+from clusterkit.runtime.contract import counters, parameters, x_death
 from clusterkit.runtime.contract.custom_properties import HEADER as PROPERTIES
 from clusterkit.runtime.contract.headers import FIRST_SENT, SENT
 from clusterkit.runtime.contract.node_name import logical
+from clusterkit.runtime.contract.workflow import ERRBACKS
 from clusterkit.runtime.errors import BadInputError, DeadLetterError, NotAllowedError
 
 if TYPE_CHECKING:
@@ -77,7 +77,7 @@ _THIRD_PART: Final = b'{"callbacks": '
 _REQUEST_FIELDS: Final = (
     *("root_id", "parent_id", "group", "taskset", "group_index", "retries", "ignore_result"),
     *("stamps", "stamped_headers", "errbacks", "chain", "chord"),
-    *("argsrepr", "kwargsrepr", SENT, FIRST_SENT),
+    *("argsrepr", "kwargsrepr", SENT, FIRST_SENT, parameters.HEADER),
 )
 #: The index of the `channel` argument of the executor task (`_builtin.calls`).
 _CHANNEL: Final = 2
@@ -198,6 +198,7 @@ class Backend(results.Backend):
             ERRBACKS,
             ({**fields, "delivery_info": {}}, self.prepare_exception(exc)),
             queue=_current.queue,
+            headers={parameters.HEADER: getattr(request, parameters.HEADER, None)},
             parent_id=request.id,
             root_id=request.root_id or request.id,
         )

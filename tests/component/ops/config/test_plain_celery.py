@@ -43,8 +43,10 @@ with app.connection_for_write() as connection:
     app.amqp.default_queue(connection).queue_declare()
     app.amqp.default_exchange(connection).declare()
     app.amqp.default_queue(connection).queue_bind()
-    app.send_task("add")
-    print(*app.amqp.default_queue(connection).get().headers, sep="\\n")
+    def add(x, y=0): ...
+    app.task(add, name="add").delay(1)
+    headers = app.amqp.default_queue(connection).get().headers
+    print(*headers, *headers.values(), sep="\\n")
 """
 
 
@@ -107,7 +109,7 @@ def test_reads_results_only_from_a_verified_server(tmp_path: Path, program: str,
 
 def test_sends_with_a_publish_time_and_without_access_to_results(tmp_path: Path) -> None:
     export(Producer(name="sensor", results=False), cluster_file(), tmp_path)  # no result store is running
-    assert SENT in stockcelery.run(SEND, tmp_path)
+    assert {SENT, "add(x, y=...)"} <= set(stockcelery.run(SEND, tmp_path))
 
 
 def test_routes_apply_if_the_router_is_created_before_the_configuration_is_loaded(tmp_path: Path) -> None:

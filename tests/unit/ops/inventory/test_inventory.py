@@ -376,6 +376,7 @@ MISTAKES = {
             " app_queues, app_exchanges, stop_timeout,"
             " serializers, result_backend,"
             " beat_scheduler, schedule_from_tasks, result_expires, unknown_task_timeout,"
+            " defer_calls_by_name,"
             " priority_order, force_acks_late, keep_db_connections,"
             " failed_max_days, failed_max_length, failed_max_mib,"
             " outbox, log_level, log_format,"

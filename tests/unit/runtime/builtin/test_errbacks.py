@@ -7,6 +7,7 @@ from typing import Any
 from celery import Celery
 
 from clusterkit.runtime._builtin import errbacks
+from clusterkit.runtime.contract.workflow import ERRBACKS
 from clusterkit.runtime.errors import DeadLetterError
 
 
@@ -21,7 +22,7 @@ def test_a_callback_that_takes_the_request_and_the_error_gets_both() -> None:
 
     request = {"id": "dead", "errbacks": [dict(on_error.s())], "delivery_info": {}}
     error = app.backend.prepare_exception(DeadLetterError("expired"))
-    app.tasks[errbacks.ERRBACKS].apply((request, error), throw=True)
+    app.tasks[ERRBACKS].apply((request, error), throw=True)
     [(task_id, raised)] = called
     assert task_id == "dead"
     assert isinstance(raised, DeadLetterError)

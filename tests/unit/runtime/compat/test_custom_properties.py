@@ -22,6 +22,7 @@ from clusterkit.runtime._publish.frames import captured
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime._worker.lifecycle import Request
 from clusterkit.runtime.contract.custom_properties import HEADER, MAX_SIZE
+from clusterkit.runtime.contract.workflow import ERRBACKS
 from clusterkit.runtime.errors import DeadLetterError
 
 OPTIONS: dict[str, Any] = {
@@ -117,7 +118,7 @@ def test_the_apps_backend_gets_the_custom_options_of_a_dead_letter(app: Celery) 
     request = {"id": "dead", "errbacks": [dict(on_error.s())], "delivery_info": {}, "ignore_result": True}
     details = {"state": "FAILURE", "body": "", "headers": {HEADER: '{"user": 1}'}}
     error = app.backend.prepare_exception(DeadLetterError("rejected"))
-    app.tasks[errbacks.ERRBACKS].apply((request, error, details), throw=True)
+    app.tasks[ERRBACKS].apply((request, error, details), throw=True)
     assert [one.properties for one in seen] == [{"user": 1}]
 
 

@@ -16,10 +16,11 @@ from pydantic import BaseModel
 
 from clusterkit.runtime import configure
 from clusterkit.runtime._deploy import signatures
-from clusterkit.runtime._deploy.signatures import Change, Parameters, SafeWay
+from clusterkit.runtime._deploy.signatures import Change
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime.contract import calls
 from clusterkit.runtime.contract.calls import Call
+from clusterkit.runtime.contract.parameters import Parameters, SafeWay
 
 NAMES = "abc"
 CALLS = [
@@ -68,6 +69,7 @@ def test_names_a_change_if_and_only_if_a_call_fails_or_an_argument_moves(old: st
             for name in {*was, "args"} & {*now} - {"kwargs"}
             if name in was
         )
+        moved |= bool(now.get("kwargs", {}).keys() - was.get("kwargs", {}).keys())
         absorbed = len(now.get("args", ())) > len(was.get("args", ()))
         assert (call in broken) == moved or absorbed or "args" in was, call
 
@@ -78,6 +80,8 @@ def test_names_a_change_if_and_only_if_a_call_fails_or_an_argument_moves(old: st
         ("(to, text)", "(to, body)", "has no parameter text, requires body", SafeWay.KEEP),
         ("(a, b=...)", "(a)", "has no parameter b, takes at most 1 positional", SafeWay.KEEP),
         ("(a, **kwargs)", "(a)", "has no **kwargs", SafeWay.KEEP),
+        ("(a, b=...)", "(*args, **kwargs)", "passes b to **kwargs", SafeWay.KEEP),
+        ("(a, /, *args)", "(*args)", "passes argument 1 to *args instead of a", SafeWay.ORDER),
         ("(a)", "(a, *, b)", "requires b", SafeWay.DEFAULT),
         ("(a, b=...)", "(a, b)", "requires b", SafeWay.DEFAULT),
         ("(a, b=...)", "(a, c=..., b=...)", "passes argument 2 to c instead of b", SafeWay.ORDER),
@@ -98,7 +102,7 @@ def test_describes_a_change_and_its_safe_way(old: str, new: str, reasons: str, w
         ("(a)", "(a, b=...)"),
         ("(to, text)", "(to, text=..., body=...)"),
         ("(a, /)", "(b, /)"),
-        ("(a, b=...)", "(*args, **kwargs)"),
+        ("(a, **kwargs)", "(a, *, b=..., **kwargs)"),
         ("(*, a, b)", "(*, b, a)"),
     ],
 )

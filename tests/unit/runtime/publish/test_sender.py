@@ -13,6 +13,7 @@ from clusterkit.runtime._publish import frames
 from clusterkit.runtime._setup import join
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.headers import DEFERRED, RELEASE
+from clusterkit.runtime.contract.parameters import HEADER
 
 
 @pytest.fixture(autouse=True)
@@ -65,13 +66,19 @@ def test_a_call_and_a_continuation_name_the_release_that_publishes_them() -> Non
     assert sent_by(lambda task: task.delay(), **request) == ["own", "own"]
 
 
-def test_a_workflow_with_an_unknown_step_keeps_its_sender_until_it_has_been_deferred() -> None:
+def test_a_step_that_only_the_first_sender_has_keeps_its_release_and_parameters() -> None:
     def request() -> dict[str, Any]:
-        steps: Any = [{"task": name, "args": [], "kwargs": {}, "options": {}} for name in ("unknown", "task")]
-        return {RELEASE: "other", "chain": steps}
+        steps: Any = [{"task": name, "args": [], "kwargs": {}, "options": {}} for name in ("new", "task")]
+        return {RELEASE: "other", HEADER: "done()\nnew(x)", "chain": steps}
 
     assert sent_by(id, **request()) == ["other"]
-    assert sent_by(id, **request(), **{DEFERRED: 600}) == ["own"]
+    assert sent_by(id, HEADER, **request()) == ["task(*_, **__)\nnew(x)"]
+
+
+def test_describes_no_task_that_it_knows_only_by_name_and_does_not_finalize_the_app() -> None:
+    app = joined("producer")
+    assert senders(app, lambda: app.send_task("task"), HEADER) == [None]
+    assert not app.finalized
 
 
 def test_a_retry_may_be_deferred_for_the_whole_timeout_again() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
@@ -10,35 +11,54 @@ import pytest
 from celery import Celery, chord, group
 from kombu.utils import json
 
-from clusterkit.runtime._builtin.errbacks import ERRBACKS
 from clusterkit.runtime._publish import frames
 from clusterkit.runtime._setup import configure, join
 from clusterkit.runtime._worker.execute.fast_path import check_immediate
-from clusterkit.runtime._worker.receive import validation
 from clusterkit.runtime._worker.settle import deferral
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.headers import NEVER_DEFERRED, RELEASE
+from clusterkit.runtime.contract.workflow import ERRBACKS
 
 Call = Callable[..., Any]
 
 
-@pytest.fixture
-def app(monkeypatch: pytest.MonkeyPatch) -> Celery:
-    monkeypatch.setenv("CLUSTERKIT_RELEASE", "own")
+def release(**tasks: Call) -> Celery:
     servers = "amqp://localhost:1", "redis://localhost:1"
     file = ClusterFile("c", "worker", *servers, ("default", "io"), "default", "app", unknown_task_timeout=9)
     app = join(configure(Celery()), file)
     app.conf.task_routes = {"routed": {"queue": "io"}}
-
-    @app.task(name="add", shared=False)
-    def add(x: int, y: int = 0) -> None:
-        """Take one or two arguments."""
-
+    for name, function in tasks.items():
+        function.__name__ = name  # Celery compiles a function of that name
+        app.task(function, name=name, shared=False, lazy=False)
     return app
 
 
+@pytest.fixture
+def new() -> Celery:
+    """The sender's release."""
+    return release(
+        add=lambda x=0, y=0, z=0: (x, y, z),
+        purge=lambda n, dry_run=False, **more: (n, dry_run, more),
+        swapped=lambda y, x: (x, y),
+        stub=lambda *args, **kwargs: (args, kwargs),
+        **dict.fromkeys(("same", "new", "routed"), lambda x: x),
+    )
+
+
+@pytest.fixture
+def app(new: Celery, monkeypatch: pytest.MonkeyPatch) -> Celery:
+    """The node's release. It is created last, so it is the current app."""
+    monkeypatch.setenv("CLUSTERKIT_RELEASE", "own")
+    return release(
+        add=lambda x, y=0: (x, y),
+        purge=lambda n, **more: (n, more),
+        swapped=lambda x, y: (x, y),
+        **dict.fromkeys(("same", "stub"), lambda x: x),
+    )
+
+
 def received(app: Celery, build: Callable[[Call], Any], **headers: Any) -> Any:
-    """Return the message that another release sends for the task and options that ``build`` returns."""
+    """Return the message that ``app`` sends for the task and options that ``build`` returns."""
     name, options = build(lambda name, *args, **kwargs: app.signature(name, args, kwargs))
     with frames.captured(app) as messages:
         app.send_task(name, **{"args": [1], **options})
@@ -51,6 +71,11 @@ def received(app: Celery, build: Callable[[Call], Any], **headers: Any) -> Any:
 
 
 DEFERRED: dict[str, Callable[[Call], Any]] = {
+    "a new task": lambda _: ("new", {}),
+    "a new keyword": lambda _: ("add", {"kwargs": {"z": 1}}),
+    "a keyword that **kwargs would swallow": lambda _: ("purge", {"kwargs": {"dry_run": True}}),
+    "swapped arguments": lambda _: ("swapped", {"args": [1, 2]}),
+    "a member's new positional argument": lambda s: ("add", {"chain": [group(s("same"), s("add", 1, 2))]}),
     "an unknown callback": lambda s: ("add", {"link": s("new")}),
     "an unknown errback": lambda s: ("add", {"link_error": s("new")}),
     "an errback's new keyword": lambda s: ("add", {"link_error": s("add", z=1)}),
@@ -60,16 +85,25 @@ DEFERRED: dict[str, Callable[[Call], Any]] = {
     "a group's member": lambda s: ("add", {"chain": [group(s("add"), s("add", z=1))]}),
     "a later chord's body": lambda s: ("add", {"chain": [chord([s("add")], s("new"))]}),
     "a known task in another queue": lambda s: ("add", {"link": s("add", z=1).set(queue="io")}),
-    "a starmap": lambda s: ("celery.starmap", {"args": [], "kwargs": {"task": s("add"), "it": [[1, 2, 3]]}}),
+    "a starmap": lambda s: (
+        "celery.starmap",
+        {"args": [], "kwargs": {"task": s("add"), "it": [[1], [1, 2, 3]]}},
+    ),
     "a map of a routed task": lambda s: ("celery.map", {"kwargs": {"task": s("routed"), "it": [1]}}),
     "a polled chord's body": lambda s: ("celery.chord_unlock", {"args": ["id", s("new")]}),
     "a dead letter's errback": lambda s: (ERRBACKS, {"args": [{"errbacks": [s("new")]}, {}]}),
 }
 RUN: dict[str, Callable[[Call], Any]] = {
+    "a misspelt name": lambda _: ("nwe", {}),
+    "an errback that nobody has": lambda s: ("add", {"link_error": s("nwe")}),
+    "a keyword that nobody has": lambda _: ("add", {"kwargs": {"zz": 1}}),
+    "a mutable signature by mistake": lambda s: ("add", {"chain": [s("same", 1)]}),
+    "a keyword for **kwargs": lambda _: ("purge", {"kwargs": {"other": 1}}),
+    "a stub": lambda _: ("stub", {}),
     "the result as an argument": lambda s: ("add", {"chain": [s("add", 1), s("add")], "chord": s("add")}),
     "an immutable step": lambda s: ("add", {"link": s("add", 1, 2).set(immutable=True)}),
-    "an errback": lambda s: ("add", {"link_error": s("add")}),
-    "nested steps": lambda s: ("add", {"chain": [chord([s("add") | s("add", 1)], s("add"))]}),
+    "an errback": lambda s: ("add", {"link_error": s("purge")}),
+    "nested steps": lambda s: ("add", {"chain": [chord([s("purge") | s("add", 1)], s("purge"))]}),
     "a step with a queue": lambda s: ("add", {"link": s("new").set(queue="io")}),
     "a step with a route": lambda s: ("add", {"link": s("routed")}),
     "a malformed map": lambda _: ("celery.map", {}),
@@ -77,18 +111,39 @@ RUN: dict[str, Callable[[Call], Any]] = {
 
 
 @pytest.mark.parametrize("case", [*DEFERRED, *RUN])
-def test_defers_a_workflow_only_if_it_could_not_continue_it(app: Celery, case: str) -> None:
-    message = received(app, (DEFERRED | RUN)[case])
+def test_defers_only_for_a_difference_that_concerns_the_call(app: Celery, new: Celery, case: str) -> None:
+    message = received(new, (DEFERRED | RUN)[case])
     name = message.headers["task"]
-    assert validation.has_steps(name, message.payload)
-    assert bool(deferral.workflow_problem(app, name, message)) == (case in DEFERRED)
+    assert bool(deferral.obstacle(app, name, message)) == (case in DEFERRED)
+    assert not deferral.obstacle(new, name, message)
     if case in DEFERRED:
         with pytest.raises(ValueError, match="may defer"):  # it leaves the fast path
             check_immediate(message, name)
 
 
-@pytest.mark.parametrize("headers", [{RELEASE: "own"}, NEVER_DEFERRED])
-def test_runs_a_workflow_of_its_own_release_or_after_the_timeout(app: Celery, headers: Any) -> None:
-    message = received(app, DEFERRED["an unknown callback"], **headers)
-    assert not deferral.workflow_problem(app, "add", message)
-    check_immediate(message, "add")
+def test_a_new_node_runs_an_old_call_whose_keyword_it_now_names(app: Celery, new: Celery) -> None:
+    assert not deferral.obstacle(
+        new, "purge", received(app, DEFERRED["a keyword that **kwargs would swallow"])
+    )
+
+
+def test_does_not_defer_a_call_of_its_own_release(app: Celery, new: Celery) -> None:
+    assert not deferral.obstacle(app, "new", received(new, DEFERRED["a new task"], **{RELEASE: "own"}))
+
+
+def test_ignores_a_wrapper_that_only_the_worker_adds(app: Celery, new: Celery) -> None:
+    app.tasks["same"].run = lambda *_, **__: None
+    assert not deferral.obstacle(
+        app, "same", received(new, lambda _: ("same", {"args": [], "kwargs": {"x": 1}}))
+    )
+
+
+@pytest.mark.parametrize("case", ["a new task", "a new keyword", "an unknown callback"])
+def test_defers_a_call_by_name_only_on_request_and_until_the_timeout(app: Celery, case: str) -> None:
+    message = received(release(), DEFERRED[case])
+    name = message.headers["task"]
+    assert not deferral.obstacle(app, name, message)
+    join(app, replace(app.conf.clusterkit_cluster_file, defer_calls_by_name=True))
+    assert deferral.obstacle(app, name, message)
+    message.headers |= NEVER_DEFERRED
+    assert not deferral.obstacle(app, name, message)

@@ -221,8 +221,12 @@ class Settings(Model):
     """Seconds to keep a task result. If the app sets `result_expires`, that is the default."""
 
     unknown_task_timeout: int = Field(default=600, ge=0, le=86_400)
-    """Seconds for which a message [waits for another release](../howto/signatures.md) if a worker node
-    does not have its task, or the task does not take its arguments. With 0, the message fails at once."""
+    """Seconds for which a message [waits for another release](../howto/signatures.md) if its sender has a
+    task or a parameter that the worker node lacks. With 0, nodes treat it as stock Celery does."""
+
+    defer_calls_by_name: bool = False
+    """Also defer a call whose sender knows only the task's name, if a worker node lacks the task or a
+    parameter. A misspelt name then fails only after `unknown_task_timeout`."""
 
     priority_order: Literal["amqp", "redis"] = "amqp"
     """Which task priority runs first: with `amqp` the highest number, and with `redis` 0,

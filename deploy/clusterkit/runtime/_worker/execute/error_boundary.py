@@ -25,9 +25,7 @@ from clusterkit.runtime._compat import green_pools, prefork, stacks
 from clusterkit.runtime._compat.consumer import intercept_jobs
 from clusterkit.runtime._compat.internals import snapshot
 from clusterkit.runtime._compat.request import decoded_body
-from clusterkit.runtime._config.task_keys import TaskKeyError
 from clusterkit.runtime._worker.protocols import Connected, PoolOwner, Settling
-from clusterkit.runtime._worker.settle import deferral
 from clusterkit.runtime._worker.settle.failures import HardTimeLimit
 
 if TYPE_CHECKING:
@@ -76,8 +74,7 @@ class ErrorBoundary:
                     if getattr(job, "correlation_id", None) == request.id and not job.accepted():
                         job.discard()
                 self._consumer.controller.semaphore.release()
-            if not (isinstance(error, TaskKeyError) and deferral.defer(request, str(error))):
-                self.abandon(request, error)
+            self.abandon(request, error)
 
     def _apply_async(self, target: Any, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
         request: Any = getattr(options.get("callback"), "__self__", None)

@@ -336,8 +336,8 @@ def check_immediate(message: Any, name: str) -> None:
             "no action is needed: the worker decodes this message in its main process, because the message"
             " has an ETA, an expiry, compression, a time limit, a dict body or an unexpected task name"
         )
-    if validation.has_steps(name, message.payload) and any(deferral.obstacles(current_app, name, message)):
-        raise ValueError("no action is needed: the worker's main process may defer this message's workflow")
+    if deferral.obstacle(current_app, name, message):
+        raise ValueError("no action is needed: the worker's main process may defer this message")
 
 
 def received_fields(headers: dict[str, Any]) -> dict[str, Any]:

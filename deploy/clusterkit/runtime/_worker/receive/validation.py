@@ -24,8 +24,7 @@ from celery.canvas import Signature
 from celery.utils.time import maybe_iso8601
 
 from clusterkit.runtime._config import task_keys
-from clusterkit.runtime._publish.workflow import CARRIERS
-from clusterkit.runtime.contract import custom_properties
+from clusterkit.runtime.contract import custom_properties, parameters
 from clusterkit.runtime.contract.headers import (
     DEFERRED,
     DELIVERIES,
@@ -254,6 +253,7 @@ FIELDS: Final[dict[str, _Rule]] = {
     FIRST_SENT: _none_or(_seconds),
     ORIGIN: _none_or(_seconds),
     RELEASE: _none_or(_text),
+    parameters.HEADER: _none_or(_text),
     custom_properties.HEADER: _none_or(custom_properties.problem),
 }
 #: Request fields that the worker sets, and that the body's third part would overwrite.
@@ -341,11 +341,6 @@ def check(message: Message) -> None:
                 "the task id is missing: the body of a Celery protocol 1 message needs the key 'id'"
             )
         _check_protocol_1(payload)
-
-
-def has_steps(name: str, payload: Any) -> bool:
-    """Return whether a message of task ``name`` with the body ``payload`` may call other tasks."""
-    return isinstance(payload, dict) or any((payload[2] or {}).values()) or name in CARRIERS
 
 
 def explain(message: Message, error: Exception) -> Exception:
