@@ -99,6 +99,12 @@ def test_tasks_keep_their_connection_but_no_transaction_and_survive_a_restart(
         assert len({run(app, session) for _ in range(SIZES[kept] + 2)}) <= SIZES[kept]
         assert run(app, session, "brief") != run(app, session, "brief"), "its CONN_MAX_AGE is 0"
 
+        for _ in range(SIZES[kept] + 1):
+            assert run(app, f"{prefix}change_session") == ['"$user", public', "Asia/Tokyo", "done"]
+        eventually(lambda: not sessions(server, "pid IN (SELECT pid FROM pg_locks)"), what="no lock is left")
+        streamed = run(app, f"{prefix}stream")
+        assert streamed not in {run(app, session) for _ in range(SIZES[kept])}
+
         for how in ("atomic", "manual", "raw", "driver"):
             run(app, f"{prefix}leave_open", how)
             eventually(

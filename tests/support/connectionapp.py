@@ -11,6 +11,7 @@ import psutil
 from asgiref.sync import sync_to_async
 from celery import Celery, signals
 from django.db import connection, connections, transaction
+from django.db.backends.signals import connection_created
 
 #: More connections than psycopg's pool can find dead, one at a time, before it times out.
 POOL_SIZE = 6
@@ -18,9 +19,12 @@ POOL_SIZE = 6
 DATABASES = {
     "default": dj_database_url.config(conn_max_age=600),
     "brief": dj_database_url.config(conn_max_age=0),
+    "sqlite": dj_database_url.parse("sqlite:///other.sqlite3", conn_max_age=600),
 }
+OPTIONS: dict[str, Any] = {"server_side_binding": True, "prepare_threshold": 2}
+DATABASES["default"] |= {"OPTIONS": OPTIONS, "TIME_ZONE": "Asia/Tokyo"}
 if os.environ["KEPT"] == "pool":
-    DATABASES["default"] |= {"CONN_MAX_AGE": 0, "OPTIONS": {"pool": {"min_size": POOL_SIZE}}}
+    DATABASES["default"] |= {"CONN_MAX_AGE": 0, "OPTIONS": OPTIONS | {"pool": {"min_size": POOL_SIZE}}}
 os.environ["DJANGO_SETTINGS_MODULE"] = __name__
 app = Celery("connectionapp")
 app.conf.clusterkit_db_connections = 1  # an async task waits until the previous one has freed its connection
@@ -30,6 +34,12 @@ def value(query: str, alias: str = "default") -> Any:
     with connections[alias].cursor() as cursor:
         cursor.execute(query)
         return cursor.fetchone()[0] if cursor.description else None
+
+
+def stream() -> int:
+    """Open a server-side cursor, as `QuerySet.iterator()` does, and return the session."""
+    connection.chunked_cursor().execute("SELECT 1")
+    return session()
 
 
 def session(alias: str = "default") -> int:
@@ -50,6 +60,25 @@ def leave_open(how: str) -> None:
     else:
         value("BEGIN")
     value("SELECT pg_advisory_xact_lock(7)")
+
+
+def change_session() -> list[str]:
+    """Return the session's settings, then change them and leave a lock, tables and a prepared statement."""
+    settings = [value(f"SHOW {name}") for name in ("search_path", "timezone", "app.setup")]
+    value("SET search_path = tenant; SET timezone = 'UTC'; SET app.setup = 'changed'")
+    for _ in range(4):
+        value("SELECT pg_advisory_lock_shared(8)")
+    for alias in ("default", "sqlite"):
+        value("CREATE TEMPORARY TABLE scratch (id integer)", alias)
+    return settings
+
+
+def set_up_session(connection: Any, **_: Any) -> None:
+    if connection.alias == "default":
+        value("SET app.setup = 'done'")
+
+
+connection_created.connect(set_up_session)
 
 
 def is_in_transaction() -> bool:
@@ -109,7 +138,16 @@ def _register(function: Any) -> None:
     app.task(name=f"to_thread.{function.__name__}")(in_any_thread)
 
 
-for each in (session, leave_open, is_in_transaction, call_eagerly, fork, shared_sockets):
+for each in (
+    session,
+    stream,
+    change_session,
+    leave_open,
+    is_in_transaction,
+    call_eagerly,
+    fork,
+    shared_sockets,
+):
     _register(each)
 
 

@@ -62,12 +62,8 @@ def _open_connections() -> list[Any]:
 
 
 def _close_connections() -> None:
-    django_connections.release()  # puts aside those that are kept
     for connection in _open_connections():
-        try:
-            connection.close()
-        except Exception as error:  # noqa: BLE001 - the session may be lost already
-            logger.warning("Closing the database connection %r failed: %r", connection.alias, error)
+        django_connections.close(connection)
 
 
 class ClosingThreads(ThreadPoolExecutor):

@@ -163,7 +163,7 @@ PATCHES: Final = (
     Patch(
         "django_connections:patch_connection_reuse",
         fixes="Celery closes Django's database connections around every task, whatever `CONN_MAX_AGE` says."
-        " Greenlets and async tasks cannot pass a connection on. After a database restart, psycopg's pool"
+        " Django's own reuse does not reset a session. After a database restart, psycopg's pool"
         " can time out before it has replaced its connections.",
         versions="Celery 5.6 and 5.7, Django 5.2, psycopg-pool 3.3",
         roles=Role.DJANGO_WORKER,

@@ -12,6 +12,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from clusterkit.runtime._compat import apps, django_threads
+from clusterkit.runtime._compat.django_connections import persistent_aliases
 from clusterkit.runtime._config import app_setup
 from clusterkit.runtime.contract import priority_order
 
@@ -66,17 +67,8 @@ def of(app: Celery, tasks: Iterable[str]) -> Manifest:
         "broker": _scheme(own.broker_write_url),
         "relative_backend": bool(_RELATIVE_BACKEND.match(str(own.result_backend))),
         "add_ons": [name for name in ADD_ONS if name in sys.modules],
-        "persistent_databases": _persistent_databases(),
+        "persistent_databases": persistent_aliases() if django_threads.is_in_use() else [],
     }
-
-
-def _persistent_databases() -> list[str]:
-    databases = sys.modules["django.conf"].settings.DATABASES if django_threads.is_in_use() else {}
-    return [
-        alias
-        for alias, one in databases.items()
-        if one.get("CONN_MAX_AGE", 0) != 0 or (one.get("OPTIONS") or {}).get("pool")
-    ]
 
 
 def _options(task: Any) -> dict[str, Any]:

@@ -61,7 +61,7 @@ class ClusterFile:
         defer_calls_by_name: Whether that includes the calls of senders that do not have the task's code.
         priority_order: ``redis`` if a lower priority number runs first, otherwise ``amqp``.
         force_acks_late: Whether workers override the task options that acknowledge an unfinished task.
-        keep_db_connections: Whether Django's rules for requests apply to the database connections of tasks.
+        keep_db_connections: Whether Django tasks reuse their PostgreSQL connections.
         log_format: ``text`` or ``json``.
         traces: The URL of the trace collector.
         stock: Whether the app keeps Celery's defaults, which can lose tasks. For comparison tests only.

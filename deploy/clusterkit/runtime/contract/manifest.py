@@ -89,7 +89,7 @@ class Manifest(_Async, total=False):
     broker: str  # the scheme of the app's own broker URL, such as "redis", or ""
     relative_backend: bool  # whether the app's own result backend is a file with a relative path
     add_ons: list[str]  # those of `facts.ADD_ONS` that the app imports
-    persistent_databases: list[str]  # the aliases of Django's databases with `CONN_MAX_AGE` or a pool
+    persistent_databases: list[str]  # Django's PostgreSQL databases with `CONN_MAX_AGE` or a pool
     redis_order: RedisOrder
     own_queues: list[str]  # the kombu queues that exist after the import, and are not for tasks
     own_exchanges: list[str]  # likewise

@@ -238,8 +238,8 @@ class Settings(Model):
     after a crash. The tasks must be safe to run twice."""
 
     keep_db_connections: bool = False
-    """Django tasks [keep their database connection](../howto/django.md#keep-connections-open) as requests do,
-    according to `CONN_MAX_AGE` or the connection pool. This also turns on `CONN_HEALTH_CHECKS`."""
+    """Django tasks [reuse PostgreSQL connections](../howto/django.md#keep-connections-open), according to
+    `CONN_MAX_AGE` or the connection pool. The session is reset after each task."""
 
     failed_max_days: int = Field(default=14, ge=1, le=365)
     """Days to keep a [failed task](../howto/failed-tasks.md)."""

@@ -147,9 +147,9 @@ def db_connections_not_kept(cluster: Cluster, manifest: Manifest) -> Iterator[st
     fix="set `CONN_MAX_AGE` or a pool in Django's `DATABASES`, or remove the key",
 )
 def no_persistent_database(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
-    """The key applies Django's own rules, and Django's default is to close a connection after each use."""
+    """The key works only with PostgreSQL, and Django's default is to close a connection after each use."""
     if cluster.keep_db_connections and manifest.get("persistent_databases") == []:
-        yield "the app has no Django database with `CONN_MAX_AGE` or a pool"
+        yield "the app has no Django database on PostgreSQL with `CONN_MAX_AGE` or a pool"
 
 
 @rule(
