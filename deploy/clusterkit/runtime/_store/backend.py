@@ -8,6 +8,7 @@ And a waiting client misses the results that are stored while it is reconnecting
 from __future__ import annotations
 
 import json
+from contextvars import ContextVar
 from datetime import timedelta
 from functools import cached_property, partial
 from itertools import chain, islice
@@ -37,7 +38,7 @@ from clusterkit.runtime._store.connection import (
 from clusterkit.runtime._store.encoding import EncodingBackend
 from clusterkit.runtime._util.backoff import Backoff
 from clusterkit.runtime.contract import publish_ids, size_limits
-from clusterkit.runtime.contract.headers import COPY_RESULT
+from clusterkit.runtime.contract.headers import COPY_RESULT, FIRST_SENT, SENT
 from clusterkit.runtime.errors import NotAllowedError
 
 if TYPE_CHECKING:
@@ -51,6 +52,8 @@ logger = get_logger(__name__)
 
 #: The reason with which Celery stores RETRY for a task whose message the broker has requeued.
 _CANCELLED: Final = "cancelled by Celery"
+#: Whether Celery is storing a return value, which it does after it has sent the task's next steps.
+_is_done: Final = ContextVar("is_done", default=False)
 #: The state of a task that reports its progress, as in the package celery-progress.
 PROGRESS: Final = "PROGRESS"
 #: Arguments: the expected value (empty for none), the new value, its lifetime in seconds (0: unlimited).
@@ -222,6 +225,14 @@ class Backend(EncodingBackend):
                 raise
             return super().store_result(task_id, result, state, *args, **options)  # the limit fires only once
 
+    def mark_as_done(self, *args: Any, **options: Any) -> None:
+        """Store the success of a task that has returned."""
+        token = _is_done.set(True)
+        try:
+            super().mark_as_done(*args, **options)
+        finally:
+            _is_done.reset(token)
+
     def mark_as_retry(self, task_id: str, exc: Exception, *args: Any, **options: Any) -> Any:
         """Store the state RETRY. For a cancelled task, try only once, because the task runs again anyway.
 
@@ -316,6 +327,9 @@ class Backend(EncodingBackend):
         if not request:
             return meta
         meta |= publish_ids.marks(request)
+        is_early = state == states.SUCCESS and not _is_done.get()
+        if is_early and SENT in meta and (request.get("chain") or request.get("callbacks")):
+            meta.setdefault(FIRST_SENT, meta.pop(SENT))  # so that it does not pass `publish_ids.succeeded`
         if "args" not in meta:
             return meta | _summary(request)
         for field in ("args", "kwargs"):

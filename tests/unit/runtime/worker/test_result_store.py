@@ -13,9 +13,10 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from billiard.einfo import ExceptionInfo
 from billiard.exceptions import WorkerLostError
-from celery import Celery, signals
+from celery import Celery, chord, signals
+from celery.app.task import Context
 from celery.concurrency import solo
-from celery.exceptions import SoftTimeLimitExceeded
+from celery.exceptions import Ignore, SoftTimeLimitExceeded
 from celery.worker import state
 from fuzz import Fuzzed
 from harness import WAIT_TIMEOUT
@@ -55,6 +56,13 @@ class Worker:
                 raise task.retry(max_retries=0)
             if value == "retry" and not task.request.retries:
                 raise task.retry(countdown=0)
+            if value == "update_state" and len(self.runs) == 1:
+                task.delay("child")
+                task.update_state(state="SUCCESS")
+                raise Ignore  # like a crash, this sends no later step
+            if value == "mark_as_done" and len(self.runs) == 1:
+                task.backend.mark_as_done(self.id, value, task.request)
+                raise Ignore
             if value == "progress":
                 try:
                     task.update_state(state="STARTED", meta={"done": 1})
@@ -96,6 +104,15 @@ class Worker:
         consumer.on_task_request = pool
         consumer.update_strategies()
         return held[0]
+
+    def lose(self, message: Fuzzed) -> str:
+        """Deliver ``message`` to a pool process that dies; return "ack", "requeue" or "dead"."""
+        request = self.hold(message)
+        try:
+            raise WorkerLostError
+        except WorkerLostError:
+            request.on_failure(ExceptionInfo())
+        return self.node.outcome(self.node.number)
 
     @property
     def result(self) -> Any:
@@ -166,12 +183,7 @@ def test_a_lost_process_counts_as_a_success_only_for_the_same_publish(
 ) -> None:
     messages = {value: worker.publish(value) for value in ("first", "second")}
     worker.run(messages["first"])
-    request = worker.hold(messages[lost])
-    try:
-        raise WorkerLostError
-    except WorkerLostError:
-        request.on_failure(ExceptionInfo())
-    assert worker.node.outcome(worker.node.number) == outcome
+    assert worker.lose(messages[lost]) == outcome
 
 
 def test_an_earlier_success_does_not_hide_an_exit_before_the_task(worker: Worker) -> None:
@@ -225,6 +237,30 @@ def test_a_result_that_cannot_be_stored_stops_the_later_steps(
     assert worker.sent_by(worker.publish(value, **options)) == [worker.id], "only the error callback"
     assert (worker.result[0], later.state) == ("FAILURE", "FAILURE" if option == "chain" else "PENDING")
     assert worker.sent_by(worker.publish(value, ignore_result=True, **options)) == ["next"]
+
+
+@pytest.mark.parametrize("how", ["update_state", "mark_as_done"])
+@pytest.mark.parametrize("option", ["chain", "link"])
+def test_a_success_that_the_task_stored_itself_does_not_skip_its_later_steps(
+    worker: Worker, option: str, how: str
+) -> None:
+    message = worker.publish(how, **{option: [worker.task.si("next")]})
+    assert "next" not in worker.sent_by(message)
+    assert worker.result[0] == "SUCCESS"
+    if how == "update_state":
+        assert worker.lose(message) == "requeue"
+    assert worker.sent_by(message, again=True) == ["next"]
+    assert worker.sent_by(message, again=True) == []
+    assert worker.runs == [how, how]
+
+
+def test_a_header_task_whose_result_was_stored_but_not_counted_finishes_its_chord(worker: Worker) -> None:
+    with frames.captured(worker.app) as sent:
+        chord([worker.task.s("part").set(task_id=worker.id)], worker.task.s(), app=worker.app).delay()
+    message = _message(sent[0])
+    worker.app.backend.store_result(worker.id, "stored", "SUCCESS", request=Context(message.headers))
+    assert worker.lose(message) == "requeue"
+    assert (worker.sent_by(message, again=True), worker.runs) == ([["stored"]], [])
 
 
 # Error replies.
