@@ -47,13 +47,16 @@ def first() -> str:
     return "kept"
 
 
+def work(number: int) -> None:
+    record(number)
+    time.sleep(PAUSE * is_held())
+
+
 def count(*_: Any) -> str:
     record("run")
     result = checkpoint.once("first", first)
     try:
-        for number in checkpoint.iterate("numbers", range(ITEMS)):
-            record(number)
-            time.sleep(PAUSE * is_held())
+        checkpoint.each("numbers", range(ITEMS), work)
     except Exception:  # noqa: BLE001 - must not see an interruption
         record("swallowed")
     return result
@@ -73,15 +76,14 @@ async def count_async() -> str:
     async def begin() -> str:
         return first()
 
-    async def loop() -> None:
-        async for number in checkpoint.iterate("numbers", after, start=-1, cursor=int, total=ITEMS):
-            record(number)
-            await asyncio.sleep(PAUSE * is_held())
+    async def awork(number: int) -> None:
+        record(number)
+        await asyncio.sleep(PAUSE * is_held())
 
     record("run")
     result = await checkpoint.aonce("first", begin)
     async with asyncio.TaskGroup() as group:  # wraps the interruption in an exception group
-        group.create_task(loop())
+        group.create_task(checkpoint.aeach("numbers", after, awork, start=-1, cursor=int, total=ITEMS))
     return result
 
 
@@ -102,12 +104,15 @@ def crash(steps: int) -> None:
 @app.task(name="flaky", bind=True)  # type: ignore[untyped-decorator]
 def flaky(task: Any) -> None:
     """Retry at the fourth item, and fail at the seventh. The file `renamed` acts as a new release."""
-    for number in checkpoint.iterate("new" if Path("renamed").exists() else "old", range(10)):
+
+    def attempt(number: int) -> None:
         if number == 3 and not task.request.retries:
             raise task.retry(countdown=0)
         if number == 6 and is_held():
             raise LookupError(number)
         record(number)
+
+    checkpoint.each("new" if Path("renamed").exists() else "old", range(10), attempt)
 
 
 @app.task(name="guarded")  # type: ignore[untyped-decorator]
@@ -129,9 +134,11 @@ def untidy() -> None:
 
 @app.task(name="stuck", clusterkit_stalled_after=1)  # type: ignore[untyped-decorator]
 def stuck() -> None:
-    for number in checkpoint.iterate("numbers", range(2)):
+    def wait(number: int) -> None:
         while number and is_held():
             time.sleep(PAUSE)
+
+    checkpoint.each("numbers", range(2), wait)
 
 
 @app.task(name="echo")  # type: ignore[untyped-decorator]

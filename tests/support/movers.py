@@ -131,8 +131,7 @@ def _task(task: Any, _: str) -> None:
         raise Reject("no")
     if task.name == "interrupt":
         stops.set_cancelled(QUEUE, cancelled=False)
-        for _item in checkpoint.iterate("items", [1, 2, 3]):
-            stops.set_cancelled(QUEUE, cancelled=True)
+        checkpoint.each("items", [1, 2, 3], lambda _: stops.set_cancelled(QUEUE, cancelled=True))
 
 
 class Worker(Mover, Policy):

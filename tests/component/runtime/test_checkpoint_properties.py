@@ -7,6 +7,7 @@ cannot detect. For the same reason, no crash falls between a guard's claim and t
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 import math
 from collections import Counter
@@ -34,6 +35,7 @@ class Block:
 
     kind: str
     has_guard: bool
+    #: The last item of a loop that saves its own cursor.
     breaks_at: int | None
     #: What happens in the item `fails_at`, or in the function of `once`.
     inside: str | None
@@ -68,10 +70,11 @@ class Plain:
     cursor = 0
 
     @staticmethod
-    def iterate(_name: str, items: Any, *, start: int = 0, batch_size: int = 0, **_: Any) -> Any:
+    def each(_name: str, items: Any, function: Any, *, start: int = 0, batch_size: int = 0, **_: Any) -> None:
         if batch_size:
-            return [items[first : first + batch_size] for first in range(0, len(items), batch_size)]
-        return items(start) if callable(items) else items
+            items = [items[first : first + batch_size] for first in range(0, len(items), batch_size)]
+        for item in items(start) if callable(items) else items:
+            function(item)
 
     @staticmethod
     def once(_name: str, function: Callable[..., Any], *args: Any) -> Any:
@@ -139,19 +142,17 @@ class World:
                 if one > last:
                     yield one
 
-        name = f"step {number}"
+        name, work = f"step {number}", functools.partial(self.item, number, block)
         if block.kind == "once":
             self.api.once(name, self.call, number, "once", block.inside)
         elif block.kind == "step":
             self.api.step(name, by_hand, start=0)
+        elif block.kind == "batches":
+            self.api.each(name, items, lambda batch: [*map(work, batch)], batch_size=2)
+        elif block.kind == "function":
+            self.api.each(name, after, work, start=-1, cursor=int)
         else:
-            options: Any = {"function": {"start": -1, "cursor": int}, "batches": {"batch_size": 2}}
-            source = after if block.kind == "function" else items
-            for one in self.api.iterate(name, source, **options.get(block.kind, {})):
-                if any(
-                    self.item(number, block, item) for item in (one if block.kind == "batches" else [one])
-                ):
-                    break
+            self.api.each(name, items, work)
 
     def item(self, number: int, block: Block, item: int) -> bool:
         """Work on an item, and return whether the loop ends with it."""
@@ -169,6 +170,12 @@ class World:
     def clean_up(self, number: int, block: Block) -> None:
         if block.cleanup == "once":
             self.api.once(f"cleanup {number}", self.call, number, "cleanup", block.in_cleanup)
+        elif block.cleanup == "flush" and block.in_cleanup == "retry" and self.is_first(number, "cleanup"):
+            # Without an error of its own, this would be a retry for the step's error, which resumes.
+            try:
+                self.fail("raise")
+            except TimeoutError:
+                self.fail("retry")
         elif block.cleanup:
             self.call(number, "cleanup", block.in_cleanup)
             self.effects.update(self.buffer)

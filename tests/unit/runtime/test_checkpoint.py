@@ -54,9 +54,16 @@ def task_of(app: Celery, function: Callable[[], Any], **options: Any) -> Any:
     return app.task(call, **{"name": uuid.uuid4().hex, "shared": False, "lazy": False, **options})
 
 
+def visited(name: str, items: Any, **options: Any) -> list[Any]:
+    """Return the items that this run of a step does."""
+    done: list[Any] = []
+    checkpoint.each(name, items, done.append, **options)
+    return done
+
+
 def test_steps_work_in_a_plain_call_and_in_eager_mode(app: Celery) -> None:
     def both() -> list[Any]:
-        return [*iter(checkpoint.iterate("items", "ab")), checkpoint.once("pair", divmod, 7, 2)]
+        return [*visited("items", "ab"), checkpoint.once("pair", divmod, 7, 2)]
 
     task = app.task(both, shared=False)
     assert both() == both() == task() == task.apply().get() == ["a", "b", (3, 1)]
@@ -64,21 +71,23 @@ def test_steps_work_in_a_plain_call_and_in_eager_mode(app: Celery) -> None:
 
 @pytest.mark.parametrize("items", [{1}, iter([1]), lambda _: [1]])
 def test_refuses_items_in_which_it_cannot_resume(items: Any) -> None:
-    with pytest.raises(TypeError, match="cannot resume in this"):
-        checkpoint.iterate("items", items)
+    with pytest.raises(CheckpointError, match="cannot resume in this"):
+        visited("items", items)
 
 
 @pytest.mark.parametrize(
     ("body", "expected"),
     [
         (lambda: [checkpoint.once("a", int) for _ in range(2)], "two steps have the name 'a'"),
-        (lambda: [checkpoint.once(one, int) for one in checkpoint.iterate("a", "b")], "'b' began before 'a'"),
+        (lambda: checkpoint.each("a", "b", lambda name: checkpoint.once(name, fail)), "before another step"),
         (lambda: checkpoint.step("a", lambda step: step.save(object())), "must be JSON values"),
         (lambda: checkpoint.once("a", asyncio.sleep, 0), "returned a coroutine, so its work is not done"),
         (lambda: checkpoint.once("a", map, print, "b"), "returned a map, so its work is not done"),
-        (lambda: sorted(checkpoint.iterate("a", "b")), "are being copied into a list"),
+        (lambda: checkpoint.iterate("a", "b"), "replaced by checkpoint.each"),
+        (lambda: visited("a", "b", batch_size=0), "needs a positive integer"),
+        (lambda: checkpoint.step("a", lambda step: step).save(1), "after its function had returned"),
         (
-            lambda: all(checkpoint.iterate("a", [object()])),
+            lambda: visited("a", [object()]),
             "contains a value of the type object. Pass cursor=",
         ),
         (lambda: checkpoint.step("a", lambda step: step.save("x" * 9_000)), "the limit is 8,192"),
@@ -106,8 +115,7 @@ def test_the_plugin_interrupts_def_and_async_def_tasks_at_every_checkpoint(
     @app.task(shared=False)
     def plain() -> int:
         runs.append(None)
-        for one in checkpoint.iterate("ids", after, cursor=lambda one: one):
-            done.append(one)  # noqa: PERF402
+        checkpoint.each("ids", after, done.append, cursor=lambda item: item)
         return checkpoint.once("count", len, done)
 
     async def add(step: checkpoint.Step) -> Any:
@@ -119,8 +127,7 @@ def test_the_plugin_interrupts_def_and_async_def_tasks_at_every_checkpoint(
     @app.task(shared=False)
     async def awaiting() -> Any:
         runs.append(None)
-        async for one in checkpoint.iterate("ids", ids):
-            done.append(one)  # noqa: PERF401
+        await checkpoint.aeach("ids", ids, lambda item: asyncio.to_thread(done.append, item))
         await checkpoint.aonce("nap", asyncio.sleep, 0)
         return await checkpoint.astep("add", add, start=0)
 
@@ -132,7 +139,7 @@ def test_the_plugin_interrupts_def_and_async_def_tasks_at_every_checkpoint(
 
 
 def test_the_plugin_finds_a_variable_that_an_interruption_resets(app: Celery, queue: TaskQueue) -> None:
-    total = task_of(app, lambda: sum(checkpoint.iterate("numbers", range(4))))
+    total = task_of(app, lambda: sum(visited("numbers", range(4))))
     with pytest.raises(AssertionError, match="is not resumable: 3 interruptions"):
         queue.assert_resumable(total.s(), state=list, reset=list)
     with pytest.raises(AssertionError, match="has no checkpoint"):
@@ -157,7 +164,7 @@ def test_the_plugin_refuses_a_guard_and_a_failed_flush_as_the_worker_does(
 
     def guarded() -> None:
         if not done:
-            done.extend(iter(checkpoint.iterate("a", range(2))))
+            checkpoint.each("a", range(2), done.append)
 
     def untidy() -> None:
         try:
@@ -177,10 +184,12 @@ def test_a_retry_in_the_plugin_resumes(app: Celery, queue: TaskQueue) -> None:
 
     @app.task(bind=True, shared=False)
     def flaky(task: Any) -> None:
-        for number in checkpoint.iterate("numbers", range(3)):
+        def work(number: int) -> None:
             if number == 1 and not task.request.retries:
                 raise task.retry()
             done.append(number)
+
+        checkpoint.each("numbers", range(3), work)
 
     queue.run(flaky.s())
     assert done == [0, 1, 2]
@@ -191,7 +200,7 @@ def test_a_retry_with_other_arguments_starts_afresh_in_the_plugin(app: Celery, q
 
     @app.task(bind=True, shared=False)
     def again(task: Any, names: list[str]) -> None:
-        done.extend(iter(checkpoint.iterate("names", names)))
+        checkpoint.each("names", names, done.append)
         if not task.request.retries:
             raise task.retry(args=[["b"]])
 
@@ -240,10 +249,13 @@ def runs(store: resultstore.Store, monkeypatch: pytest.MonkeyPatch) -> Iterator[
 def numbers(at: int = -1, action: Callable[[], Any] = list, count: int = 5) -> list[int]:
     """Return the items that this run does. Call ``action`` during the item ``at``."""
     done = []
-    for number in checkpoint.iterate("numbers", range(count)):
+
+    def work(number: int) -> None:
         if number == at:
             action()
         done.append(number)
+
+    checkpoint.each("numbers", range(count), work)
     return done
 
 
@@ -341,7 +353,9 @@ def test_a_task_that_is_acknowledged_early_is_never_interrupted(runs: Runs) -> N
 
 def test_a_task_that_is_called_directly_has_no_checkpoints(runs: Runs) -> None:
     inner = task_of(runs.app, lambda: numbers(count=2))
-    assert runs.run(lambda: [inner() for _ in checkpoint.iterate("numbers", range(2))]) == [[0, 1]] * 2
+    results = []
+    assert runs.run(lambda: checkpoint.each("numbers", range(2), lambda _: results.append(inner()))) is None
+    assert results == [[0, 1]] * 2
 
 
 def test_refuses_to_resume_with_fewer_steps_or_another_list(runs: Runs) -> None:
@@ -358,11 +372,9 @@ def test_refuses_to_resume_with_fewer_steps_or_another_list(runs: Runs) -> None:
 def test_refuses_to_resume_in_a_list_that_was_reordered_or_replaced(
     runs: Runs, items: Any, options: dict[str, Any]
 ) -> None:
-    runs.run(lambda: [{"a": 1}[one] for one in checkpoint.iterate("names", ["a", "b", "c"])])  # fails at "b"
-    assert isinstance(
-        runs.run(lambda: list(iter(checkpoint.iterate("names", items, **options)))), CheckpointError
-    )
-    assert runs.run(lambda: list(iter(checkpoint.iterate("names", ("a", "b", "c"))))) == ["b", "c"]
+    runs.run(lambda: checkpoint.each("names", ["a", "b", "c"], {"a": 1}.pop))  # fails at "b"
+    assert isinstance(runs.run(lambda: visited("names", items, **options)), CheckpointError)
+    assert runs.run(lambda: visited("names", ("a", "b", "c"))) == ["b", "c"]
 
 
 @pytest.mark.parametrize("protocol", [1, 2])
@@ -456,7 +468,7 @@ def test_measures_a_checkpoint_against_update_state(runs: Runs, monkeypatch: pyt
 
     loops = {
         "update_state": (update, 4_000),
-        "iterate": (lambda count: numbers(count=count), 1_000_000),
+        "each": (lambda count: numbers(count=count), 1_000_000),
         "save of a list": (by_hand, 200_000),
     }
     for name, (loop, count) in loops.items():

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
 import subprocess
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from http import HTTPStatus
 from pathlib import Path
 from types import SimpleNamespace
@@ -49,8 +51,11 @@ class Work(list[Any]):
         self.append(item)
 
     def loop(self, items: Any = ALL, **options: Any) -> Any:
-        for item in checkpoint.iterate("items", items, **options):
-            self.do(item)
+        checkpoint.each("items", items, self.do, **options)
+
+    async def ado(self, item: Any) -> None:
+        await asyncio.sleep(0)
+        self.do(item)
 
 
 def assert_refused(job: Job, text: str) -> None:
@@ -86,8 +91,7 @@ def test_a_retry_with_explicit_arguments_starts_afresh_even_if_they_are_equal(jo
 
     def task(ids: list[int]) -> None:
         failed: list[int] = []
-        for one in checkpoint.iterate("ids", ids):
-            (failed.append if job.runs == 1 else work.do)(one)
+        checkpoint.each("ids", ids, failed.append if job.runs == 1 else work.do)
         checkpoint.once("report", work.do, "report")
         if failed:
             raise job.task.retry(args=[failed])
@@ -114,22 +118,20 @@ def test_a_retry_before_the_first_step_follows_the_same_rules(job: Job, options:
     assert work == repeated + ALL
 
 
-@pytest.mark.parametrize("last", [None, 5])
-def test_loops_run_again_after_an_error_outside_any_step_and_once_steps_stay_done(
-    job: Job, last: Any
-) -> None:
+def test_loops_run_again_after_an_error_outside_any_step_and_once_steps_stay_done(job: Job) -> None:
     work = Work(throw, at=1)
 
     def task() -> None:
         checkpoint.once("begin", work.do, "begin")
         errors = []
-        for one in checkpoint.iterate("items", ALL):
+
+        def attempt(item: int) -> None:
             try:
-                work.do(one)
+                work.do(item)
             except LookupError as error:
                 errors.append(error)
-            if one == last:
-                break
+
+        checkpoint.each("items", ALL, attempt)
         if errors:
             raise errors[0]
 
@@ -145,25 +147,13 @@ def test_loops_run_again_if_the_store_has_missed_the_failure(
     assert (job.retry_failed(), work) == (SUCCESS, ALL * 2)
 
 
-def passed_on(items: Iterable[int]) -> Iterator[int]:
-    with contextlib.nullcontext():
-        for one in items:  # noqa: UP028 - as in tqdm
-            yield one
-
-
-@pytest.mark.parametrize("wrap", [iter, passed_on, lambda items: map(int, items)])
 @pytest.mark.parametrize("handling", ["none", "retry", "wrap", "autoretry"])
-def test_an_error_inside_a_step_resumes_there(job: Job, handling: str, wrap: Any) -> None:
+def test_an_error_inside_a_step_resumes_there(job: Job, handling: str) -> None:
     work = Work(lambda: throw(AutoretriedError if handling == "autoretry" else LookupError))
 
     def task() -> None:
         try:
-            for one in wrap(checkpoint.iterate("items", ALL)):
-                try:
-                    with contextlib.nullcontext():
-                        work.do(one)
-                except KeyError:
-                    continue
+            work.loop()
         except LookupError as error:
             if handling == "retry":
                 raise job.task.retry() from None
@@ -180,17 +170,17 @@ def test_an_async_task_tells_errors_inside_and_outside_a_step_apart(job: Job, at
     work = Work(lambda: throw(AutoretriedError), at)
 
     async def task() -> None:
-        async for one in checkpoint.iterate("items", range(9)):
-            work.do(one)
-            if one == 5:
-                break
+        await checkpoint.aeach("items", ALL, work.ado)
         work.do("end")
 
     assert (job.run(task, is_async=True), work) == (SUCCESS, [*repeated, *ALL, "end"])
 
 
-def test_a_step_that_cleans_up_after_a_failed_loop_runs_again_with_that_loop(job: Job) -> None:
-    work = Work(throw)
+@pytest.mark.parametrize("retries", [False, True])
+def test_a_step_in_a_finally_block_runs_only_after_the_failed_loop_has_finished(
+    job: Job, retries: bool
+) -> None:
+    work = Work(lambda: job.task.retry() if retries else throw())
 
     def task() -> None:
         try:
@@ -198,8 +188,11 @@ def test_a_step_that_cleans_up_after_a_failed_loop_runs_again_with_that_loop(job
         finally:
             checkpoint.once("index", work.do, "index")
 
-    assert (job.run(task), job.retry_failed()) == (FAILURE, SUCCESS)
-    assert work == [*ALL[:3], "index", *ALL[3:], "index"]
+    job.run(task)
+    if not retries:
+        assert_refused(job, "no step can follow a step that raised LookupError")
+        job.retry_failed()
+    assert (job.state, work) == (SUCCESS, [*ALL, "index"])
 
 
 def test_a_retry_from_the_start_forgets_every_step(job: Job) -> None:
@@ -240,9 +233,11 @@ def test_a_list_of_other_objects_needs_a_cursor(job: Job) -> None:
     assert (job.run(lambda: work.loop(rows, cursor=lambda one: one.id)), work) == (SUCCESS, rows)
 
 
-def test_refuses_a_list_that_grows_during_its_loop(job: Job) -> None:
+@pytest.mark.parametrize("at", [3, 5])
+@pytest.mark.parametrize("change", [lambda rows: rows.append(6), lambda rows: rows.pop(0), list.clear])
+def test_refuses_a_list_that_changes_size_during_its_loop(job: Job, change: Any, at: int) -> None:
     rows = ALL.copy()
-    job.run(lambda: Work(lambda: rows.append(6)).loop(rows))
+    job.run(lambda: Work(lambda: change(rows), at).loop(rows))
     assert_refused(job, "has changed size")
 
 
@@ -265,7 +260,7 @@ def test_refuses_a_repeated_or_unsorted_cursor_before_it_stops_there(
 
 
 @pytest.mark.parametrize("fault", [stop, crash])
-def test_yields_batches_with_a_checkpoint_between_them(job: Job, fault: Any) -> None:
+def test_passes_batches_with_a_checkpoint_between_them(job: Job, fault: Any) -> None:
     work = Work(fault, at=1)
     assert job.run(lambda: work.loop(range(8), batch_size=3)) == SUCCESS
     assert work == [[0, 1, 2], [3, 4, 5], [6, 7]]
@@ -294,11 +289,14 @@ def engine(tmp_path: Path) -> Iterator[sqlalchemy.Engine]:
 def test_refuses_a_checkpoint_inside_a_sqlalchemy_transaction(job: Job, engine: Any, through: str) -> None:
     def task() -> None:
         with engine.begin() as connection, orm.Session(engine) as session, session.begin():
-            for one in checkpoint.iterate("items", ALL):
+
+            def insert(item: int) -> None:
                 if through == "session":
-                    session.add(Row(id=one))
+                    session.add(Row(id=item))
                 else:
-                    connection.execute(sqlalchemy.text(f"-- a row\nINSERT INTO rows VALUES ({one})"))
+                    connection.execute(sqlalchemy.text(f"-- a row\nINSERT INTO rows VALUES ({item})"))
+
+            checkpoint.each("items", ALL, insert)
 
     job.run(task)
     assert_refused(job, "inside a database transaction")
@@ -312,12 +310,16 @@ def test_accepts_committed_batches_and_a_transaction_that_only_reads(
         with orm.Session(
             engine.execution_options(isolation_level="AUTOCOMMIT") if autocommit else engine
         ) as session:
-            for batch in checkpoint.iterate("items", ALL, batch_size=2):
+            stored: list[int] = []
+
+            def insert(batch: list[int]) -> None:
                 session.add_all(Row(id=one) for one in batch)
                 (session.flush if autocommit else session.commit)()
-                found = list(session.scalars(sqlalchemy.select(Row.id)))
+                stored[:] = list(session.scalars(sqlalchemy.select(Row.id)))
                 stop()
-            return found
+
+            checkpoint.each("items", ALL, insert, batch_size=2)
+            return stored
 
     assert (job.run(task), job.result, job.runs) == (SUCCESS, ALL, 3)
 
@@ -329,8 +331,7 @@ def test_a_failed_flush_fails_the_task_and_its_retry_covers_the_unflushed_items(
     def task() -> None:
         buffer = Work(fault if job.runs == 1 else list)
         try:
-            for one in checkpoint.iterate("items", ALL):
-                buffer.do(one)
+            buffer.loop()
         finally:
             if job.runs == 1:
                 raise ConnectionError
@@ -340,10 +341,13 @@ def test_a_failed_flush_fails_the_task_and_its_retry_covers_the_unflushed_items(
     assert (job.retry_failed(), written) == (SUCCESS, ALL)
 
 
-def test_a_retry_from_a_finally_or_with_block_runs_the_failed_loop_again(job: Job) -> None:
+def test_a_retry_for_an_error_in_a_finally_or_with_block_runs_the_failed_loop_again(job: Job) -> None:
     def flush() -> None:
-        if job.runs == 1:
-            raise job.task.retry()
+        try:
+            if job.runs == 1:
+                throw(ConnectionError)
+        except ConnectionError:
+            raise job.task.retry() from None
 
     def in_finally() -> None:
         try:
@@ -367,19 +371,112 @@ def test_the_retry_of_a_task_with_progress_does_not_expire(job: Job, at: int, ex
     assert (bool(retry["headers"]["expires"]), "expiration" in retry["properties"]) == (expires, expires)
 
 
-@pytest.mark.parametrize("wrap", [iter, passed_on])
-def test_the_next_step_closes_a_loop_that_was_left_with_break(job: Job, wrap: Any) -> None:
-    charged = []
+@pytest.mark.parametrize("fault", [stop, lambda: throw(AutoretriedError)])
+def test_a_batch_is_done_only_when_its_task_group_has_ended(job: Job, fault: Any) -> None:
+    work = Work(fault, at=13)
+
+    async def together(batch: list[int]) -> None:
+        async with asyncio.TaskGroup() as group:
+            for item in batch:
+                group.create_task(work.ado(item))
+
+    job.run(lambda: checkpoint.aeach("items", range(40), together, batch_size=7), is_async=True)
+    assert (job.state, job.runs) == (SUCCESS, 2)
+    assert work == [*range(13), *range(13 if fault is stop else 7, 40)]
+
+
+async def stream(item: Any) -> Any:
+    yield item
+
+
+@pytest.mark.parametrize("batch_size", [None, 9])
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize(
+    "lazy",
+    [
+        Work().ado,
+        stream,
+        lambda item: (yield item),
+        lambda _: Future(),
+        lambda item: [None, Work().ado(item)],
+        lambda _: {"upload": Future()},
+    ],
+)
+def test_an_item_is_not_done_if_its_function_returns_unfinished_work(
+    job: Job, lazy: Any, is_async: bool, batch_size: int | None
+) -> None:
+    work = Work()
+
+    def function(item: Any) -> Any:
+        result = (lazy if job.runs == 1 else work.do)(item)
+        return asyncio.sleep(0, result) if is_async else result
+
+    each: Any = checkpoint.aeach if is_async else checkpoint.each
+    job.run(lambda: each("items", ALL, function, batch_size=batch_size), is_async=is_async)
+    assert_refused(job, "so its work is not done")
+    assert (job.retry_failed(), work) == (SUCCESS, [ALL] if batch_size else ALL)
+
+
+def test_stop_iteration_from_the_function_does_not_end_the_loop(job: Job) -> None:
+    work = Work(lambda: throw(StopIteration))
+    assert (job.run(work.loop), job.retry_failed(), work) == (FAILURE, SUCCESS, ALL)
+
+
+def test_refuses_steps_that_run_side_by_side(job: Job) -> None:
+    async def task() -> None:
+        await asyncio.gather(
+            *(checkpoint.aeach(name, ALL, Work().ado) for name in "ab"), return_exceptions=True
+        )
+
+    job.run(task, is_async=True)
+    assert_refused(job, "before another step had finished")
+
+
+def test_a_task_cannot_succeed_while_its_step_is_running(job: Job) -> None:
+    steps = []
+
+    async def task() -> None:
+        steps.append(asyncio.create_task(checkpoint.aonce("wait", asyncio.Event().wait)))
+        await asyncio.sleep(0)
+
+    job.run(task, is_async=True)
+    steps[0].get_loop().call_soon_threadsafe(steps[0].cancel)
+    assert_refused(job, "while a step was still running")
+
+
+def test_no_step_follows_a_step_whose_error_was_swallowed(job: Job) -> None:
+    work = Work(throw)
 
     def task() -> None:
-        for card in wrap(checkpoint.iterate("cards", ALL)):
-            if card == 2:
-                charged.append(card)
-                break
-        for _ in checkpoint.iterate("later", range(3)):
-            stop()
+        with contextlib.suppress(Exception):
+            work.loop()
+        with contextlib.suppress(Exception):
+            checkpoint.once("report", work.do, "report")
 
-    assert (job.run(task), charged, job.runs) == (SUCCESS, [2], 3)
+    job.run(task)
+    assert_refused(job, "no step can follow")
+    assert (job.retry_failed(), work) == (SUCCESS, [*ALL, "report"])
+
+
+def test_a_stop_does_not_hide_the_error_during_which_a_step_begins(job: Job) -> None:
+    def task() -> None:
+        try:
+            if job.runs == 1:
+                stop()
+                throw()
+        finally:
+            checkpoint.once("tidy", int)
+
+    assert (job.run(task), type(job.result)) == (FAILURE, LookupError)
+
+
+def test_does_not_take_the_cursor_of_another_kind_of_step_for_an_index(job: Job) -> None:
+    def save(step: checkpoint.Step) -> None:
+        stop()
+        step.save(4)
+
+    job.run(lambda: checkpoint.step("items", save) if job.runs == 1 else Work().loop())
+    assert_refused(job, "had a cursor, but now has a list")
 
 
 @pytest.mark.parametrize("result", [object(), "x" * 9_000], ids=["not JSON", "too large"])
@@ -417,7 +514,7 @@ def test_the_type_of_a_result_that_was_not_stored_decides_nothing(job: Job) -> N
     assert_refused(job, "its result was not stored")
 
 
-def test_does_not_repeat_a_failed_step_after_its_fallback(job: Job) -> None:
+def test_a_failed_step_and_its_fallback_never_both_take_effect(job: Job) -> None:
     payments, work = Work(throw, at=0), Work(stop)
 
     def task() -> None:
@@ -428,8 +525,8 @@ def test_does_not_repeat_a_failed_step_after_its_fallback(job: Job) -> None:
         work.loop()
 
     job.run(task)
-    assert_refused(job, "so both might take effect")
-    assert payments == ["invoice"]
+    assert_refused(job, "Handle the error inside")
+    assert (job.retry_failed(), payments) == (SUCCESS, ["card"])
 
 
 def test_saving_an_unchanged_cursor_does_not_escape_the_delivery_limit(job: Job) -> None:
@@ -464,19 +561,25 @@ def test_does_not_adopt_the_checkpoint_of_another_task(job: Job) -> None:
     assert work == ["begin", *ALL] * 2
 
 
-def test_resumes_a_cursor_of_0_5_0_and_repeats_its_unverified_list(job: Job) -> None:
-    def after(last: int) -> list[int]:
-        return ALL[last + 1 :]
+@pytest.mark.parametrize("is_cleanup", [False, True])
+def test_keeps_the_steps_of_0_6_0_but_repeats_its_open_loop(job: Job, is_cleanup: bool) -> None:
+    work, task_id = Work(stop), f"0.6.0-{is_cleanup}"
 
-    for value, items, options, expected in (
-        ("2", after, {"cursor": int}, ALL[3:]),
-        ("a list of 6 items (checksum 00000000)", ALL, {}, ALL),
-    ):
-        key, work = checkpoints.key_of({"id": value, ORIGIN: 1.0}), Work()
-        position = json.dumps({"count": 3, "steps": [["items", value, 3, 6, False]], "key": key})
-        headers = {CHECKPOINT: position, ORIGIN: 1.0}
-        job.run(lambda: work.loop(items, **options), task_id=value, headers=headers)  # noqa: B023
-        assert (job.state, work) == (SUCCESS, expected)
+    def task() -> None:
+        checkpoint.each("finished", ALL, work.do)
+        assert checkpoint.once("begin", throw) == 7
+        work.loop(lambda last: ALL[last + 1 :], start=-1, cursor=int)
+
+    steps = [
+        ["finished", "", 6, 0, True, True, "a function", False],
+        ["begin", "7", 0, 0, True, False, "", is_cleanup],
+        ["items", "2", 3, 0, False, True, "a function", False],
+    ]
+    position = {"count": 14, "steps": steps, "key": checkpoints.key_of({"id": task_id, ORIGIN: 1.0})}
+    job.run(task, task_id=task_id, headers={CHECKPOINT: json.dumps(position), ORIGIN: 1.0})
+    if is_cleanup:
+        assert_refused(job, "went on after a failed step")
+    assert (job.state, work) == ((FAILURE, []) if is_cleanup else (SUCCESS, ALL))
 
 
 DJANGO = """
@@ -492,6 +595,7 @@ settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3"
 django.setup()
 
 class Row(models.Model):
+    tags = models.ManyToManyField("self", symmetrical=False)
     class Meta:
         app_label, ordering = "unit", ["?"]
 
@@ -500,21 +604,25 @@ with connection.schema_editor() as editor:
 Row.objects.bulk_create(Row() for _ in range(250))
 done = []
 
+def replace(row):
+    done.append(row.pk)
+    Row.objects.create(), row.delete()
+    if len(done) == 120:
+        checkpointjob.stop()
+
+async def read(rows):
+    done.extend(row.pk for row in rows)
+    checkpointjob.stop()
+
 def replace_all():
-    for row in checkpoint.iterate("rows", Row.objects.all()):
-        done.append(row.pk)
-        Row.objects.create(), row.delete()
-        if len(done) == 120:
-            checkpointjob.stop()
+    checkpoint.each("none", Row.objects.filter(pk=0), replace)
+    checkpoint.each("rows", Row.objects.all(), replace)
 
 async def read_all():
-    async for rows in checkpoint.iterate("rows", Row.objects.all(), batch_size=150):
-        done.extend(row.pk for row in rows)
-        checkpointjob.stop()
+    await checkpoint.aeach("rows", Row.objects.all(), read, batch_size=150)
 
 def loop(rows=range(2)):
-    for _ in checkpoint.iterate("rows", rows):
-        checkpointjob.stop()
+    checkpoint.each("rows", rows, lambda _: checkpointjob.stop())
 
 with checkpointjob.running(pathlib.Path.cwd()) as job:
     assert job.run(replace_all) == job.run(read_all, is_async=True) == "SUCCESS", job.result
@@ -524,6 +632,12 @@ with checkpointjob.running(pathlib.Path.cwd()) as job:
     for rows in (Row.objects.order_by("-id"), Row.objects.values("id"), Row.objects.all()[:5]):
         job.run(lambda: loop(rows))
         assert "in the order of the primary key" in str(job.result)
+    assert job.run(lambda: checkpoint.each("rows", ["a", "b"], transaction.atomic(len))) == "SUCCESS"
+    Link = Row.tags.through
+    Link.objects.bulk_create(Link(from_row_id=pk, to_row_id=251) for pk in range(251, 501))
+    Link.objects.create(from_row_id=350, to_row_id=252)  # the join repeats the last row of a page
+    job.run(lambda: checkpoint.each("rows", Row.objects.filter(tags__pk__gt=0), id))
+    assert "two items have the cursor [350, 500]" in str(job.result), job.result
     job.run(transaction.atomic(loop))
     assert "inside a database transaction" in str(job.result)
 

@@ -111,10 +111,14 @@ def _long(log: ExecutionLog) -> Callable[..., int]:
     def long(task: celery.Task, name: str, items: int) -> int:
         run = {"run": uuid.uuid4().hex, "node": task.request.hostname, "pid": os.getpid()}
         hurries = False
-        for number in checkpoint.iterate("items", range(items)):
+
+        def record(number: int) -> None:
+            nonlocal hurries
             log.write(name, {**run, "number": number}, replicated=True)
             if not (hurries := hurries or task.backend.client.exists(f"{key(name)}:hurry")):
                 time.sleep(ITEM_SECONDS)
+
+        checkpoint.each("items", range(items), record)
         return items
 
     return long

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 #: Only a file with one of these is parsed, which saves most of the time in a large app.
 _WORDS: Final = re.compile(
     rb"llen\(|\._size\(|\.client\b|[Cc]ontrol\b|\.revoke|\.forget\(|\.abort\(|queue ?=|(?i:broker\w*url)"
-    rb"|\.backend\.|store_result|redbeat|scheduler\.add\(|Reject\(|sqlite3|open\([^)]*['\"][wax]"
+    rb"|\.backend\.|store_result|redbeat|scheduler\.add\(|Reject\(|sqlite3|open\([^)]*['\"][wax]|\biterate\b"
 )
 _SKIPPED: Final = re.compile(r"\..*|tests?|testing|test_.*|.*_tests?|conftest|migrations|node_modules|docs")
 _LIBRARIES: Final = {"celery", "clusterkit"}
@@ -55,7 +55,10 @@ def of(modules: Iterable[str]) -> Source:
     calls: dict[str, list[str]] = {}
     queues: dict[str, str] = {}
     for path, name in _files(modules):
-        for node, in_task in _uses_in(path):
+        nodes = _nodes_in(path)
+        for line in _lines_with("clusterkit.runtime.checkpoint.iterate", nodes):
+            calls.setdefault("iterate", []).append(f"{name}:{line}")
+        for node, in_task in _uses_in(nodes):
             place = f"{name}:{node.lineno}"
             if isinstance(node, ast.stmt):
                 calls.setdefault("redbeat", []).append(f"{place} imports redbeat")
@@ -97,16 +100,30 @@ def _walk(top: Path) -> list[Path]:
     return found
 
 
-def _uses_in(path: Path) -> list[tuple[ast.expr | ast.stmt, bool]]:
-    """Return each call, attribute `client` and import of RedBeat in a file, and whether it is in a task."""
+def _nodes_in(path: Path) -> list[ast.AST]:
     with contextlib.suppress(OSError, SyntaxError, ValueError, RecursionError), warnings.catch_warnings():
         warnings.simplefilter("ignore")  # such as for an invalid escape sequence
         if _WORDS.search(text := path.read_bytes()):
-            nodes = list(ast.walk(ast.parse(text)))
-            in_tasks = {inner for node in nodes if _is_task(node) for inner in ast.walk(node)}
-            uses = (node for node in nodes if isinstance(node, ast.expr | ast.stmt) and _is_use(node))
-            return [(node, node in in_tasks) for node in sorted(uses, key=lambda one: one.lineno)]
+            return list(ast.walk(ast.parse(text)))
     return []
+
+
+def _lines_with(target: str, nodes: list[ast.AST]) -> list[int]:
+    """Return the lines that use the dotted name ``target``, however the file has imported it."""
+    spellings = {target}
+    for node in nodes:
+        for alias in node.names if isinstance(node, ast.Import | ast.ImportFrom) else ():
+            imported = f"{node.module}.{alias.name}" if isinstance(node, ast.ImportFrom) else alias.name
+            if f"{target}.".startswith(f"{imported}."):
+                spellings.add((alias.asname or alias.name) + target.removeprefix(imported))
+    return sorted({use.lineno for use in nodes if isinstance(use, ast.expr) and _dotted(use) in spellings})
+
+
+def _uses_in(nodes: list[ast.AST]) -> list[tuple[ast.expr | ast.stmt, bool]]:
+    """Return each call, attribute `client` and import of RedBeat in a file, and whether it is in a task."""
+    in_tasks = {inner for node in nodes if _is_task(node) for inner in ast.walk(node)}
+    uses = (node for node in nodes if isinstance(node, ast.expr | ast.stmt) and _is_use(node))
+    return [(node, node in in_tasks) for node in sorted(uses, key=lambda use: use.lineno)]
 
 
 def _is_use(node: ast.AST) -> bool:

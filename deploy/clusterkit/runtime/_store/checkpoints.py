@@ -13,7 +13,7 @@ import json
 import sys
 import time
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from celery import current_task, states
 from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
@@ -26,15 +26,7 @@ from clusterkit.runtime._compat.redis_client import CONNECTION_ERRORS
 from clusterkit.runtime._config import stops
 from clusterkit.runtime._store import backend, history
 from clusterkit.runtime._store.connection import RETRY_INTERVAL, store_client
-from clusterkit.runtime._store.steps import (
-    FROM_START,
-    CheckpointError,
-    Interrupted,
-    Position,
-    Run,
-    Scope,
-    is_passing_through,
-)
+from clusterkit.runtime._store.steps import FROM_START, CheckpointError, Interrupted, Position, Run
 from clusterkit.runtime._util.backoff import Backoff
 from clusterkit.runtime._util.digests import digest
 from clusterkit.runtime.contract import publish_ids
@@ -76,8 +68,8 @@ return 1
 """
 
 _UNCOMMITTED: Final = (
-    "a checkpoint is inside a database transaction, whose rollback would lose work. Commit inside the loop,"
-    " and pass batch_size= to commit several items at once"
+    "a checkpoint is inside a database transaction, whose rollback would lose work. Commit inside the step's"
+    " function, and pass batch_size= to commit several items at once"
 )
 
 
@@ -123,15 +115,13 @@ class TaskRun(Run):
         own = {"key": self.key, "sent": self._sent, "at": time.time(), "moved": self.has_moved}
         return super().dump(steps, **own, **more)
 
-    def prepare(self) -> BaseException | None:
-        """Like `Run.prepare`, but refuse a step inside Django's ``atomic()``."""
-        handling = super().prepare()
+    def __enter__(self) -> Self:
+        """Like `Run.__enter__`, but refuse a step inside Django's ``atomic()``."""
+        super().__enter__()
         self.transactions.start()
         if self.transactions.in_django():
             self.refuse(_UNCOMMITTED)
-        if self._scopes and self.transactions.has_uncommitted():
-            self._scopes[-1].has_break = False  # the loop's last item is not complete
-        return handling
+        return self
 
     def advance(self, position: Position, value: str, done: int) -> bool:
         """Like `Run.advance`, but refuse if a rollback could undo the work before this checkpoint."""
@@ -145,7 +135,6 @@ class TaskRun(Run):
         headers.pop(CHECKPOINT, None)
         if not has_arguments and _digest_of_call(retry.args, retry.kwargs) == self._arguments:
             self.count += 1
-            self.has_cleanup_failed |= not self.is_in_step and is_passing_through(sys.exception())
             headers[CHECKPOINT] = self.dump(self.after(sys.exception()), failed=True)
             headers[ORIGIN] = publish_ids.origin(self._fields)
         retry.options["headers"] = headers
@@ -174,8 +163,10 @@ class TaskRun(Run):
         return error
 
     def _refuse_early_end(self) -> None:
-        missed = [f"the step {one.name!r}" for one in self.steps[len(self._scopes) :] if not one.is_cleanup]
-        if self.is_resumed and not self.may_end_early and (missed or not self._scopes):
+        if self.is_in_step and not self.may_end_early:
+            self.refuse("the task has returned while a step was still running. Await the step")
+        missed = [f"the step {step.name!r}" for step in self.steps[self.reached :]]
+        if self.is_resumed and not self.may_end_early and (missed or not self.reached):
             self.refuse(
                 f"cannot resume: the task has returned where an earlier run had {[*missed, 'a step'][0]}."
                 " Code outside the steps runs again in every run, so put a guard such as a claim into"
@@ -203,11 +194,11 @@ class StoredRun(TaskRun):
         # A call that the task sends with its own id and headers starts afresh. Only a retry may resume.
         self.request.headers = {**(self.request.headers or {}), ORIGIN: time.time()}
 
-    def begin(self, step: Position, handling: BaseException | None) -> Scope:
+    def begin(self, step: Position) -> Position:
         """Like `Run.begin`, after `claim`."""
         if not self._number:
             self.claim()
-        return super().begin(step, handling)
+        return super().begin(step)
 
     def claim(self) -> None:
         """Load the stored position, and take over from earlier runs. Wait if the store is down."""
@@ -247,7 +238,7 @@ class StoredRun(TaskRun):
 
     def write(self) -> None:
         """Store the position and the progress. If the store is down, the task continues."""
-        started, position = time.monotonic(), self._scopes[-1].position
+        started, position = time.monotonic(), self.steps[self.reached - 1]
         is_saved = not self._is_over and self._save(_KEPT)
         if is_saved and not ignores_result(self.task, self.request):
             percent = round(100 * position.done / position.total, 2) if position.total else 0.0

@@ -15,6 +15,7 @@ from harness import ROOT, eventually
 from livecluster import LiveCluster
 
 from clusterkit.ops.inventory import loader
+from clusterkit.runtime._deploy.findings import RULES
 
 TASKS = """\
 import enum
@@ -55,12 +56,24 @@ Reject("bad"), Reject("bad", False), Reject("bad", requeue=False)
 sender.scheduler.add(name="init", task="work", schedule=5)
 backend.store_result(headers["id"], None, "SENT")
 """
+LOOPS = """\
+from clusterkit.runtime import checkpoint
+from clusterkit import runtime as kit
+import clusterkit.runtime.checkpoint as steps
+from clusterkit.runtime.checkpoint import iterate as resumable
+checkpoint.iterate("rows", rows)
+kit.checkpoint.iterate("rows", rows)
+partial(steps.iterate, "rows")
+resumable("rows", rows)
+checkpoint.each("rows", database.iterate(), iterate), model.checkpoint.iterate()
+"""
 
 
 @pytest.fixture(scope="module")
 def manifest(tmp_path_factory: pytest.TempPathFactory) -> Any:
     folder = tmp_path_factory.mktemp("site") / "app-source"
     files = {"shop.py": TASKS, "web/views.py": VIEWS, "web/tests/views.py": VIEWS, "web/old.py": "r.llen( ="}
+    files |= {"loops.py": LOOPS, "own.py": "from training import checkpoint\ncheckpoint.iterate()"}
     for name, text in files.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text(text)
@@ -93,7 +106,14 @@ def test_finds_the_calls_in_an_unpackaged_app_but_not_in_its_tests(manifest: Any
         "relative": ["shop.py:15: open()", "web/views.py:13: sqlite3.connect()"],
         "entry": ["web/views.py:15: scheduler.add()"],
         "requeue": ["shop.py:16: Reject()"],
+        "iterate": [f"loops.py:{line}" for line in (5, 6, 7, 8)],
     }
+
+
+def test_refuses_an_app_that_uses_checkpoint_iterate(manifest: Any) -> None:
+    rule = RULES["checkpoint-iterate"]
+    assert subjects(rule.id, loader.load("local", ROOT), manifest) == manifest["source"]["calls"]["iterate"]
+    assert (rule.severity, rule.acceptable, "checkpoint.each(" in rule.fix) == ("error", False, True)
 
 
 def test_reports_own_keys_relative_paths_and_requeues(manifest: Any) -> None:

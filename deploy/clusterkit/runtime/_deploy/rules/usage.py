@@ -206,3 +206,13 @@ def rejected_tasks(_: Cluster, manifest: Manifest) -> Iterator[str]:
     the end.
     """
     yield from _calls(manifest, "requeue")
+
+
+@rule(
+    "error",
+    "this code uses checkpoint.iterate, which has been removed",
+    fix="move the loop's body into a function, and call checkpoint.each(name, items, function)",
+)
+def checkpoint_iterate(_: Cluster, manifest: Manifest) -> Iterator[str]:
+    """An iterator cannot know when an item is done. See [checkpoints](../howto/checkpoints.md)."""
+    yield from _calls(manifest, "iterate")
