@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import datetime as dt
 import json
 import subprocess
 import sys
@@ -13,6 +14,7 @@ from http import HTTPStatus
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import checkpointjob
 import pytest
@@ -20,6 +22,7 @@ import sqlalchemy
 from celery.exceptions import Ignore
 from celery.states import FAILURE, SUCCESS
 from checkpointjob import DEAD, AutoretriedError, ExpectedError, Job, crash, stop
+from dateutil import tz  # type: ignore[import-untyped]
 from sqlalchemy import orm
 
 from clusterkit.runtime import checkpoint
@@ -492,7 +495,17 @@ def test_once_records_that_it_ran_even_if_its_result_cannot_be_stored(job: Job, 
 
 
 @pytest.mark.parametrize(
-    "value", [{1: 2}, [(1, 2)], {3}, HTTPStatus.OK, {"__type__": "a", "__value__": b"b"}]
+    "value",
+    [
+        {1: 2},
+        [(1, 2)],
+        {3},
+        HTTPStatus.OK,
+        {"__type__": "a", "__value__": b"b"},
+        [dt.datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin")), 7],
+        dt.time(9, tzinfo=ZoneInfo("Europe/Berlin")),
+        dt.datetime(2026, 1, 1, tzinfo=dt.UTC),
+    ],
 )
 def test_results_and_cursors_keep_their_types(job: Job, value: Any) -> None:
     seen = []
@@ -507,6 +520,12 @@ def test_results_and_cursors_keep_their_types(job: Job, value: Any) -> None:
         checkpoint.step("save", save, start=value)
 
     assert (job.run(task), repr(seen)) == (SUCCESS, repr([value] * 4))
+
+
+def test_refuses_a_cursor_whose_time_zone_it_cannot_restore(job: Job) -> None:
+    cursor = dt.datetime(2026, 1, 1, tzinfo=tz.gettz("Europe/Berlin"))
+    job.run(lambda: checkpoint.step("days", lambda step: step.save(cursor)))
+    assert_refused(job, "use zoneinfo.ZoneInfo or UTC")
 
 
 def test_the_type_of_a_result_that_was_not_stored_decides_nothing(job: Job) -> None:

@@ -12,6 +12,7 @@ from decimal import Decimal
 from enum import Enum
 from typing import Any, Final
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 from kombu.utils import json as typed_json
 
@@ -41,6 +42,11 @@ def decode(text: str, default: Any = None) -> Any:
 
 def _pack(value: Any) -> Any:
     kind = type(value)
+    if isinstance(value, dt.datetime | dt.time) and (zone := value.tzinfo):
+        if isinstance(zone, ZoneInfo) and zone.key:
+            return {_TAG: ["zone", [value.replace(tzinfo=None), zone.key, value.fold]]}
+        if zone.utcoffset(None) is None:  # kombu keeps only the offset, which changes in this zone
+            raise ValueError(f"this one has the time zone {zone!r}; use zoneinfo.ZoneInfo or UTC")
     if isinstance(value, Enum):
         if _enum(name := f"{kind.__module__}:{kind.__qualname__}") is kind:
             return {_TAG: [name, _pack(value.value)]}
@@ -64,6 +70,8 @@ def _unpack(value: Any) -> Any:
     if _TAG not in value:
         return {key: _unpack(one) for key, one in value.items()}
     name, content = value[_TAG]
+    if name == "zone":
+        return content[0].replace(tzinfo=ZoneInfo(content[1]), fold=content[2])
     if not (kind := _COLLECTIONS.get(name) or _enum(name)):
         raise LookupError(f"cannot resume: a checkpoint refers to the enum {name}, which is not imported")
     return kind(_unpack(content))
