@@ -24,6 +24,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import livecluster
+import ports
 import pytest
 import sharedbroker
 from harness import BIN, ROOT
@@ -40,6 +41,11 @@ TARGETS = {
     "runtime/_worker/execute/error_boundary": "should_requeue abandon",
     "runtime/_compat/request": "send_ack send_reject",
     "runtime/_compat/wire": "track add flush _frames _settled_up_to _pop_done",
+    "runtime/_store/checkpoints": "_adopt prepare_retry conclude _refuse_early_end claim _retry_signature"
+    " _carried has_position may_have_position resume",
+    "runtime/_store/steps": "_contains resume __enter__ __exit__ begin advance after _is_from_step",
+    "runtime/_store/cursors": "read add take end",
+    "runtime/checkpoint": "_require_done _finish _call each",
     "runtime/_queues/messages": "move publish remove",
     "runtime/_queues/replay": "replay resend",
     "runtime/services/flower/failure_index": "run",
@@ -49,6 +55,8 @@ TARGETS = {
     "ops/operations/importing": "_send",
 }
 TESTS = [
+    "tests/unit/runtime/test_checkpoint.py",
+    "tests/unit/runtime/test_checkpoint_rules.py",
     "tests/unit/delivery/test_moves.py",
     "tests/unit/runtime/worker/test_acks.py",
     "tests/unit/runtime/worker/test_requeue.py",
@@ -92,6 +100,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     """Limit a mutant's test. Unlike mutmut's timeout, pytest's lets the test undo its fault."""
     if "__mutmut_" in os.environ["MUTANT_UNDER_TEST"]:
         item.add_marker(pytest.mark.timeout(20))
+        ports.free_ports(1 + os.getpid() % 97)  # mutmut's forks would all try the same ports for a Valkey
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:

@@ -132,6 +132,8 @@ class Job:
             self.state, self.result = (info.state, info.retval) if info else (states.SUCCESS, outcome.retval)
             if isinstance(self.result, Handover):
                 self._send_again({**headers, CHECKPOINT: self.result.args[1]}, redelivered=True)
+            elif self.state == states.REJECTED and self.result.requeue:
+                self._send_again(headers, redelivered=True)
         return self.state
 
 

@@ -84,6 +84,31 @@ def test_a_guard_in_before_start_cannot_end_a_resumed_task(job: Job, monkeypatch
     assert_refused(job, "has returned where")
 
 
+def test_a_redelivered_task_is_requeued_while_its_position_cannot_be_read(
+    job: Job, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store, work, calls = checkpoints.client_of(job.app), Work(crash), []
+    key, saved = checkpoints.key_of({"id": "unreadable", ORIGIN: 1.0}), []
+
+    def break_the_second_run() -> None:
+        if job.runs == 2:
+            saved.append(store.get(key))
+            store.delete(key)
+            store.rpush(key, "reading this key as a string fails")
+        elif saved:
+            store.set(key, saved.pop())
+
+    def guarded() -> None:
+        calls.append(job.runs)
+        if not work:
+            work.loop()
+
+    monkeypatch.setattr(job, "before_start", break_the_second_run)
+    job.run(guarded, task_id="unreadable", headers={ORIGIN: 1.0})
+    assert_refused(job, "has returned where an earlier run had the step 'items'")
+    assert 2 not in calls
+
+
 def test_abandon_ends_a_resumed_task_on_purpose(job: Job) -> None:
     work = Work(stop)
     assert (job.run(lambda: checkpoint.abandon() if work else work.loop()), work) == (SUCCESS, ALL[:4])
