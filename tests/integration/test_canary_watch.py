@@ -5,7 +5,8 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
+from pathlib import Path
 
 import psutil
 import pytest
@@ -20,6 +21,7 @@ from clusterkit.ops.queues import dead_letters
 from clusterkit.ops.remote import session
 from clusterkit.ops.remote.handover import Pair
 from clusterkit.runtime._queues.dead_message import FAILURES, Selection
+from clusterkit.runtime.contract import counters
 
 LIVE = {"defer_calls_by_name": True}
 LIVE_SERVICES = ()
@@ -27,8 +29,8 @@ LIVE_SERVICES = ()
 PATIENT = Canary(tasks=100_000, seconds=WAIT_TIMEOUT, require_evidence=True)
 
 
-def launch(workers: Workers, release: str, pool: str = "prefork") -> str:
-    variables = {"CLUSTERKIT_APP": "canaryapp:app", "CLUSTERKIT_RELEASE": release}
+def launch(workers: Workers, release: str, pool: str = "prefork", **variables: str) -> str:
+    variables |= {"CLUSTERKIT_APP": "canaryapp:app", "CLUSTERKIT_RELEASE": release}
     name = workers.launch(
         ENTRY, "--pool", pool, "--concurrency", "4", CLUSTERKIT_STOP_TIMEOUT="3600", **variables
     )
@@ -123,3 +125,29 @@ def test_stops_a_release_that_only_defers_a_task_and_one_that_stops_answering(wo
         silent = eventually(lambda: judge(workers, new, "lacks-a-task").regression, what="a stop")
     assert silent == f"the new node {new} has stopped answering"
     withdraw(workers, new)
+
+
+def test_stops_a_release_in_which_the_last_of_1000_task_names_fails(
+    cluster: LocalCluster, tmp_path: Path
+) -> None:
+    names = [f"numbered.{number}" for number in range(1_000)]
+    with contextlib.closing(Workers(cluster, "io", tmp_path, "canaryapp")) as nodes:
+        old, app = launch(nodes, "old", "threads", NAMES="1000"), session.operator_app(cluster.model)
+        for name in names:
+            app.send_task(name, queue="io", ignore_result=True)
+        eventually(lambda: not cluster.waiting("io"), what="the old node has received every name")
+        new = launch(nodes, "last-fails", "threads", NAMES="1000")
+        watch = Watch(PATIENT, Releases("last-fails", "old", names), lambda _: None)
+        with ThreadPoolExecutor(1) as pool:
+            judging = pool.submit(watch, session.operator_app(cluster.model), [Pair(new, old, ("io",))], bool)
+            while wait([judging], timeout=0.1).not_done:
+                for name in names[-3:]:
+                    app.send_task(name, queue="io", ignore_result=True)
+        assert judging.result().startswith("task numbered.999 failed in "), watch.remarks()
+        assert (watch.verdict, "no such column" in watch.example) == ("stopped", True)
+
+        def labels() -> int:
+            report = counters.read(app.backend.client).get(old)
+            return len(report.tasks) if report and counters.OTHER in report.tasks else 0
+
+        assert eventually(labels, what="the old node's metrics", every=1) == counters.MAX_NAMES + 1

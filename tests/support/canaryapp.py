@@ -6,7 +6,7 @@ import os
 import random
 import time
 
-from celery import Celery
+from celery import Celery, Task
 
 app = Celery("canaryapp")
 RELEASE = os.environ.get("CLUSTERKIT_RELEASE", "")
@@ -30,3 +30,14 @@ if RELEASE != "lacks-a-task":
 def receipt(number: int) -> int:
     """Fail on every release unless ``number`` is one."""
     return number + 1
+
+
+def numbered(task: Task) -> None:
+    """Fail under the last of the $NAMES names, on one release."""
+    if RELEASE == "last-fails" and task.name == NAMES[-1]:
+        raise KeyError("no such column")
+
+
+NAMES = [f"numbered.{number}" for number in range(int(os.environ.get("NAMES", "0")))]
+for name in NAMES:
+    app.task(name=name, bind=True)(numbered)

@@ -25,7 +25,7 @@ from dataclasses import dataclass, field, replace
 from statistics import median
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from clusterkit.runtime.contract.counters import BAD_OUTCOMES, LATEST_RUNS, MAX_NAMES
+from clusterkit.runtime.contract.counters import BAD_OUTCOMES, LATEST_RUNS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -116,7 +116,7 @@ class Trial:
 
     def __init__(self, names: int) -> None:
         # Bonferroni's correction. Each outcome is tested by the side that ran it, and by its sender.
-        self._threshold = min(max(names, 1), MAX_NAMES + 1) * 2 * len(OUTCOMES) / FALSE_ALARM
+        self._threshold = max(names, 1) * 2 * len(OUTCOMES) / FALSE_ALARM
         #: All runs of the new nodes, and those of the old nodes during the comparison.
         self.totals: Look = defaultdict(lambda: (Runs(), Runs()))
         #: The old nodes' runs before the comparison.
@@ -146,13 +146,16 @@ class Trial:
         beside = [one for one in self._evidence.values() if one.score > _prior(one.looks)]
         found = [one for one in beside if one.score >= self._threshold and one.new.exceeds(one.old, _WORSE)]
         self.doubts = {one.task for one in beside if one.score * _DOUBT > _prior(one.looks)}
+        self.suspects = {one.task for one in beside}
         for one, chance, looks in self._against_history():
+            if one.outcome == "failed" and not one.old.bad:  # or other tasks' runs would end the comparison
+                self.suspects.add(one.task)
             if chance <= _DOUBT or (one.outcome == "failed" and one.new.bad >= _MIN_BAD and not one.old.bad):
                 self.doubts.add(one.task)
             is_enough = looks >= _MIN_BAD and one.new.bad >= (_MIN_BAD_CALLS if one.by_sender else _MIN_BAD)
             if is_enough and chance * self._threshold <= 1 and one.new.exceeds(one.old, _WORSE_THAN_BEFORE):
                 found.append(one)
-        self.suspects = self.doubts | {one.task for one in beside}
+        self.suspects |= self.doubts
         self.regression = min(
             found, key=lambda one: (OUTCOMES.index(one.outcome), one.by_sender, -one.new.bad), default=None
         )

@@ -130,9 +130,10 @@ class Comparison:
             trial.history[name, task].update(_history(old, task))
         ours, theirs = self._new_runs(sides.new, new), _between(sides.old, old)
         for task in {*ours, *theirs, *sides.timings}:
-            if OTHER in old["tasks"] and task not in old["tasks"]:  # the old node counts it as `OTHER`
-                continue
             new_runs, old_runs = ours.get(task, Runs()), theirs.get(task, Runs())
+            if OTHER in theirs and task not in old["tasks"]:
+                # A node of 0.6.0 counts only 100 names. Any bad run of the others may be this task's.
+                old_runs = Runs({outcome: theirs[OTHER][outcome] for outcome in BAD_OUTCOMES})
             if any(old_runs[one] for one in BAD_OUTCOMES):
                 sides.flawed.add(task)
             if task not in sides.timings:
@@ -251,7 +252,11 @@ class Comparison:
             if theirs["started"] and not theirs["succeeded"]:  # such as a task that always replaces itself
                 continue
             if node != BY_SENDER:
-                if task not in successes and (new["started"] or old["started"] >= _USUAL_RUNS):
+                if (
+                    task != OTHER
+                    and task not in successes
+                    and (new["started"] or old["started"] >= _USUAL_RUNS)
+                ):
                     missing.add(task)
             elif task in self._sent_by_old and old["started"] >= _USUAL_CALLS and not new["succeeded"]:
                 unsent.add(task)  # they may wait behind a backlog
@@ -318,8 +323,9 @@ def completed(reply: Outcomes, report: Report | None) -> Outcomes:
 
 def _history(reply: Outcomes, task: str) -> Runs:
     """Count the latest runs of ``task``, or all its runs if the node does not list them."""
-    if "senders" not in reply or not (latest := reply["latest"].get(task)):
-        return Runs(reply["tasks"][task])
+    latest, every = reply["latest"].get(task), Runs(reply["tasks"][task])
+    if "senders" not in reply or not latest or len(latest) < min(every["succeeded"], LATEST_RUNS):
+        return every
     runs = Runs(one if isinstance(one, str) else "succeeded" for one in latest)
     return runs + Runs(started=len(latest))
 

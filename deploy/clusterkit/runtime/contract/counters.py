@@ -12,7 +12,6 @@ import threading
 import time
 from bisect import bisect_left
 from collections import Counter, defaultdict, deque
-from copy import deepcopy
 from dataclasses import asdict, dataclass, field, fields
 from typing import TYPE_CHECKING, Any, Final, TypedDict
 
@@ -50,7 +49,7 @@ EXPECTED: Final = "clusterkit:expected"
 
 #: Upper bounds of the histogram buckets in seconds. A final bucket holds the rest.
 BOUNDS: Final = (0.01, 0.05, 0.25, 1.0, 5.0, 30.0, 120.0, 600.0, 3600.0)
-#: Task names per node that get their own counters. Further names are counted as `OTHER`.
+#: Task names per node that get their own metrics. Further names are reported as `OTHER`.
 MAX_NAMES: Final = 100
 OTHER: Final = "other"
 
@@ -61,6 +60,8 @@ _RECENT_SECONDS, _RECENT_STARTS = 15.0, 10
 #: The number of each task's latest runs that a node remembers, and of the releases that sent its messages.
 LATEST_RUNS: Final = 100
 _MAX_SENDERS: Final = 10
+#: A reply must fit in a message, so only the `MAX_NAMES` latest task names list more runs than this.
+_FEW_RUNS: Final = 10
 
 
 def sender_of(headers: Mapping[str, Any]) -> str | None:
@@ -126,6 +127,14 @@ class Counts:
         histograms = {name: Histogram(**_known(Histogram, data[name])) for name in ("waited", "ran")}
         return cls(**{**_known(cls, data), **histograms})
 
+    def merge(self, other: Counts) -> None:
+        """Add all counters of ``other``."""
+        for name, value in vars(other).items():
+            if isinstance(value, Histogram):
+                getattr(self, name).merge(value)
+            else:
+                setattr(self, name, getattr(self, name) + value)
+
 
 @dataclass(frozen=True)
 class Cost:
@@ -146,7 +155,7 @@ class Counters:
     """A worker node's counters by task name. Thread-safe."""
 
     def __init__(self) -> None:
-        self._tasks: dict[str, Counts] = {}
+        self._tasks: dict[str, Counts] = defaultdict(Counts)
         self._starts: dict[str, deque[float]] = defaultdict(lambda: deque(maxlen=_RECENT_STARTS))
         self._latest: dict[str, deque[float | str]] = defaultdict(lambda: deque(maxlen=LATEST_RUNS))
         self._senders: dict[str, dict[str, Counter[str]]] = {}
@@ -170,21 +179,12 @@ class Counters:
         own = [task for task in tasks if not task.startswith("celery.")]
         with self._lock:
             if len(own) <= MAX_NAMES:
-                self._tasks = {**{task: Counts() for task in own}, **self._tasks}
-
-    def _of(self, task: str) -> Counts:
-        counts = self._tasks.get(task)
-        if counts is None:
-            name = task if len(self._tasks) < MAX_NAMES else OTHER
-            if name not in self._tasks:
-                self._tasks[name] = Counts()
-            counts = self._tasks[name]
-        return counts
+                self._tasks |= {task: Counts() for task in own if task not in self._tasks}
 
     def started(self, task: str, waited: float | None, *, redelivered: bool) -> None:
         """Count a task start. ``waited`` is the seconds since the task was sent, or None if unknown."""
         with self._lock:
-            counts = self._of(task)
+            counts = self._tasks[task]
             counts.started += 1
             self._starts[task].append(time.monotonic())
             counts.redelivered += redelivered
@@ -194,7 +194,7 @@ class Counters:
     def succeeded(self, task: str, seconds: float) -> None:
         """Count a task that succeeded after ``seconds``."""
         with self._lock:
-            counts = self._of(task)
+            counts = self._tasks[task]
             counts.succeeded += 1
             counts.ran.add(seconds)
             self._latest[task].append(seconds)
@@ -205,7 +205,7 @@ class Counters:
         ``waited`` is a histogram of the seconds from publish to start, and ``ran`` is one of the run times.
         """
         with self._lock:
-            counts, number = self._of(task), sum(ran.buckets)
+            counts, number = self._tasks[task], sum(ran.buckets)
             counts.started += number
             self._starts[task].extend([time.monotonic()] * min(number, _RECENT_STARTS))
             counts.succeeded += number
@@ -216,9 +216,9 @@ class Counters:
     def went_wrong(self, task: str, outcome: str, error: str = "") -> None:
         """Count a run that had one of the `BAD_OUTCOMES`, and keep its traceback or ``error`` text."""
         with self._lock:
-            counts = self._of(task)
+            counts = self._tasks[task]
             setattr(counts, outcome, getattr(counts, outcome) + 1)
-            self.examples[task if task in self._tasks else OTHER, outcome] = error
+            self.examples[task, outcome] = error
             self._latest[task].append(outcome)
 
     def failed_from(self, tag: str, routing_key: str) -> None:
@@ -259,14 +259,16 @@ class Counters:
     def deferred(self, task: str) -> None:
         """Count a message that is delayed because of `concurrency_limit`, `unique_key` or `debounce`."""
         with self._lock:
-            self._of(task).deferred += 1
+            self._tasks[task].deferred += 1
 
     def incompatible(self, task: str, reason: str) -> None:
         """Count a message that is deferred because this node's code cannot run it."""
         with self._lock:
-            self._of(task).incompatible += 1
-            self._incompatible[task if task in self._tasks else OTHER] = time.monotonic(), reason
-            self.examples[task if task in self._tasks else OTHER, "incompatible"] = reason
+            if task not in self._tasks and len(self._incompatible) >= MAX_NAMES:
+                task = OTHER  # a sender can make up any number of names
+            self._tasks[task].incompatible += 1
+            self._incompatible[task] = time.monotonic(), reason
+            self.examples[task, "incompatible"] = reason
 
     def recently_incompatible(self) -> dict[str, str]:
         """Return the latest reason for each task name that was `incompatible` in the last minute."""
@@ -291,12 +293,12 @@ class Counters:
     def deduplicated(self, task: str) -> None:
         """Count a call of ``task`` that was skipped because it duplicates another call."""
         with self._lock:
-            self._of(task).deduplicated += 1
+            self._tasks[task].deduplicated += 1
 
     def interrupted(self, task: str) -> None:
         """Count a run that was interrupted at a checkpoint."""
         with self._lock:
-            self._of(task).interrupted += 1
+            self._tasks[task].interrupted += 1
 
     def ran(self) -> tuple[int, float]:
         """Return the number of successful tasks and their total run time in seconds."""
@@ -310,7 +312,10 @@ class Counters:
         fields = ("started", "succeeded", "incompatible", *BAD_OUTCOMES)
         with self._lock:
             tasks = {task: counts for task, counts in self._tasks.items() if task != but}
-            latest = self._latest.items() if with_latest else ()
+            listed = self._latest.keys() & tasks if with_latest else ()
+            newest = sorted(listed, key=lambda task: max(self._starts[task], default=0), reverse=True)
+            latest = {task: list(self._latest[task]) for task in newest[:MAX_NAMES]}
+            latest |= {task: list(self._latest[task])[-_FEW_RUNS:] for task in newest[MAX_NAMES:]}
             return {
                 "recent": sum(at > since for task, one in self._starts.items() if task != but for at in one),
                 "tasks": {task: {one: getattr(of, one) for one in fields} for task, of in tasks.items()},
@@ -318,13 +323,19 @@ class Counters:
                     sender: {task: dict(runs) for task, runs in sent.items() if task in tasks}
                     for sender, sent in self._senders.items()
                 },
-                "latest": {task: list(runs) for task, runs in latest if task in tasks},
+                "latest": {
+                    task: [run if isinstance(run, str) else round(run, 3) for run in runs]
+                    for task, runs in latest.items()
+                },
             }
 
-    def tasks(self) -> dict[str, Counts]:
-        """Return a copy of the counters."""
+    def tasks(self, names: float = MAX_NAMES) -> dict[str, Counts]:
+        """Return a copy of the counters of the first ``names`` task names, and of the rest as `OTHER`."""
+        copies: dict[str, Counts] = defaultdict(Counts)
         with self._lock:
-            return deepcopy(self._tasks)
+            for position, (task, counts) in enumerate(self._tasks.items()):
+                copies[task if position < names else OTHER].merge(counts)
+        return dict(copies)
 
 
 counters = Counters()

@@ -16,7 +16,7 @@ from clusterkit.ops.inventory.model.workers import WorkerNode
 from clusterkit.ops.operations.canary import MIN_LOOKS, Watch
 from clusterkit.ops.operations.canary_runs import Releases, Replies
 from clusterkit.ops.remote.handover import Pair
-from clusterkit.runtime.contract.counters import BAD_OUTCOMES, Counters, Report
+from clusterkit.runtime.contract.counters import BAD_OUTCOMES, OTHER, Counters, Report
 from clusterkit.runtime.contract.replies import HURRY_COMMAND
 
 RELEASES = Releases("new", "old", ["pay", "mail"])
@@ -129,6 +129,26 @@ def test_does_not_pass_a_task_that_fails_only_on_the_new_release_for_some_argume
         nodes.run(NEW, "mail", outcome)
     assert nodes.switch("h1")[0] == ""
     assert nodes.watch.summary().endswith("too few runs to rule out a regression in mail")
+
+
+@pytest.mark.parametrize(("on_old", "verdict"), [("", "stopped"), ("failed", "not enough evidence")])
+def test_judges_a_task_that_a_node_of_the_previous_kit_counts_as_other(
+    nodes: Nodes, on_old: str, verdict: str
+) -> None:
+    def run() -> None:
+        nodes.run(OLD, OTHER, on_old)
+        nodes.run(NEW, "mail", "failed")
+
+    nodes.each_second = run
+    nodes.switch("h1")
+    assert nodes.watch.verdict == verdict
+
+
+def test_keeps_watching_a_rare_task_that_has_only_failed(nodes: Nodes) -> None:
+    nodes.rate = 100
+    nodes.run(NEW, "mail", "failed")
+    nodes.each_second = lambda: nodes.now > 110 and nodes.run(NEW, "mail", "failed")  # type: ignore[func-returns-value]
+    assert nodes.switch("h1")[0].startswith("task mail failed in ")
 
 
 def test_does_not_pass_while_a_queue_is_paused(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:

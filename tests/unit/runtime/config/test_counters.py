@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 from clusterkit.runtime.contract.counters import BOUNDS, MAX_NAMES, OTHER, Counters, Counts, Histogram
 
 
@@ -21,6 +23,22 @@ def test_names_beyond_the_limit_are_counted_as_other() -> None:
     assert len(tasks) == MAX_NAMES + 1
     assert tasks[OTHER].started == 5
     assert tasks["shop.0"].started == 2
+
+
+def test_outcomes_of_1000_busy_task_names_fit_in_the_smallest_message_of_a_provider() -> None:
+    counters, hundred = Counters(), Histogram(100 / 3, [100, *[0] * len(BOUNDS)])
+    for number in range(1_000):
+        counters.ran_once(f"shop.orders.tasks.number_{number}", hundred, hundred)
+    reply = counters.outcomes("", with_latest=True)
+    assert len(reply["tasks"]) == len(reply["latest"]) == 1_000
+    assert len(json.dumps(reply)) < 2**19
+
+
+def test_unknown_task_names_are_bounded() -> None:
+    counters = Counters()
+    for number in range(2 * MAX_NAMES):
+        counters.incompatible(f"typo.{number}", "unknown")
+    assert len(counters.outcomes("", with_latest=False)["tasks"]) == MAX_NAMES + 1
 
 
 def test_expected_tasks_start_at_zero() -> None:

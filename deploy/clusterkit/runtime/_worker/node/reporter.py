@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import threading
 import time
@@ -129,7 +130,8 @@ class Reporter:
             clock_ahead=self._check_clock(),
             costs=costs.meter.read(),
         )
-        return replace(report, standstill=self._watch.measure(report))
+        of_all_names = replace(report, tasks=counters.tasks(math.inf))
+        return replace(report, standstill=self._watch.measure(of_all_names))
 
     def _check_clock(self) -> float:
         ahead = counts.clock_ahead(self._store)

@@ -61,7 +61,7 @@ class Watch:
         names, longest = sorted({one.type for one in requests}), self._longest()
         # A new task is expected to resemble the node's others. Built-in tasks, such as probes, say nothing.
         own = [one for name, one in longest.items() if not name.startswith(("celery.", "clusterkit."))]
-        typical = longest.get(OTHER, median_high(own) if own else math.inf)
+        typical = longest.get(OTHER, median_high(own) if own else math.inf)  # 0.6.0 has stored `OTHER`
         usual = max(longest.get(name, typical) for name in names)
         allowed = [getattr(one.task, "clusterkit_stalled_after", None) or 0 for one in requests]
         allowed.append(_LONG_TASKS * (profiles.current() is profiles.PROFILES["long-tasks"]))
