@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 import celery.exceptions
 import redis.exceptions
-from amqp.exceptions import AccessRefused, NotAllowed
+from amqp.exceptions import AccessRefused
 from celery import Celery
 from celery.result import AsyncResult, GroupResult, ResultSet
 from kombu.exceptions import OperationalError
@@ -202,7 +202,7 @@ def connect_broker(app: Celery, file: ClusterFile, timeout: float) -> Connection
     except AccessRefused as error:
         connection.collect()
         raise ClusterUnreachableError(f"{where} refused our credentials", next_step=file.renewal) from error
-    except NotAllowed as error:
+    except connecting.TurnedAwayError as error:
         connection.collect()
         raise ClusterUnreachableError(
             f"{where} refused the connection: {error}",

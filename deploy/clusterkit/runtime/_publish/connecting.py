@@ -10,6 +10,8 @@ import math
 import time
 from typing import TYPE_CHECKING, Any
 
+from amqp.exceptions import IrrecoverableConnectionError
+
 if TYPE_CHECKING:
     import kombu
 
@@ -19,6 +21,10 @@ if TYPE_CHECKING:
 _MIN_TIMEOUT = 0.01
 #: Seconds without a publish after which a load balancer may have closed the connection.
 _IDLE = 1.0
+
+
+class TurnedAwayError(ConnectionRefusedError):
+    """The broker accepted the login but not the connection, as at a limit on connections."""
 
 
 def has_other_nodes(connection: kombu.Connection, cluster: ClusterFile | None) -> bool:
@@ -43,7 +49,7 @@ def connect(connection: kombu.Connection, seconds: float | None) -> None:
     """Connect to the first reachable broker node, within ``seconds`` in total.
 
     If every node fails, raise the last node's original error, so that the caller can tell an outage from a
-    rejected login.
+    rejected login. A `TurnedAwayError` counts as an outage.
     """
     give_up_at = None if seconds is None else time.monotonic() + seconds
     usual = connection.connect_timeout
@@ -53,9 +59,11 @@ def connect(connection: kombu.Connection, seconds: float | None) -> None:
             connection.connect_timeout = min(usual or left, left)
         try:
             connection.ensure_connection(max_retries=0, reraise_as_library_errors=False)
-        except connection.recoverable_connection_errors:
+        except (IrrecoverableConnectionError, *connection.recoverable_connection_errors) as error:  # type: ignore[misc, unused-ignore]
             connection.maybe_switch_next()
             if not remaining or (give_up_at is not None and time.monotonic() >= give_up_at):
+                if isinstance(error, IrrecoverableConnectionError):
+                    raise TurnedAwayError(str(error)) from error
                 raise
         else:
             return

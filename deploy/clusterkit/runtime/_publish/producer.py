@@ -115,6 +115,8 @@ class Producer(BaseProducer):
             except BaseException:
                 self._drop_connection()
                 raise
+            if isinstance(problem, connecting.TurnedAwayError) and "ticket" in (options.get("headers") or ()):
+                retry = False  # a control command's reply must not block a worker that can still consume
             if not retry or time.monotonic() + RETRY_INTERVAL >= give_up_at:
                 refusal = None if was_connected else self._refusal
                 of_task = "task" in (options.get("headers") or ())

@@ -11,7 +11,7 @@ import time
 from collections import deque
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from amqp.exceptions import AccessRefused, RecoverableConnectionError
+from amqp.exceptions import AccessRefused, NotAllowed, RecoverableConnectionError
 from celery import signals
 from celery.concurrency import solo
 from celery.utils.log import get_logger
@@ -247,7 +247,7 @@ class Consumer(Lifecycle):
         self._connecting = True  # on gevent and eventlet, one attempt can last until the kernel's timeout
         try:
             connected = super().ensure_connected(conn)
-        except AccessRefused as error:  # kombu does not retry it, and Celery does so at once
+        except (AccessRefused, NotAllowed) as error:  # kombu does not retry them, and Celery does so at once
             on_error(error)
             on_retry()
             time.sleep(_LOGIN_INTERVAL)
