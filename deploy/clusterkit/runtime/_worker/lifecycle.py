@@ -48,7 +48,7 @@ from clusterkit.runtime._worker.admit import unique
 from clusterkit.runtime._worker.execute import revokes
 from clusterkit.runtime._worker.node import costs
 from clusterkit.runtime._worker.receive import duplicates, redelivery, validation
-from clusterkit.runtime._worker.settle import deferral, failures, interruptions, requeue
+from clusterkit.runtime._worker.settle import chord_bodies, deferral, failures, interruptions, requeue
 from clusterkit.runtime._worker.settle.failed_tasks import KeptRequest
 from clusterkit.runtime.contract import custom_properties, priority_order, size_limits
 from clusterkit.runtime.contract.counters import counters, sender_of
@@ -291,11 +291,11 @@ class Lifecycle(BaseConsumer):
         return trace
 
     @staticmethod
-    def _wrap_body(task: Any, body: Callable[..., Any]) -> Callable[..., Any]:
+    def _wrap_body(task: Any, body: Callable[..., Any]) -> Callable[..., Any]:  # noqa: C901
         """Wrap ``body``, which is the function of ``task`` or its ``before_start`` handler."""
         is_handler = body == task.before_start
 
-        def call(*args: Any, **kwargs: Any) -> Any:
+        def call(*args: Any, **kwargs: Any) -> Any:  # noqa: C901 - inline, for speed
             attempt, request = checkpoints.Attempt(), task.request
             attempt.started, attempt.outer_error = time.monotonic(), sys.exception()
             headers, delivery = request.headers or (), request.delivery_info or {}
@@ -305,6 +305,8 @@ class Lifecycle(BaseConsumer):
             try:
                 if has_run and not is_handler:
                     checkpoints.resume(task, attempt)
+                if task.name == "celery.chord_unlock" and not is_handler:
+                    args = (args[0], chord_bodies.guarded(task, args[1]), *args[2:])
                 result = body(*args, **kwargs)
             except BaseException as error:
                 if has_run and is_handler and isinstance(error, Ignore):  # a guard may end a resumed task
@@ -322,6 +324,8 @@ class Lifecycle(BaseConsumer):
                 attempt.started = None
             if attempt.run:
                 interruptions.conclude(attempt.run, None)
+            if request.chord and not is_handler:
+                request.chord = chord_bodies.guarded(task, request.chord)
             if type(result) in _LAZY:  # with `ignore_result`, Celery would report a success
                 getattr(result, "close", list)()  # or Python warns of a coroutine during a later task
                 raise TypeError(
