@@ -107,7 +107,8 @@ def three_hosts(lab: LabCluster) -> Iterator[Site]:
     yield Site(lab, lab.root / labapp.source(lab), 9)
     lab.variables.write_text(before)
     labapp.new_version(lab, "after-canary")
-    lab.up()  # otherwise a fresh clone lacks the deployed inventory, and is refused
+    # Otherwise a fresh clone lacks the deployed inventory, and is refused.
+    lab.make("cluster-up", "ALLOW_MISSING=1", "ALLOW_STOPPED=1")
 
 
 @pytest.fixture(scope="module", params=["three_hosts", "one_host"])
@@ -187,7 +188,7 @@ def test_bad_release_is_stopped_and_repaired(site: Site, body: str, long: float,
 def test_release_that_fails_only_after_the_canary_leaves_every_host(site: Site) -> None:
     site.write("far", *bad_version("if '@h1' not in task.request.hostname: raise KeyError('far')"))
     with traffic(site) as load:
-        error = site.cluster.make("cluster-release", code=8).stderr
+        error = site.cluster.make("cluster-release", "ALLOW_STOPPED=1", code=8).stderr
         through = load.sent
         eventually(lambda: has_started(load, through + 20), what="tasks run on", cluster=site.cluster)
     assert_repaired(site, load, error, "stopped on h2, h3: task ledger.app.flaky failed")
@@ -233,7 +234,7 @@ def test_correct_release_with_a_new_task_and_keyword_fails_nothing(site: Site) -
     site.write("correct", *bad_version("if task.name.endswith('flaky'): start_chord(run)"))
     before, deferred = [cluster.waiting(queue) for queue in (FAILED, DEAD_LETTERS)], dict[str, int]()
     with traffic(site) as load, ThreadPoolExecutor(1) as pool, session.store(cluster.model) as store:
-        releasing = pool.submit(cluster.make, "cluster-release", "JSON=1")
+        releasing = pool.submit(cluster.make, "cluster-release", "ALLOW_STOPPED=1", "JSON=1")
         while wait([releasing], timeout=counters.INTERVAL / 2).not_done:
             for node, report in counters.read(store).items():
                 deferred[node] = sum(one.incompatible for one in report.tasks.values())

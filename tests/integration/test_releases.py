@@ -53,6 +53,15 @@ def wait_for_processes(cluster: LocalCluster, before: dict[str, int]) -> None:
     eventually(lambda: cluster.running() == before, what=f"only {before} run", cluster=cluster, every=1)
 
 
+def wait_for_old_node(cluster: LocalCluster) -> None:
+    eventually(
+        lambda: sum(name.startswith("worker-") for name in cluster.running()) == 1,
+        what="the old node exits",
+        cluster=cluster,
+        every=1,
+    )
+
+
 def release(cluster: LocalCluster, *variables: str) -> dict[str, Any]:
     rolled: dict[str, Any] = json.loads(cluster.make("cluster-release", "JSON=1", *variables).stdout)
     return rolled
@@ -95,7 +104,7 @@ def test_a_release_under_load_loses_no_task_and_runs_none_twice(cluster: LocalCl
     assert {execution.version for execution in executions if execution.number > after} == {"two"}
     assert next(e for e in executions if (e.number, e.what) == (0, "end")).version == "one"
     assert current(cluster)["entry"]["id"] == rolled["release"] != rolled["before"]
-    assert rolled["verdict"] == "passed"
+    assert (rolled["verdict"], rolled["missing_evidence"]) == ("passed", "")
     cluster.healthy()
     assert environment(cluster, rolled["release"]) == environment(cluster, rolled["before"])
     assert monitoring(cluster) == before, "a release that changes only code does not restart Flower"
@@ -217,6 +226,17 @@ def test_release_whose_task_fails_is_stopped_and_the_printed_command_repairs_it(
         f"nothing was changed: release {stopped[1]} was stopped" in cluster.make("cluster-up", code=8).stderr
     )
 
+    new_version(source, "bad", *bad_version(*body), "# an unrelated change")
+    cluster.settings(**settings | {"canary": {"seconds": 10}})
+    refused = cluster.make("cluster-release", code=8).stderr
+    assert f"release {stopped[1]} was stopped for task ledger.app.flaky, and only 0 of" in refused
+    assert "--allow-stopped" in refused
+    wait_for_processes(cluster, before)
+    new_version(source, "fixed")
+    last_line = cluster.make("cluster-up", "ALLOW_STOPPED=1").stdout.splitlines()[-1]
+    assert f"released with not enough evidence: release {stopped[1]} was stopped" in last_line
+    wait_for_old_node(cluster)
+
 
 def test_ctrl_c_withdraws_the_canary(cluster: LocalCluster, source: Path, settings: dict[str, Any]) -> None:
     before = cluster.running()
@@ -244,9 +264,10 @@ def test_up_stops_a_release_that_kills_its_process_and_its_dead_letters_are_repa
     wait_for_processes(cluster, before)
     MEASUREMENTS.append(f"a release that kills its process, at delivery_limit 1: {repair(cluster, error)}")
     eventually(lambda: not load.without_result(), what="every task has its result", cluster=cluster)
-    new_version(source, version)
+    new_version(source, f"{version}-again")
     cluster.settings(**settings)
-    cluster.up()
+    cluster.make("cluster-up", "ALLOW_STOPPED=1")
+    wait_for_old_node(cluster)
 
 
 @pytest.mark.long
@@ -351,6 +372,7 @@ def test_rollback_restores_dependencies_and_survives_the_next_up(
         changed = release(cluster)
     finally:
         project.write_text(original)
+    assert (changed["verdict"], changed["missing_evidence"][:5]) == ("not enough evidence", "only ")
     old, new = (environment(cluster, changed[key]) for key in ("before", "release"))
     assert not list(old.glob("venv/lib/*/site-packages/iniconfig"))
     assert list(new.glob("venv/lib/*/site-packages/iniconfig"))

@@ -207,7 +207,7 @@ def up(
       clusterkit cluster up --cluster lab --times
     """
     from clusterkit.ops.cli import views
-    from clusterkit.ops.operations import up
+    from clusterkit.ops.operations import rollout, up
     from clusterkit.ops.remote import timings
     from clusterkit.ops.state import drain_marks
 
@@ -230,6 +230,7 @@ def up(
         stdout.print(timings.table(done.ran, done.seconds))
     views.show_deployed(loaded, done, stdout)
     views.show_drained(drain_marks.marks(loaded), stdout)
+    rollout.show_missing_evidence(done.missing_evidence, stdout)
 
 
 @cluster_commands.command("status")

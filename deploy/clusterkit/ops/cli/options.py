@@ -85,7 +85,7 @@ SkipUnreachable = Annotated[
     ),
 ]
 AllowStopped = Annotated[
-    bool, typer.Option("--allow-stopped", help="Deploy a release that the canary check has stopped before.")
+    bool, typer.Option("--allow-stopped", help="Deploy a stopped release, or the next one without evidence.")
 ]
 Yes = Annotated[bool, typer.Option("--yes", "-y", envvar="YES", help="Skip the confirmation prompt.")]
 

@@ -44,7 +44,7 @@ _SENT_BY_NEW: Final = "a retry keeps the arguments that the new release chose, s
 class Watch:
     """Judges the new one of two ``releases`` on all hosts. ``report`` shows the progress.
 
-    ``nodes`` are the inventory's worker nodes.
+    ``nodes`` are the worker nodes of the hosts that get the release.
     """
 
     def __init__(
@@ -57,6 +57,8 @@ class Watch:
         self._settings, self._releases, self._report = settings, releases, report
         self._stop_first = {node.name for node in nodes if node.stop_first}
         self._solo = {node.name for node in nodes if node.pool == "solo"}
+        #: The names of the nodes that no host has switched yet.
+        self._awaited = {node.name for node in nodes}
         self._seen = Comparison(settings, releases)
         #: Held during a look. The hosts of a batch wait in one thread each, and share the looks.
         self._lock = threading.Lock()
@@ -93,6 +95,26 @@ class Watch:
         """The task of the `regression`; "" if there is none."""
         return self._seen.regression.task if self._seen.regression else ""
 
+    @property
+    def as_sender(self) -> bool:
+        """Whether the `regression` is in the calls that the new release has sent."""
+        return bool(self._seen.regression and self._seen.regression.by_sender)
+
+    def lacks(self) -> str:
+        """Return why the verdict is `not enough evidence`, or ""."""
+        return self._seen.lacks()
+
+    def owes_evidence(self) -> bool:
+        """Return whether an earlier stop is not cleared, unless only a later host may run its task."""
+        return not self._releases.allow_stopped and any(
+            self._seen.uncleared(stop)
+            for stop in self._releases.stops
+            if not self._awaited or (not stop.as_sender and self._seen.has_run(stop.blamed))
+        )
+
+    def _needs_evidence(self) -> bool:
+        return self.owes_evidence() or (self._settings.require_evidence and bool(self.lacks()))
+
     def summary(self) -> str:
         """Return the verdict on a release that was not stopped, with its reason."""
         if lacks := self._seen.lacks():
@@ -106,7 +128,7 @@ class Watch:
         return [
             *([f"not seen to succeed on the new release: {listed(unseen)}"] if unseen else []),
             *(f"the canary check left out {node}: {why}" for node, why in self._unjudged.items()),
-            *([_SENT_BY_NEW] if self._seen.regression and self._seen.regression.by_sender else []),
+            *([_SENT_BY_NEW] if self.as_sender else []),
             self._seen.failures(),
         ]
 
@@ -121,6 +143,7 @@ class Watch:
                 one.new: "it has stop_first" for one in watched if name_of(one) in self._stop_first
             }
             self.unpaired += [one.new for one in pairs if not one.has_old]
+            self._awaited -= set(map(name_of, pairs))
             self._beside += watched
             self._reports |= reports
             self._seen.paused |= paused
@@ -147,7 +170,7 @@ class Watch:
                 self._passed += watched
                 self._seen.close(watched)
         with self._lock:
-            if self._settings.require_evidence and self.verdict == "not enough evidence":
+            if not self.regression and self._needs_evidence():
                 self.refusal = self.summary()
         return self.refusal
 
@@ -158,7 +181,7 @@ class Watch:
             return False
         if not pairs or now - start >= limits.seconds:
             return True
-        if seen.is_open(pairs) or (limits.require_evidence and seen.lacks()):
+        if seen.is_open(pairs) or self._needs_evidence():
             return False
         busy = [name_of(pair) for pair in pairs if (n := seen.recent(pair)) is None or n >= _MIN_RECENT]
         # Earlier batches count, so that a release to many hosts does not wait in full for each batch.

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model.canary import Canary
     from clusterkit.ops.remote.handover import Pair
+    from clusterkit.ops.state.releases import ReleaseEntry
     from clusterkit.runtime.contract.counters import Report
 
 #: With fewer successes, the rule misses many releases that fail in a fifth of their runs.
@@ -37,6 +38,9 @@ _USUAL_RUNS: Final = 5
 _USUAL_CALLS: Final = 30
 #: A task is in doubt after this many failures on the new release, if the old one is not known to have any.
 _NEW_FAILURES: Final = 2
+#: The successes that clear a task for which a release was stopped. With a defect in a fifth of its runs,
+#: `_NEW_FAILURES` come first in 94% of the releases.
+_CLEARING_RUNS: Final = 20
 _MAX_LISTED: Final = 20
 _VERBS: Final = {
     "failed": "failed",
@@ -57,14 +61,16 @@ class Releases:
     """The ids of the ``new`` and the ``old`` release, and the names of the new release's own ``tasks``.
 
     ``may_break_calls`` says that the operator has accepted missing tasks and changed parameters.
-    ``blamed`` maps each task for which a release has been stopped since the ``old`` one to that release.
+    ``stops`` are the stopped releases whose defects the new one must be seen not to have. With
+    ``allow_stopped``, it goes on without that evidence, but does not pass.
     """
 
     new: str
     old: str
     tasks: Collection[str]
     may_break_calls: bool = False
-    blamed: Mapping[str, str] = field(default_factory=dict)
+    stops: Sequence[ReleaseEntry] = ()
+    allow_stopped: bool = False
 
 
 @dataclass
@@ -223,17 +229,34 @@ class Comparison:
     def _timings_of(self, pairs: Iterable[Pair]) -> list[Timing]:
         return [one for pair in pairs if pair in self._pairs for one in self._pairs[pair].timings.values()]
 
+    def uncleared(self, stop: ReleaseEntry) -> str:
+        """Return why the new release may still have the defect of ``stop``, or "" if it was seen not to."""
+        task, needed, successes = stop.blamed, min(self._settings.tasks, _CLEARING_RUNS), self.successes()
+        runs, kind = successes[task] if task else successes.total(), "runs on this release"
+        if stop.as_sender:
+            runs, kind = self._trial.totals[BY_SENDER, task][0]["succeeded"], "calls from this release"
+        if runs < needed:
+            return f"{stop.why_stopped}, and only {runs} of the required {needed} {kind} have succeeded"
+        return f"{stop.why_stopped}, which is still in doubt" if task in self._doubts() else ""
+
+    def has_run(self, task: str) -> bool:
+        """Return whether a compared node has ever started ``task``."""
+        replies = (reply for sides in self._pairs.values() for reply in (sides.new, sides.old))
+        return any(reply["tasks"].get(task, {}).get("started") for reply in replies)
+
+    def _doubts(self) -> set[str]:
+        return self._trial.doubts | self._unfinished | self._newly_failing()
+
     def lacks(self) -> str:
         """Return why the evidence is not enough to pass the release, or "" if it is."""
-        successes, releases = self.successes(), self._releases
-        for task, stopped in releases.blamed.items():
-            if task in releases.tasks and task not in successes:
-                return f"release {stopped} was stopped for task {task}, which has not succeeded on this one"
+        for reason in filter(None, map(self.uncleared, self._releases.stops)):
+            return reason
+        successes = self.successes()
         if successes.total() < min(self._settings.tasks, _FEW_RUNS):
             return f"only {successes.total()} runs succeeded on the new release"
         if self.paused:
             return f"no task ran from the paused queues {listed(self.paused)}"
-        if doubts := self._trial.doubts | self._unfinished | self._newly_failing():
+        if doubts := self._doubts():
             return f"too few runs to rule out a regression in {listed(doubts)}"
         return self._unseen(successes)
 

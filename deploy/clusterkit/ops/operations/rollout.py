@@ -14,6 +14,8 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 
+from rich.markup import escape
+
 from clusterkit.ops.common.errors import DeployError, ReleaseError
 from clusterkit.ops.config import addresses, app_report, app_settings, topology
 from clusterkit.ops.health import checks
@@ -56,6 +58,7 @@ Tasks = dict[str, str | None]
 APP_ROLES: Final = ("release", "worker", "scheduler", "flower")
 #: The default batch is a third of the worker hosts, and at least two.
 _BATCH_DIVISOR, _MIN_BATCH = 3, 2
+_OVERRIDE: Final = "if you know that the defect is fixed, pass --allow-stopped"
 
 
 @dataclass(frozen=True)
@@ -66,7 +69,7 @@ class RolloutOptions:
     in batches of ``serial`` (default: a third of the hosts, at least two). ``allow_missing`` accepts a
     release that can break waiting calls (`compatibility`). ``force`` deploys from a clone that
     lacks the last deployment's changes. ``skip_unreachable`` leaves out the hosts that SSH cannot reach.
-    ``allow_stopped`` deploys a release that the canary check has stopped before.
+    ``allow_stopped`` deploys a release that the canary check has stopped, or a later one without evidence.
     """
 
     canary: str = ""
@@ -84,7 +87,7 @@ DEFAULT_OPTIONS: Final = RolloutOptions()
 class RolloutResult:
     """The result of a rollout: the new and previous release ids, the batches of hosts and the duration.
 
-    ``verdict`` is that of the canary check.
+    ``verdict`` is that of the canary check, and ``missing_evidence`` says why a new release has not passed.
     """
 
     release: str
@@ -93,6 +96,7 @@ class RolloutResult:
     seconds: float
     nodes: tuple[NodeStatus, ...]
     verdict: releases.Verdict = ""
+    missing_evidence: str = ""
 
 
 @dataclass(frozen=True)
@@ -173,7 +177,7 @@ def roll(cluster: Cluster, console: Console, release_id: str) -> RolloutResult:
     """Roll out the already built release ``release_id``, without the hooks and the canary's comparison."""
     unjudged = cluster.canary.model_copy(update={"compare": False})
     without = cluster.model_copy(update={"hooks": Hooks(), "canary": unjudged})
-    return _roll(without, console, DEFAULT_OPTIONS, "release", release_id)
+    return _roll(without, console, RolloutOptions(allow_stopped=True), "release", release_id)
 
 
 def batches(
@@ -249,7 +253,7 @@ def _roll(  # noqa: PLR0913 - options by name
         rollout.adopt(cluster)
         _check_consumer_timeout(cluster, rollout.cluster)
         cluster = rollout.cluster
-        rollout.check(allow_missing=options.allow_missing)
+        rollout.check(allow_missing=options.allow_missing, allow_stopped=options.allow_stopped)
         _check_queues(cluster)
         with prepare.hooks(cluster, ready, record, how, progress).around():
             membership.stop_leaving(cluster, progress)
@@ -260,9 +264,9 @@ def _roll(  # noqa: PLR0913 - options by name
         if cluster.external:
             progress.notify(f"external nodes keep their version of the app: {', '.join(cluster.external)}")
         nodes = node_status(cluster)  # only for the report, so it must not fail the hooks
-        verdict = record.entries[-1].verdict
+        judged = rollout.verdict, rollout.missing_evidence
         return RolloutResult(
-            ready.built.id, before.id if before else "", order, progress.seconds, nodes, verdict
+            ready.built.id, before.id if before else "", order, progress.seconds, nodes, *judged
         )
 
 
@@ -286,6 +290,7 @@ class Rollout:
         plays: The hosts on which each role must run.
         old_tasks: The tasks of the release that is being replaced.
         outcome: The results of the playbooks that have run so far.
+        verdict, missing_evidence: As in `RolloutResult`, after `activate`.
     """
 
     cluster: Cluster
@@ -296,6 +301,10 @@ class Rollout:
     plays: Plays
     old_tasks: Tasks
     outcome: Outcome = field(default_factory=playbook.Outcome)
+    verdict: releases.Verdict = ""
+    missing_evidence: str = ""
+    _stops: Sequence[ReleaseEntry] = ()
+    _allow_stopped: bool = False
     _before: Cluster | None = None
     _may_break_calls: bool = False
     _report: Report | None = None
@@ -323,9 +332,23 @@ class Rollout:
         return self._report.marks() if self._report else current.findings if current else None
 
     @property
-    def _cold(self) -> bool:
+    def is_cold(self) -> bool:
         """Whether no service of the cluster was running when the deployment started."""
         return bool(self.ready.variables.get("cluster_cold_start"))
+
+    def _is_new_code(self, release_id: str) -> bool:
+        """Return whether ``release_id`` replaces another release, other than on the way back."""
+        current = self.record.current
+        return bool(current and release_id != current.id and self.how != "rollback")
+
+    @property
+    def _why_not_compared(self) -> str:
+        """Why the canary check cannot run; "" if it can."""
+        if not self.cluster.canary.compare:
+            return "`canary.compare` is off"
+        if self.cluster.stock:
+            return "workers with `celery_settings: stock` cannot be compared"
+        return "no old worker node was running" if self.is_cold else ""
 
     def run(self, name: str, plays: Plays, **variables: Any) -> None:
         """Run the playbook ``name`` for the roles and hosts in ``plays``, unless there are none."""
@@ -356,12 +379,22 @@ class Rollout:
         ready.variables.update(updated, cluster_bundle=ready.variables["cluster_bundle"])
         return True
 
-    def check(self, *, allow_missing: bool) -> None:
+    def check(self, *, allow_missing: bool, allow_stopped: bool = False) -> None:
         """Check that the installed release can replace the running one.
 
         Raises:
-            ReleaseError: the compatibility report has an error, or the release can break a waiting call.
+            ReleaseError: the compatibility report has an error, the release can break a waiting call, or
+                it follows a stopped release and cannot be compared.
         """
+        self._allow_stopped = allow_stopped
+        if self._is_new_code(self.ready.built.id):
+            self._stops = [stop for stop in self.record.stops() if stop.blamed in ("", *self.tasks)]
+        if self._stops and self._why_not_compared and not allow_stopped:
+            raise ReleaseError(
+                f"nothing was changed: {self._stops[0].why_stopped}, and this release cannot show that it is"
+                f" fixed, because {self._why_not_compared}",
+                next_step=_OVERRIDE,
+            )
         self._may_break_calls = allow_missing
         is_back = self.how == "rollback" or self.record.undoes(self.ready.built.id)
         if self.manifest:
@@ -410,9 +443,12 @@ class Rollout:
                 raise self._interrupt(watch, order[: error.plays], known) from None
             raise
         if watch:
+            self.verdict, self.missing_evidence = watch.verdict, watch.lacks()
             record.judge(watch.verdict)
             *remarks, failures = watch.remarks()
             self.progress.notify(watch.summary(), *remarks, f"{failures}; {self._repair}")
+        elif self._is_new_code(release_id) and not cluster.servers_only:
+            self.missing_evidence = self._why_not_compared
         add_to_audit(release=release_id)
         snapshot.save_app_settings(cluster)
         self.ready.keys.write_cluster_files(cluster, self.tasks)
@@ -444,7 +480,7 @@ class Rollout:
             self._leave_unfinished(done, is_new=is_new)
         elif order:
             self._abandon(known, is_new=is_new)
-        if done == order or not self.record.current or self._cold:
+        if done == order or not self.record.current or self.is_cold:
             return error  # no host kept an old node
         return self._failed(done, order[len(done)], error, node_checks, is_new=is_new)
 
@@ -461,19 +497,20 @@ class Rollout:
         The way back is never judged: neither a rollback, nor the current release after an unfinished one.
         """
         current, cluster = self.record.current, self.cluster
-        if not (entry and current and entry.id != current.id and self.how != "rollback"):
-            return None
-        if not cluster.canary.compare or cluster.stock or self._cold:
+        if not (entry and current and self._is_new_code(entry.id)) or self._why_not_compared:
             return None
         tasks = review.required_tasks(self.tasks)
-        compared = Releases(entry.id, current.id, tasks, self._may_break_calls, self.record.blamed())
-        return Watch(cluster.canary, compared, self.progress.doing, cluster.worker_nodes)
+        compared = Releases(
+            entry.id, current.id, tasks, self._may_break_calls, self._stops, self._allow_stopped
+        )
+        nodes = [node for host in self.plays.get("worker", ()) for node in cluster.nodes_on(host)]
+        return Watch(cluster.canary, compared, self.progress.doing, nodes)
 
     def _stop(
         self, watch: Watch, done: Sequence[Sequence[str]], hosts: Sequence[str], known: Tasks
     ) -> ReleaseError:
         """Undo a release that ``watch`` refused on ``hosts`` after the batches ``done``. Return its error."""
-        self.record.judge(watch.verdict, watch.regression, watch.blamed)
+        self.record.judge(watch.verdict, watch.regression, watch.blamed, as_sender=watch.as_sender)
         where = ", ".join(hosts) if done else f"the canary {hosts[0]}"
         example = redacted(watch.example, playbook.app_secrets(self.cluster, self.ready.variables))
         staying = sorted(node for node in watch.unpaired if node.partition("@")[2] in hosts)
@@ -491,6 +528,8 @@ class Rollout:
             if watch.regression
             else "release again under load, raise `canary.seconds`, or unset `canary.require_evidence`"
         )
+        if not watch.regression and watch.owes_evidence():
+            advice = f"release again while that task runs, or {_OVERRIDE}"
         return ReleaseError("\n".join(lines), next_step=f"{repair}; {advice}")
 
     def _interrupt(
@@ -498,7 +537,7 @@ class Rollout:
     ) -> InterruptedByUserError:
         """Undo a release on the batches ``begun``, because the user pressed Ctrl-C. Return its error."""
         self.progress.notify("withdrawing the new release; press Ctrl-C again to leave it running")
-        self.record.judge(watch.verdict, watch.regression, watch.blamed)
+        self.record.judge(watch.verdict, watch.regression, watch.blamed, as_sender=watch.as_sender)
         self._restore_sizes()
         state, repair = self._return([host for batch in begun for host in batch], known, failed=False)
         lines = [f"release {self.ready.built.id} was interrupted", *watch.remarks(), state]
@@ -588,7 +627,7 @@ class Rollout:
         if self.old_tasks.keys() - self.tasks.keys():
             staying = {name: queue for name, queue in known.items() if name in self.tasks}
             self.ready.keys.write_cluster_files(self.cluster, staying)
-        if self.tasks.keys() < self.old_tasks.keys() and not self._cold:
+        if self.tasks.keys() < self.old_tasks.keys() and not self.is_cold:
             self.run("rollout", {"scheduler": list(self.cluster.group("schedulers"))})
 
     def _restore_tasks(self, known: Tasks) -> None:
@@ -596,7 +635,7 @@ class Rollout:
         cluster, ready = self.cluster, self.ready
         if self.old_tasks.keys() - self.tasks.keys():
             ready.keys.write_cluster_files(cluster, known)
-        if self.tasks.keys() < self.old_tasks.keys() and self.record.current and not self._cold:
+        if self.tasks.keys() < self.old_tasks.keys() and self.record.current and not self.is_cold:
             self.run("rollout", {"scheduler": list(cluster.group("schedulers"))}, **self._current_variables())
 
     def _failed(
@@ -736,3 +775,11 @@ def show(rolled: RolloutResult, console: Console) -> None:
                 f"          {node.celery_name} is finishing {node.running} tasks on the previous release",
                 highlight=False,
             )
+    show_missing_evidence(rolled.missing_evidence, console)
+
+
+def show_missing_evidence(reason: str, console: Console) -> None:
+    """Print the last line of a deployment whose release has not passed the canary check for ``reason``."""
+    if reason:
+        line = f"[yellow]warning[/]   released with not enough evidence: {escape(reason)}"
+        console.print(line, highlight=False, soft_wrap=True)

@@ -59,6 +59,8 @@ class Deployed:
     ran: tuple[TaskRun, ...]
     servers: Report
     """The checks of the existing servers."""
+    verdict: releases.Verdict
+    missing_evidence: str
 
     def to_json(self, cluster: Cluster) -> dict[str, Any]:
         """Return the result as a JSON-serializable dict."""
@@ -68,6 +70,8 @@ class Deployed:
             "changed_hosts": self.changed_hosts,
             "seconds": round(self.seconds, 1),
             "release": self.release,
+            "verdict": self.verdict,
+            "missing_evidence": self.missing_evidence,
             "probes_ms": self.probes.answers,
             "busy": self.probes.busy,
             "urls": urls.pages(cluster),
@@ -189,7 +193,8 @@ def up(  # noqa: PLR0913, PLR0915 - the options and the steps of the command
         step.install()
         if step.manifest:
             _follow_app(step, step.manifest, known, queues=not (kept and keep_release))
-        step.check(allow_missing=allow_missing)
+        ready.variables["cluster_cold_start"] = not any(host.running for host in ready.hosts.values())
+        step.check(allow_missing=allow_missing, allow_stopped=allow_stopped)
         cluster = step.cluster
         if plays:
             baseline.forget(cluster)
@@ -219,6 +224,8 @@ def up(  # noqa: PLR0913, PLR0915 - the options and the steps of the command
             step.outcome.changed_hosts(),
             tuple(step.outcome.ran),
             servers,
+            step.verdict,
+            step.missing_evidence,
         )
 
 
@@ -265,10 +272,8 @@ def _follow_app(step: Rollout, manifest: Manifest, known: Baseline, *, queues: b
 def _activate(step: Rollout, *, is_new: bool, pinned: bool = False) -> None:
     """Roll the app out to the hosts that need it. Without old nodes to protect, all start at once."""
     cluster, hosts = step.cluster, step.plays.get("worker", [])
-    cold = not any(host.running for host in step.ready.hosts.values())
-    step.ready.variables["cluster_cold_start"] = cold
     step.plays["footprint"] = sorted({host for hosts in step.plays.values() for host in hosts})
-    if cold or not step.record.current:
+    if step.is_cold or not step.record.current:
         order: tuple[tuple[str, ...], ...] = (tuple(hosts),) if hosts else ()
     else:
         if is_new:  # a new host has no old nodes to compare the release with, or to go back to

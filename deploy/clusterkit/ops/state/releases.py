@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime, timedelta
+from itertools import pairwise
 from typing import TYPE_CHECKING, Final, Literal
 
 from clusterkit.ops.common.errors import ReleaseError
@@ -48,6 +49,7 @@ class ReleaseEntry:
         verdict: The result of the canary check.
         regression: Why the canary check stopped the release.
         blamed: The task of that regression, if it has one.
+        as_sender: Whether the regression is in the calls of that task that the release sent.
         failed: Whether the rollout stopped with an error. An incomplete one was otherwise interrupted.
         withdrawn: Whether the incomplete rollout was undone, or replaced by another.
         ended: When the rollout reached every host, or was undone; otherwise empty.
@@ -65,6 +67,7 @@ class ReleaseEntry:
     verdict: Verdict = ""
     regression: str = ""
     blamed: str = ""
+    as_sender: bool = False
     failed: bool = False
     withdrawn: bool = False
     ended: str = ""
@@ -79,6 +82,11 @@ class ReleaseEntry:
         if self.verdict == "stopped":
             return self.verdict
         return "failed" if self.failed else "interrupted" if self.withdrawn else "unfinished"
+
+    @property
+    def why_stopped(self) -> str:
+        """The start of a sentence about a stopped rollout."""
+        return f"release {self.id} was stopped" + (f" for task {self.blamed}" if self.blamed else "")
 
     def why_pinned(self, cluster: Cluster) -> str:
         """Return a message that explains why `cluster up` keeps this release, and how to replace it."""
@@ -163,16 +171,22 @@ class Record:
         self._before = [*self.withdrawn, *self.entries]
         self._write([*self._without_unfinished(), replace(entry, complete=False)])
 
-    def judge(self, verdict: Verdict, regression: str = "", blamed: str = "") -> None:
+    def judge(
+        self, verdict: Verdict, regression: str = "", blamed: str = "", *, as_sender: bool = False
+    ) -> None:
         """Note the canary check's result on the started rollout. The next change writes it."""
-        self.entries[-1] = replace(self.entries[-1], verdict=verdict, regression=regression, blamed=blamed)
+        self.entries[-1] = replace(
+            self.entries[-1], verdict=verdict, regression=regression, blamed=blamed, as_sender=as_sender
+        )
 
-    def blamed(self) -> dict[str, str]:
-        """Return task name -> release, for the releases that were stopped since the current one began."""
-        since = self.current.when if self.current else ""
-        return {
-            one.blamed: one.id for one in (*self.withdrawn, *self.entries) if one.blamed and one.when >= since
-        }
+    def stops(self) -> list[ReleaseEntry]:
+        """Return the rollouts stopped since new code last reached all hosts. Going back is no fix."""
+        steps = pairwise(self._completed())
+        since = max(
+            (new.when for old, new in steps if new.id != old.id and new.how != "rollback"), default=""
+        )
+        entries = (*self.withdrawn, *self.entries)
+        return [entry for entry in entries if entry.verdict == "stopped" and entry.when >= since]
 
     def refuse_stopped(self, cluster: Cluster, release_id: str) -> None:
         """Raise `ReleaseError` if the release was stopped, and has not reached all hosts since."""
@@ -262,7 +276,9 @@ class Record:
     def _write(self, entries: list[ReleaseEntry]) -> None:
         """Replace ``self.entries`` with ``entries``, except that withdrawn ones join ``self.withdrawn``."""
         self.entries = [one for one in entries if not one.withdrawn][-_MAX_ENTRIES:]
-        self.withdrawn = [*self.withdrawn, *(one for one in entries if one.withdrawn)][-_MAX_ENTRIES:]
+        withdrawn = [*self.withdrawn, *(one for one in entries if one.withdrawn)]
+        stopped = [entry for entry in withdrawn[:-_MAX_ENTRIES] if entry.verdict == "stopped"]
+        self.withdrawn = [*stopped, *withdrawn[-_MAX_ENTRIES:]]
         history = [asdict(entry) for entry in (*self.withdrawn, *self.entries)]
         write_private(self._path, json.dumps(history, indent=1).encode())
         self._on_write()

@@ -16,6 +16,7 @@ from clusterkit.ops.inventory.model.workers import WorkerNode
 from clusterkit.ops.operations.canary import MIN_LOOKS, Watch
 from clusterkit.ops.operations.canary_runs import Releases, Replies
 from clusterkit.ops.remote.handover import Pair
+from clusterkit.ops.state.releases import new_entry
 from clusterkit.runtime.contract.counters import BAD_OUTCOMES, OTHER, Counters, Report
 from clusterkit.runtime.contract.replies import HURRY_COMMAND
 
@@ -158,14 +159,48 @@ def test_does_not_pass_while_a_queue_is_paused(nodes: Nodes, monkeypatch: pytest
     assert nodes.watch.summary().endswith("not enough evidence: no task ran from the paused queues cpu")
 
 
-@pytest.mark.parametrize(("task", "passes"), [("mail", False), ("pay", True), ("removed", True)])
-def test_does_not_pass_until_the_task_that_stopped_the_last_release_succeeds(
-    nodes: Nodes, task: str, *, passes: bool
+def after_stop(task: str, *, as_sender: bool = False) -> Releases:
+    return replace(
+        RELEASES, stops=[replace(new_entry("bad", "up", ".", {}), blamed=task, as_sender=as_sender)]
+    )
+
+
+@pytest.mark.parametrize(
+    ("task", "as_sender", "rate", "passes"),
+    [
+        ("mail", False, 5, False),
+        ("pay", False, 5, True),
+        ("pay", True, 5, False),
+        ("", False, 5, True),
+        ("", False, 0, False),
+    ],
+)
+def test_refuses_a_release_until_the_task_that_stopped_the_last_one_succeeds(
+    nodes: Nodes, task: str, rate: int, *, as_sender: bool, passes: bool
 ) -> None:
-    nodes.configure(replace(RELEASES, blamed={task: "bad"}))
-    nodes.switch("h1")
+    nodes.configure(after_stop(task, as_sender=as_sender))
+    nodes.rate = rate
+    nodes.run(NEW, "mail")  # one success may be luck
+    assert ("release bad was stopped" in nodes.switch("h1")[0]) is not passes
     assert (nodes.watch.verdict == "passed") is passes
-    assert ("release bad was stopped for task mail" in nodes.watch.summary()) is not passes
+
+
+def test_calls_from_the_new_release_clear_a_stop_for_bad_calls(nodes: Nodes) -> None:
+    nodes.configure(after_stop("mail", as_sender=True))
+    nodes.reports = {"io@h9": report("old")}
+    nodes.each_second = lambda: nodes.run("io@h9", "mail", sender="new")
+    assert (nodes.switch("h1")[0], nodes.watch.verdict) == ("", "passed")
+
+
+@pytest.mark.parametrize("runs_here", [False, True])
+def test_asks_for_evidence_on_the_first_host_that_may_run_the_blamed_task(
+    nodes: Nodes, *, runs_here: bool
+) -> None:
+    both = [WorkerNode.model_construct(name=name, pool="prefork", queues=()) for name in ("cpu", "io")]
+    nodes.watch = Watch(Canary(), after_stop("mail"), lambda _: None, both)
+    nodes.run(OLD, "mail" if runs_here else "pay")
+    assert bool(nodes.switch("h1")[0]) is runs_here
+    assert "stopped for task mail" in nodes.watch(APP, [Pair("io.b@h2", "io@h2", ("io",))], bool)
 
 
 @pytest.mark.parametrize("failing", [NEW, "cpu.b@h2"])

@@ -313,10 +313,33 @@ def test_stopped_release_is_refused_until_it_has_reached_all_hosts(record: Recor
     with pytest.raises(ReleaseError, match=r"bad was stopped .* at 2026-01-01T03\S+ task tasks.a") as refused:
         record.refuse_stopped(CLUSTER, "bad")
     assert "--allow-stopped" in refused.value.next_step
-    assert record.blamed() == {"tasks.a": "bad"}
-    roll(record, at("bad", 5))
-    assert record.blamed() == {}
+    roll(record, at("good", 5))
+    roll(record, replace(at("older", 6), how="rollback"))
+    record.withdrawn += [replace(at("refused", 7), complete=False, withdrawn=True)] * 100
+    record.restore()
+    assert [(stop.id, stop.blamed) for stop in record.stops()] == [("bad", "tasks.a")]
+    roll(record, at("bad", 8))
+    assert record.stops() == []
     record.refuse_stopped(CLUSTER, "bad")
+
+
+@pytest.mark.parametrize(
+    ("how", "blamed", "is_refused"),
+    [("up", "tasks.a", True), ("up", "removed", False), ("rollback", "tasks.a", False)],
+)
+def test_cold_start_does_not_bypass_a_stop(
+    start: Start, how: releases.How, blamed: str, *, is_refused: bool
+) -> None:
+    step, _ = start(A, A, how)
+    step.record.start(entry("bad"))
+    step.record.judge("stopped", "it failed", blamed)
+    step.record.abandon()
+    step.ready.variables["cluster_cold_start"] = True
+    step.check(allow_missing=False, allow_stopped=True)
+    with pytest.raises(ReleaseError, match="bad was stopped for task") if is_refused else nullcontext():
+        step.check(allow_missing=False)
+    step.activate((("h1",),), step.new_entry())
+    assert step.missing_evidence == ("no old worker node was running" if how == "up" else "")
 
 
 @pytest.mark.parametrize(("batch", "back"), [(1, ["h1"]), (2, ["h1,h2,h3"]), (4, [])])
