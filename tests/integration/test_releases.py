@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
@@ -20,7 +21,7 @@ from labcluster import MEASUREMENTS
 from load import SOURCE, Load, bad_version, has_started, interrupt_release, new_version, repair
 
 from clusterkit.ops.drills.long_tasks import LongTask
-from clusterkit.ops.remote.session import operator_app
+from clusterkit.ops.remote.session import administrator, operator_app
 
 APP: dict[str, Any] = {
     "celery_app": "ledger.app:app",
@@ -238,6 +239,31 @@ def test_release_whose_task_fails_is_stopped_and_the_printed_command_repairs_it(
     wait_for_old_node(cluster)
 
 
+@contextlib.contextmanager
+def broker_setting(cluster: LocalCluster, kind: str, name: str, body: dict[str, Any]) -> Iterator[None]:
+    api = administrator(cluster.model)
+    api.request("PUT", f"{api.scoped(kind)}/{name}", body)
+    try:
+        yield
+    finally:
+        api.request("DELETE", f"{api.scoped(kind)}/{name}")
+
+
+EXPIRY = "operator-policies", "expiry", {"pattern": "^default$", "definition": {"message-ttl": 86_400_000}}
+
+
+@pytest.mark.parametrize("setting", ["message-ttl", "max-connections"])
+@pytest.mark.usefixtures("settings")
+def test_refuses_a_release_on_unsafe_servers(cluster: LocalCluster, source: Path, setting: str) -> None:
+    before = cluster.running()
+    new_version(source, "refused")
+    # The new node and the command need 12 connections, so the limit would do if none were in use.
+    unsafe = EXPIRY if setting == "message-ttl" else ("vhost-limits", setting, {"value": 13})
+    with broker_setting(cluster, *unsafe):
+        assert f"`{setting}`" in cluster.make("cluster-release", code=4).stderr
+    assert cluster.running() == before
+
+
 def test_ctrl_c_withdraws_the_canary(cluster: LocalCluster, source: Path, settings: dict[str, Any]) -> None:
     before = cluster.running()
     new_version(source, "interrupted")
@@ -379,7 +405,10 @@ def test_rollback_restores_dependencies_and_survives_the_next_up(
     assert monitoring(cluster) == before, "Flower and the exporter have their own environment"
     assert environment(cluster, "current") == new
 
-    rolled = json.loads(cluster.make("cluster-rollback", "JSON=1").stdout)
+    with broker_setting(cluster, *EXPIRY):
+        back = cluster.make("cluster-rollback", "JSON=1")
+    assert "`message-ttl`" in back.stderr, "it warns, but nothing blocks the way back"
+    rolled = json.loads(back.stdout)
     assert (rolled["before"], rolled["release"]) == (changed["release"], changed["before"])
     assert environment(cluster, "current") == old
     again = cluster.make("cluster-up", "JSON=1", "FULL=1")

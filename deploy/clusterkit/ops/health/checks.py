@@ -23,7 +23,7 @@ from clusterkit.runtime._deploy.rules import delivery
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
+    from collections.abc import Callable, Collection, Iterable, Mapping
 
     from clusterkit.ops.common.progress import Progress
     from clusterkit.ops.health import probes, status
@@ -112,6 +112,14 @@ def require(cluster: Cluster, *, own: bool, probe: bool = False) -> Report:
     report = of_servers(cluster, own=own, probe=probe)
     report.refuse()
     return report
+
+
+def require_room(cluster: Cluster, batches: Iterable[Mapping[str, int]]) -> None:
+    """Raise `PreflightError` if the broker would refuse the connections of new nodes: `broker.of_room`."""
+    from clusterkit.ops.health.preflight import broker
+
+    with contextlib.suppress(ClusterUnreachableError):  # `require` reports that, and `up` may repair it
+        broker.of_room(cluster, session.administrator(cluster), batches).refuse()
 
 
 def priority_notes(cluster: Cluster, manifest: Manifest) -> list[str]:

@@ -34,7 +34,7 @@ from clusterkit.ops.state.lock import add_to_audit, locked_progress
 from clusterkit.runtime._deploy import review
 from clusterkit.runtime._queues.dead_message import readable
 from clusterkit.runtime._util.redaction import redacted
-from clusterkit.runtime.errors import BadInputError, InterruptedByUserError
+from clusterkit.runtime.errors import BadInputError, ClusterkitError, InterruptedByUserError
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
@@ -255,6 +255,7 @@ def _roll(  # noqa: PLR0913 - options by name
         cluster = rollout.cluster
         rollout.check(allow_missing=options.allow_missing, allow_stopped=options.allow_stopped)
         _check_queues(cluster)
+        rollout.check_servers(order)
         with prepare.hooks(cluster, ready, record, how, progress).around():
             membership.stop_leaving(cluster, progress)
             rollout.activate(order, rollout.new_entry(pinned=pinned))
@@ -336,6 +337,11 @@ class Rollout:
         """Whether no service of the cluster was running when the deployment started."""
         return bool(self.ready.variables.get("cluster_cold_start"))
 
+    @property
+    def is_back(self) -> bool:
+        """Whether this is a rollback, or the return from an unfinished release to the current one."""
+        return self.how == "rollback" or self.record.undoes(self.ready.built.id)
+
     def _is_new_code(self, release_id: str) -> bool:
         """Return whether ``release_id`` replaces another release, other than on the way back."""
         current = self.record.current
@@ -396,7 +402,7 @@ class Rollout:
                 next_step=_OVERRIDE,
             )
         self._may_break_calls = allow_missing
-        is_back = self.how == "rollback" or self.record.undoes(self.ready.built.id)
+        is_back = self.is_back
         if self.manifest:
             self._report = app_report.of(self.cluster, self.outcome.manifests(), self.record)
             app_report.enforce(self.cluster, self._report, self.progress.notify, is_back=is_back)
@@ -405,6 +411,26 @@ class Rollout:
             new = Interface(self.tasks, self.signatures)
             notes = compatibility.check(self.cluster, old, new, accept=allow_missing, is_back=is_back)
             self.progress.notify(*notes)
+
+    def check_servers(self, order: Sequence[Sequence[str]]) -> None:
+        """Check the servers as `up` does. The way back may be an emergency, so it only gets a warning.
+
+        Raises:
+            PreflightError, ClusterUnreachableError: see `checks.require` and `check_room`.
+        """
+        try:
+            self.check_room(order)
+            checks.require(self.cluster, own=False, probe=not self.is_back)
+            self.progress.notify(*map(str, checks.require(self.cluster, own=True).flaws))
+        except ClusterkitError as error:
+            if not self.is_back:
+                raise
+            self.progress.notify(f"going back, although {error}")
+
+    def check_room(self, order: Sequence[Sequence[str]]) -> None:
+        """Raise `PreflightError` if the broker has too few free connections for a batch of ``order``."""
+        cores = ({host: self.ready.hosts[host].cores for host in batch} for batch in order)
+        checks.require_room(self.cluster, cores)
 
     def new_entry(self, *, pinned: bool = False) -> ReleaseEntry:
         """Return the entry for the release history."""
@@ -666,7 +692,9 @@ class Rollout:
             what = f"{', '.join(hosts)}, where the previous worker nodes keep running; {done} switched"
             back = f"run {rollback}" if unfinished else "undo the change to the inventory and deploy again"
             next_step = f"{back} to roll back {done}, or run {again} to retry the other hosts"
-        if node_checks.timed_out:
+        if "connection limit" in str(error):  # RabbitMQ's words; `check_room` cannot read all limits
+            next_step = f"raise the broker's limit on connections, or close other clients; then {next_step}"
+        elif node_checks.timed_out:
             next_step = (
                 "the host or the broker may only be slow: check their load and the node's log"
                 f" above, and raise `canary.start_timeout` (now {node_checks.deadline:.0f} s) if needed;"

@@ -196,6 +196,8 @@ def up(  # noqa: PLR0913, PLR0915 - the options and the steps of the command
         ready.variables["cluster_cold_start"] = not any(host.running for host in ready.hosts.values())
         step.check(allow_missing=allow_missing, allow_stopped=allow_stopped)
         cluster = step.cluster
+        if plays.get("worker") and record.current and not (kept or step.is_cold or step.is_back):
+            step.check_room(rollout.order_of(cluster, plays["worker"]))
         if plays:
             baseline.forget(cluster)
         existing_servers.converge(cluster, progress)

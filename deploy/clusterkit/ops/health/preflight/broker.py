@@ -40,6 +40,8 @@ _FLOWER_PEAK: Final = 12
 _OTHER_EXCHANGES: Final = 11
 #: Connections of a worker node (tasks, events, replies, the notifier), and of the scheduler and a command.
 _NODE_CONNECTIONS, _OTHER_CONNECTIONS = 4, 4
+#: Celery's default `broker_pool_limit`: the connections on which the tasks of one process publish.
+_POOL_LIMIT: Final = 10
 _PERMISSION: Final = "give the login the tag `policymaker` and access to the virtual host"
 
 
@@ -59,6 +61,38 @@ def check(cluster: Cluster, broker: Broker, queues: Mapping[str, Queue]) -> Repo
         *([unread] if limits is None else _of_limits(cluster, broker.vhost, budget)),
     )
     return Report(checks, budget)
+
+
+def of_room(cluster: Cluster, broker: Broker, batches: Iterable[Mapping[str, int]]) -> Report:
+    """Check that new worker nodes can connect beside the old ones. Each batch maps its hosts to their cores.
+
+    Raises:
+        ClusterUnreachableError: the HTTP API does not answer.
+    """
+    limits = broker.listing(broker.scoped("vhost-limits"))
+    limit = limits[0]["value"].get("max-connections", -1) if limits else -1
+    if limit < 0:
+        return Report()
+    used = len(broker.items(f"{broker.scoped('vhosts')}/connections", "name"))
+    needed = _OTHER_CONNECTIONS + max((_connections(cluster, batch) for batch in batches), default=0)
+    if used + needed <= limit:
+        return Report()
+    what = (
+        f"virtual host {broker.vhost!r} has {used} of its {limit} connections in use, but the new worker"
+        f" nodes need up to {needed} more while the old ones run"
+    )
+    fix = f"raise `max-connections` to at least {used + needed}, close other clients, or lower `concurrency`"
+    return Report((Check("limits", Verdict.REFUSED, what, fix),))
+
+
+def _connections(cluster: Cluster, cores: Mapping[str, int]) -> int:
+    total = 0
+    for host, count in cores.items():
+        for node in cluster.nodes_on(host):
+            slots = node.concurrency_on(count)
+            publishers = slots if node.pool == "prefork" else min(slots, _POOL_LIMIT)
+            total += 0 if node.stop_first else _NODE_CONNECTIONS + publishers
+    return total
 
 
 def of_policies(
