@@ -12,6 +12,7 @@ import subprocess
 import uuid
 from collections import Counter
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ from load import SOURCE, Load, bad_version, has_started, interrupt_release, new_
 
 from clusterkit.ops.drills.long_tasks import LongTask
 from clusterkit.ops.remote.session import administrator, operator_app
+from clusterkit.runtime.contract.failure_record import FAILED
 
 APP: dict[str, Any] = {
     "celery_app": "ledger.app:app",
@@ -264,6 +266,28 @@ def test_refuses_a_release_on_unsafe_servers(cluster: LocalCluster, source: Path
     assert cluster.running() == before
 
 
+def test_failed_release_says_how_far_it_got_and_what_failed_meanwhile(
+    cluster: LocalCluster, settings: dict[str, Any], tmp_path: Path
+) -> None:
+    started, ended, kept = tmp_path / "started", tmp_path / "ended", cluster.waiting(FAILED)
+    hook = f"touch {started}; until test -e {ended}; do sleep 0.2; done; false"
+    cluster.settings(**settings, hooks={"after_release": [hook]})
+    with ThreadPoolExecutor(1) as pool:
+        releasing = pool.submit(cluster.make, "cluster-release", code=8)
+        try:
+            eventually(lambda: started.exists() or releasing.done(), what="the hook runs")
+            cluster.producer().send_task("ledger.app.work", ["meanwhile", 0, "soon"])
+            eventually(lambda: cluster.waiting(FAILED) > kept, what="the task fails")
+        finally:
+            ended.touch()
+    error = releasing.result().stderr
+    cluster.make("failed-drop", "TASK=ledger.app.work", "YES=1")
+    assert "is deployed on 1 of 1 worker hosts: localhost" in error
+    assert "failed tasks meanwhile: 1 (ledger.app.work: 1); see clusterkit failed list --since" in error
+    assert "dead letters meanwhile: 0" in error
+    wait_for_old_node(cluster)
+
+
 def test_ctrl_c_withdraws_the_canary(cluster: LocalCluster, source: Path, settings: dict[str, Any]) -> None:
     before = cluster.running()
     new_version(source, "interrupted")
@@ -366,6 +390,7 @@ def test_up_keeps_a_removed_node_until_its_replacement_serves(
     refused = cluster.make("cluster-up", code=8).stderr
     assert "failed on the canary" in refused
     assert "no licence" in refused
+    assert "is deployed on 0 of 1 worker hosts\nfailed tasks meanwhile: 0" in refused
     wait_for_processes(cluster, before)
     assert running_version(cluster) != "broken"
 

@@ -12,6 +12,7 @@ import contextlib
 import importlib
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
 from rich.markup import escape
@@ -256,7 +257,7 @@ def _roll(  # noqa: PLR0913 - options by name
         rollout.check(allow_missing=options.allow_missing, allow_stopped=options.allow_stopped)
         _check_queues(cluster)
         rollout.check_servers(order)
-        with prepare.hooks(cluster, ready, record, how, progress).around():
+        with rollout.accounting(), prepare.hooks(cluster, ready, record, how, progress).around():
             membership.stop_leaving(cluster, progress)
             rollout.activate(order, rollout.new_entry(pinned=pinned))
             clone.record()
@@ -306,6 +307,7 @@ class Rollout:
     missing_evidence: str = ""
     _stops: Sequence[ReleaseEntry] = ()
     _allow_stopped: bool = False
+    _switched: Sequence[str] = ()
     _before: Cluster | None = None
     _may_break_calls: bool = False
     _report: Report | None = None
@@ -432,6 +434,24 @@ class Rollout:
         cores = ({host: self.ready.hosts[host].cores for host in batch} for batch in order)
         checks.require_room(self.cluster, cores)
 
+    @contextlib.contextmanager
+    def accounting(self) -> Iterator[None]:
+        """Add to any error of the block how far the release got, and which tasks have failed meanwhile."""
+        cluster, release_id, current = self.cluster, self.ready.built.id, self.record.current
+        is_release = current and (self.how != "up" or current.id != release_id)
+        since = datetime.now(UTC).replace(microsecond=0)  # RabbitMQ dates dead letters in whole seconds
+        try:
+            yield
+        except ClusterkitError as error:
+            if is_release and not (cluster.servers_only or isinstance(error, InterruptedByUserError)):
+                from clusterkit.ops.queues import dead_letters  # noqa: PLC0415 - imports Celery
+
+                hosts = f"{len(self._switched)} of {len(cluster.group('workers'))} worker hosts"
+                names = f": {', '.join(self._switched)}" if self._switched else ""
+                lines = str(error), f"release {release_id} is deployed on {hosts}{names}"
+                error.args = ("\n".join([*lines, *dead_letters.describe_since(cluster, since)]),)
+            raise
+
     def new_entry(self, *, pinned: bool = False) -> ReleaseEntry:
         """Return the entry for the release history."""
         source = self.cluster.app_source
@@ -468,6 +488,7 @@ class Rollout:
             if watch and error.plays <= len(order):
                 raise self._interrupt(watch, order[: error.plays], known) from None
             raise
+        self._switched = [host for batch in order for host in batch]
         if watch:
             self.verdict, self.missing_evidence = watch.verdict, watch.lacks()
             record.judge(watch.verdict)
@@ -621,7 +642,8 @@ class Rollout:
 
     def _leave_unfinished(self, done: Sequence[Sequence[str]], *, is_new: bool) -> None:
         """Record that the rollout has failed, and that the batches ``done`` keep its release."""
-        add_to_audit([host for batch in done for host in batch], self.ready.built.id)
+        self._switched = list(dict.fromkeys(host for batch in done for host in batch))
+        add_to_audit(self._switched, self.ready.built.id)
         if is_new:
             self.record.fail()
 

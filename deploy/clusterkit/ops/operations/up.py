@@ -203,7 +203,7 @@ def up(  # noqa: PLR0913, PLR0915 - the options and the steps of the command
         existing_servers.converge(cluster, progress)
         servers = Report() if keep_release else checks.require(cluster, own=False, probe=bool(plays))
         hooks = prepare.hooks(cluster, ready, record, restoring.how, progress)
-        with contextlib.nullcontext() if kept else hooks.around():
+        with step.accounting(), contextlib.nullcontext() if kept else hooks.around():
             membership.stop_leaving(cluster, progress)
             shared.record_brokers(cluster)
             step.run("converge", {role: plays[role] for role in plays.keys() - {"packages", *APP_ROLES}})

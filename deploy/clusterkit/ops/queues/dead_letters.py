@@ -28,7 +28,8 @@ from clusterkit.ops.queues.transport import (
 )
 from clusterkit.ops.remote import session
 from clusterkit.ops.remote.management import Broker
-from clusterkit.runtime._queues.dead_message import DEAD, FAILURES, DeadLetter, Selection, Source
+from clusterkit.runtime._queues.dead_message import DEAD, FAILURES, DeadLetter, Selection, Source, readable
+from clusterkit.runtime._queues.health import list_names
 from clusterkit.runtime._queues.messages import MAX_PREFETCH, check_delivery_limit
 from clusterkit.runtime._queues.replay import Destination, Replayed, Report, Results, announce, with_reasons
 from clusterkit.runtime._store.connection import store_client
@@ -53,6 +54,8 @@ if TYPE_CHECKING:
 #: The number of messages to write to a file before acknowledging them.
 _SYNC_EVERY: Final = 500
 _REPORT_EVERY: Final = 100
+#: The most messages that are read for an error message, which an operator may be waiting for.
+_QUICKLY_READ: Final = 5_000
 
 
 @dataclass
@@ -85,6 +88,27 @@ def read(
         matching = filter(selection.matches, _parsed(cluster, reader, selection))
         for dead in with_reasons(_file(cluster), matching, warn):
             yield reader.ready, dead
+
+
+def describe_since(cluster: Cluster, since: datetime) -> Iterator[str]:
+    """Yield a line about the failed tasks ``since`` a time, and one about the dead letters. Never raise."""
+
+    def refuse_many(total: int) -> None:
+        if total > _QUICKLY_READ:
+            raise ClusterkitError(f"the queue has {total:,} messages")
+
+    for source in (DEAD,) if cluster.stock else (FAILURES, DEAD):
+        command = cluster.command(source.command("list"), "--since", since.isoformat())
+        try:
+            messages = read(cluster, Selection(source=source, since=since), lambda _: None, refuse_many)
+            tasks = Counter(readable(dead.task) for _, dead in messages)
+        except ClusterkitError as error:
+            yield f"{source.noun}s meanwhile: not counted, because {error}; see {command}"
+        else:
+            names = list_names([f"{task}: {number}" for task, number in tasks.most_common()])
+            yield f"{source.noun}s meanwhile: {tasks.total()}" + (
+                f" ({names}); see {command}" if tasks else ""
+            )
 
 
 def count(cluster: Cluster) -> int:
