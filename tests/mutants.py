@@ -115,7 +115,7 @@ def _prepared(source: str, names: set[str]) -> str:
     """Exclude all functions but ``names``, and their logging. mutmut would skip a decorated function."""
     lines, tree = source.splitlines(), ast.parse(source)
     members = [one for top in tree.body for one in (top.body if isinstance(top, ast.ClassDef) else [top])]
-    functions = [one for one in members if isinstance(one, ast.FunctionDef)]
+    functions = [one for one in members if isinstance(one, ast.FunctionDef | ast.AsyncFunctionDef)]
     if missing := names - {one.name for one in functions}:
         sys.exit(f"no functions named {missing}: update TARGETS in tests/mutants.py")
     for function in functions:
@@ -161,7 +161,9 @@ def _report(work: Path) -> None:
     for module in TARGETS:
         file = work / f"mutants/src/clusterkit/{module}.py"
         found = {
-            one.name: one for one in ast.walk(ast.parse(file.read_text())) if isinstance(one, ast.FunctionDef)
+            one.name: one
+            for one in ast.walk(ast.parse(file.read_text()))
+            if isinstance(one, ast.FunctionDef | ast.AsyncFunctionDef)
         }
         for key, code in json.loads(file.with_suffix(".py.meta").read_text())["exit_code_by_key"].items():
             outcome = {0: "survived", 1: "killed", 33: "not covered", None: "not run"}.get(
