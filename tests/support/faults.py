@@ -47,7 +47,27 @@ class Tap(socketserver.ThreadingTCPServer):
         self.events: list[str] = []
         #: Event -> what happens instead.
         self.instead: dict[str, str] = {}
+        self.is_down = False
+        self.clients: list[socket.socket] = []
+        #: Confirms wait while a test holds this lock.
+        self.confirms = threading.Lock()
         threading.Thread(target=self.serve_forever, args=(0.05,), daemon=True).start()
+
+    def verify_request(self, request: Any, _address: Any) -> bool:
+        self.clients.append(request)
+        return not self.is_down
+
+    @contextlib.contextmanager
+    def outage(self) -> Iterator[None]:
+        """Cut all connections and every new one, as if the broker were down."""
+        self.is_down = True
+        for client in self.clients:
+            with contextlib.suppress(OSError):
+                client.shutdown(socket.SHUT_RDWR)
+        try:
+            yield
+        finally:
+            self.is_down = False
 
     def server_close(self) -> None:
         self.shutdown()
@@ -84,6 +104,9 @@ class _Handler(socketserver.BaseRequestHandler):
                 if event:
                     self.server.events.append(event)
                     self.is_owed = event == "publish" and "confirm" in self.server.instead
+                if event == "confirm":
+                    with self.server.confirms:
+                        pass
                 if event == "cut":
                     break
                 while event == "publish" and self.withheld:

@@ -26,6 +26,16 @@ class EntryClock:
         return self.default_now()
 
 
+class AllCrontabs:
+    """Mixin that makes django-celery-beat load every crontab.
+
+    Version 2.9 loads only those within two hours of the clock, so it overlooks a run that is more overdue.
+    """
+
+    def _get_crontab_exclude_query(self) -> Any:
+        return sys.modules["django.db.models"].Q()
+
+
 def has_django_tables() -> bool:
     """Return whether django-celery-beat is among the installed apps of this process's Django project."""
     django = sys.modules.get("django.apps")

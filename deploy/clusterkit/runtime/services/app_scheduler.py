@@ -10,7 +10,7 @@ from redbeat import RedBeatScheduler
 
 from clusterkit.runtime._compat import apps, beat
 from clusterkit.runtime.contract.schedule_keys import LOCK
-from clusterkit.runtime.services import schedule_changes
+from clusterkit.runtime.services import confirmed_runs, schedule_changes
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -40,7 +40,7 @@ def create(app: Celery, name: str, **options: Any) -> Scheduler:
         return own(app=app, **options)
     if issubclass(own, RedBeatScheduler):  # it takes the same lock itself
         schedule_changes.in_redbeat(app, own.Entry)
-        return own(app=app, **options)
+        return confirmed_runs.added_to(own)(app=app, **options)
     lock = app.redbeat_redis.lock(LOCK, timeout=app.conf.redbeat_lock_timeout, thread_local=False)  # type: ignore[attr-defined, unused-ignore]
     return _locked(app, own, lock, **options)
 
@@ -62,6 +62,7 @@ def add(first: Any, names: list[str], **options: Any) -> list[Scheduler]:
     def tick_all(*args: Any, **kwargs: Any) -> float:
         seconds: float = tick(*args, **kwargs) or 0.0  # raises if the lock was lost
         for other in () if getattr(first, "clusterkit_standby", False) else others:
+            other.clusterkit_lock = confirmed_runs.lock_of(first)
             seconds = min(seconds, other.tick())
             beat.sync_if_due(other)
         return seconds
@@ -87,14 +88,16 @@ def _load_schedule(scheduler: Any) -> None:
 def _locked(app: Celery, own: Any, lock: Any, **options: Any) -> Scheduler:  # noqa: C901 - a class
     """Return an instance of the class ``own``. Without ``lock``, the caller of `tick` must hold the lock."""
     interval: float = app.conf.beat_max_loop_interval
+    own = confirmed_runs.added_to(own)
 
-    class Locked(own):
+    class Locked(beat.AllCrontabs, own):
         """The app's scheduler, changed to send tasks only while it holds the cluster-wide scheduler lock.
 
         It loads the schedule after it acquires the lock, because the previous holder may have changed it.
         """
 
         __active = False
+        clusterkit_lock = lock
         lock_key = getattr(own, "lock_key", None)  # RedBeat's receiver of `beat_init` reads it
 
         @property

@@ -16,6 +16,7 @@ from clusterkit.runtime._compat import beat, registry
 from clusterkit.runtime.contract.schedule_keys import CLOCK_TOLERANCE, ClockCheck
 from clusterkit.runtime.services import schedule_changes
 from clusterkit.runtime.services.app_scheduler import require_entries
+from clusterkit.runtime.services.confirmed_runs import ConfirmedRuns
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
 _log = get_logger("celery.beat")
 
 
-class DatabaseScheduler(Unlocked):
+class DatabaseScheduler(ConfirmedRuns, beat.AllCrontabs, Unlocked):
     """A django-celery-beat scheduler that sends tasks only while it holds RedBeat's lock in Redis."""
 
     lock: Any = None
@@ -35,8 +36,6 @@ class DatabaseScheduler(Unlocked):
         self.lock_key = redbeat.lock_key
         self.lock_timeout = redbeat.lock_timeout
         super().__init__(app, **options)
-        # Save after every task, not every three minutes, or a standby that takes over would repeat tasks.
-        self.sync_every_tasks = 1
 
     def setup_schedule(self) -> None:
         """Store the app's `beat_schedule` in the database. Raise the error of an entry that it rejects."""

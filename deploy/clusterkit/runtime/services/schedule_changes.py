@@ -68,6 +68,13 @@ def in_database(app: Celery, model: Any) -> None:
             _log.info("beat: deleting %r, which is no longer in beat_schedule", name)
             row.delete()  # unlike a query's, this method notifies the active scheduler
         store.srem(ROWS, name)
+    for name, row in rows.items():
+        # Keep an overdue first run: it counts from `date_changed`, which storing the entry resets.
+        with _logged(name):
+            if row.enabled and not (row.last_run_at or row.start_time):
+                rule = row.schedule
+                if rule.is_due(maybe_make_aware(row.date_changed).astimezone(rule.tz))[0]:
+                    model.objects.filter(pk=row.pk, last_run_at=None).update(last_run_at=row.date_changed)
     for name, rule in _calendar_rules(app):
         with _logged(name):
             row = rows.get(name)

@@ -148,7 +148,7 @@ class Reporter:
     def _entries(self, scheduler: Any, name: str | None = None) -> list[Any]:
         """Return the entry ``name``, or else up to 1,001 entries. For django-celery-beat, they are rows."""
         limit = _MAX_ENTRIES + 1
-        if hasattr(scheduler, "Model"):  # its `schedule` omits disabled entries, and those not due for hours
+        if hasattr(scheduler, "Model"):  # its `schedule` omits disabled entries, and later one-off entries
             rows = scheduler.Model.objects.select_related("interval", "crontab", "solar", "clocked")
             return list(rows.order_by("-enabled", "name")[:limit] if name is None else rows.filter(name=name))
         if not isinstance(scheduler, RedBeatScheduler):

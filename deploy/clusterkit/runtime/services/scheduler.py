@@ -11,7 +11,6 @@ import gc
 import json
 import os
 import signal
-import sys
 import threading
 import time
 from datetime import UTC, datetime, timedelta
@@ -38,7 +37,7 @@ from clusterkit.runtime._store.connection import RETRY_TIMEOUT, store_client
 from clusterkit.runtime._util import probes
 from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.schedule_keys import CLOCK_TOLERANCE, DUE, EPOCH, PREFIX, STATICS, ClockCheck
-from clusterkit.runtime.services import app_scheduler, schedule_changes, schedule_reporter
+from clusterkit.runtime.services import app_scheduler, confirmed_runs, schedule_changes, schedule_reporter
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -162,7 +161,7 @@ class Entry(EntryClock, RedBeatSchedulerEntry):
         return schedstate(is_due=False, next=wait and wait.total_seconds()) if too_late else state
 
 
-class Scheduler(RedBeatScheduler):
+class Scheduler(confirmed_runs.ConfirmedRuns, RedBeatScheduler):
     """RedBeat's scheduler with UTC entries and recovery from clock jumps."""
 
     Entry = Entry
@@ -249,7 +248,7 @@ def _close_after_a_signal(sender: Any, **_: Any) -> None:
     def stop(*_: Any) -> None:
         stops.stop_all()  # or releasing the lock would wait forever for a store that refuses the login
         sender.stop()  # Python ignores SystemExit if the signal arrives during `AsyncResult.__del__`
-        sys.exit()
+        confirmed_runs.exit_after_run()
 
     if threading.current_thread() is threading.main_thread():
         for number in (signal.SIGTERM, signal.SIGINT):
