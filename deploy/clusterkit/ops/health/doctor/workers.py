@@ -183,7 +183,7 @@ def settings_not_applied(facts: Facts) -> Iterator[Finding]:
             )
 
 
-def _compared_settings(cluster: Cluster, worker: Worker) -> Iterator[tuple[str, float | None, float | None]]:
+def _compared_settings(cluster: Cluster, worker: Worker) -> Iterator[tuple[str, object, object]]:
     """Yield (setting, the running node's value, the inventory's value), if the inventory has the node."""
     wanted, pool = worker.wanted, worker.stats["pool"]
     if wanted is None:
@@ -194,7 +194,9 @@ def _compared_settings(cluster: Cluster, worker: Worker) -> Iterator[tuple[str, 
         if not PROFILES[cluster.profile_of(wanted)].adapts_prefetch(wanted.pool, wanted.prefetch_multiplier):
             multiplier = worker.stats["prefetch_count"] // worker.slots
             yield "prefetch_multiplier", multiplier, wanted.prefetch_multiplier
-    if wanted.pool == "prefork":
+    if wanted.pool == "prefork" and "timeouts" not in pool:
+        yield "pool", "not prefork", wanted.pool
+    elif wanted.pool == "prefork":
         soft, hard = pool["timeouts"]
         yield "time_limit", hard, wanted.time_limit
         yield "soft_time_limit", soft, wanted.soft_time_limit
