@@ -132,6 +132,8 @@ class Facts:
     access: dict[str, list[Response]] = field(default_factory=dict)
     """The broker's definitions, which include its users and permissions."""
     expected_access: dict[str, list[Response]] = field(default_factory=dict)
+    log_lengths: dict[str, int | None] = field(default_factory=dict)
+    """Quorum queue with unacknowledged or held messages -> `Broker.log_length`."""
     store: Response = field(default_factory=dict)
     """The `INFO` of the result store's master."""
     schedule: list[Response] = field(default_factory=list)
@@ -313,7 +315,14 @@ def _query_queues(cluster: Cluster, broker: Broker, brokers: Future[Any], *, doc
     brokers.result()  # selects the broker node that further requests go to
     found: Response = {"version": broker.version(), "queues": broker.queues()}
     found["broker_checks"] = broker_checks.check(cluster, broker, found["queues"]).checks
-    return found | ({"access": broker.definitions()} if doctor else {"declared": broker.declared()})
+    if doctor:
+        found["access"] = broker.definitions()
+        found["log_lengths"] = {
+            name: broker.log_length(name)
+            for name, queue in found["queues"].items()
+            if queue.members and (queue.unacknowledged or queue.held)
+        }
+    return found | {"declared": broker.declared()}
 
 
 def _recheck(broker: Broker, queues: dict[str, Queue]) -> Response:

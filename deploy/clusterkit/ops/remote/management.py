@@ -146,6 +146,15 @@ class Broker:
             self.items(self.scoped("queues"), "name", "members", "online"), running, self._query, self.vhost
         )
 
+    def log_length(self, queue: str) -> int | None:
+        """Return the entries in a quorum queue's log since its last snapshot, or None if that is unknown."""
+        members = self._query(f"{self.scoped('queues/quorum')}/{quote(queue, safe='')}/status")
+        for member in members if isinstance(members, list) else ():
+            if member.get("Raft State") == "leader" and isinstance(last := member.get("Last Log Index"), int):
+                snapshot = member.get("Snapshot Index")
+                return last - (snapshot if isinstance(snapshot, int) else 0)
+        return None
+
     def _query(self, path: str) -> Any:
         try:
             return self._nodes[0].query(path, self._limit())

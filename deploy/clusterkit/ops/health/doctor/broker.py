@@ -13,6 +13,7 @@ from clusterkit.ops.health import problems, queue_problems
 from clusterkit.ops.health.doctor.rules import NEARLY, rule
 from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.runtime.contract.failure_record import FAILED
+from clusterkit.runtime.contract.queues import DELAY_PREFIX, named
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 
 if TYPE_CHECKING:
@@ -26,6 +27,10 @@ _DISK_FACTOR: Final = 2
 _MAX_LENGTH: Final = 80
 #: RabbitMQ uses decimal megabytes.
 _MB: Final = 10**6
+#: Log entries beyond those of a queue's own messages. 50,000 tasks took 188 MB on RabbitMQ 4.2.5.
+_LONG_LOG: Final = 50_000
+#: A message's publish, its expiry or requeue, and its acknowledgement.
+_ENTRIES_PER_MESSAGE: Final = 3
 
 
 @rule(Severity.DANGER, "https://www.rabbitmq.com/docs/quorum-queues#availability")
@@ -59,6 +64,54 @@ def broker_near_limit(facts: Facts) -> Iterator[Finding]:
                 seen=f"{free // _MB:,} MB free; publishers are blocked below {needed // _MB:,} MB",
                 fix="free up disk space on the host",
             )
+
+
+@rule(Severity.NOTE, "docs/howto/alerts.md#clusterkitdiskfills")
+def queue_fills_disk(facts: Facts) -> Iterator[Finding]:
+    """Report queues that keep finished tasks on disk, behind a long task or an undeliverable message."""
+    for name, entries in facts.log_lengths.items():
+        queue = facts.queues[name]
+        if entries and entries > _LONG_LOG + _ENTRIES_PER_MESSAGE * queue.messages:
+            cause, fix = _undeliverable(facts, name) if queue.held else _unacknowledged(facts, name)
+            yield Finding(
+                f"queue {name} keeps everything since its oldest message on the broker's disk",
+                seen=f"{entries:,} log entries for {queue.messages:,} messages; {cause}",
+                fix=fix,
+            )
+
+
+def _undeliverable(facts: Facts, queue: str) -> tuple[str, str]:
+    """Return why ``queue`` cannot forward a message, and the fix. RabbitMQ does not show that message."""
+    cluster = facts.cluster
+    deleted = queue_problems.unbound_delay_targets(facts.declared["bindings"])
+    if not (deleted and queue.startswith(DELAY_PREFIX)):
+        fix = f"look for a full or missing queue with {cluster.command('cluster status')}"
+        return "the next queue has not accepted a message", fix
+    fixes = {
+        cluster.command("cluster up")
+        if name in cluster.queues
+        else cluster.command("queue remove", name, "--to", cluster.default_queue)
+        for name in deleted
+    }
+    return f"delayed tasks cannot reach the deleted queue {', '.join(deleted)}", "; ".join(sorted(fixes))
+
+
+def _unacknowledged(facts: Facts, queue: str) -> tuple[str, str]:
+    """Return a description of the oldest running task of ``queue``, and the fix."""
+    running = [
+        (facts.now - task["time_start"], task["name"], task["id"], node)
+        for node, tasks in facts.workers.get("active", {}).items()
+        for task in tasks
+        if task["time_start"] and not task.get("acknowledged") and named(task["delivery_info"]) == queue
+    ]
+    if not running:  # during an alarm, no node can be asked
+        fix = f"clear any broker alarm, then find the oldest task with {facts.cluster.command('task list')}"
+        return "no worker node has reported a running task of this queue", fix
+    seconds, name, task_id, node = max(running)
+    return (
+        f"its oldest running task is {name}[{task_id}], for {seconds:,.0f} s on {node}",
+        "let the task finish, or revoke it; route long tasks to a queue of their own",
+    )
 
 
 @rule(Severity.WARNING, "https://www.rabbitmq.com/docs/maxlength")

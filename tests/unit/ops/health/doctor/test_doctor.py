@@ -88,6 +88,7 @@ TESTED_SEPARATELY = {
     "exposed-server-vulnerable",
     "no-backup",
     "not-replicated",
+    "queue-fills-disk",
     "queue-paused",
     "replicas-down",
     "started-with-edited-file",

@@ -1,0 +1,122 @@
+"""The doctor names what keeps a real quorum queue from truncating its log, and its remedy works."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import amqp
+import pytest
+from harness import ENVIRONMENT, WAIT_TIMEOUT, eventually
+from kombu import Connection
+from livecluster import LiveCluster
+from workers import ENTRY
+
+from clusterkit.ops.config.topology import DELAY_EXCHANGE, EXCHANGE
+from clusterkit.ops.health import facts
+from clusterkit.ops.health.doctor import broker, doctor
+from clusterkit.ops.health.findings import Finding
+from clusterkit.ops.queues import removal
+from clusterkit.ops.remote import management
+from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
+
+#: RabbitMQ truncates a log after 4,096 entries at the earliest.
+MESSAGES = 10_000
+APP = """
+import pathlib, time, celery
+
+app = celery.Celery("shop")
+
+@app.task
+def export():
+    pathlib.Path("started").touch()
+    while not pathlib.Path("finish").exists():
+        time.sleep(0.1)
+"""
+
+
+@pytest.fixture
+def channel(live: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    if tuple(map(int, live.shared.version.split(".")[:2])) >= (4, 3):
+        pytest.skip("RabbitMQ 4.3 compacts its logs")
+    monkeypatch.setattr(broker, "_LONG_LOG", MESSAGES - 100)
+    monkeypatch.setattr(facts, "_TIMEOUT", WAIT_TIMEOUT)
+    monkeypatch.setattr(management, "_TIMEOUT", WAIT_TIMEOUT)
+    with Connection(live.file("operator").broker_url) as connection:
+        yield connection.default_channel
+
+
+def pass_messages(channel: Any, exchange: str, key: str, queue: str) -> None:
+    """Publish `MESSAGES` messages, and remove them when they have reached ``queue``."""
+    for _ in range(MESSAGES):
+        channel.basic_publish(amqp.Message(b"x"), exchange, key)
+    eventually(
+        lambda: channel.queue_declare(queue, passive=True).message_count == MESSAGES, what="they arrive"
+    )
+    channel.queue_purge(queue)
+
+
+def finding_with(live: LiveCluster, text: str) -> Finding:
+    def findings() -> list[Finding]:
+        return [
+            item
+            for item in doctor.judge(doctor.collect(live.model, dict, dict))
+            if text in item.seen and item.rule == "queue-fills-disk"
+        ]
+
+    matches: list[Finding] = eventually(findings, what=f"the doctor reports {text}", every=1)
+    return matches[0]
+
+
+def wait_until_truncated(live: LiveCluster, queue: str) -> None:
+    api = live.administrator()
+    eventually(lambda: api.log_length(queue) in range(MESSAGES), what="the log is truncated", every=1)
+
+
+def test_names_the_long_task_behind_which_a_queue_fills_the_disk(
+    live: LiveCluster, channel: Any, tmp_path: Path
+) -> None:
+    (tmp_path / "shop.py").write_text(APP)
+    variables = {"CLUSTERKIT_APP": "shop:app", CONFIG_VARIABLE: str(live.home / "worker" / "cluster.json")}
+    options = ["-Q", "cpu", "-n", "cpu@localhost", "-P", "threads", "-c", "1", "--prefetch-multiplier", "1"]
+    command = [
+        sys.executable,
+        "-m",
+        "celery",
+        "--app",
+        ENTRY,
+        "worker",
+        "--without-gossip",
+        "--without-mingle",
+    ]
+    task_id = live.producer().send_task("shop.export", queue="cpu").id
+    with subprocess.Popen([*command, *options], cwd=tmp_path, env=ENVIRONMENT | variables) as worker:
+        try:
+            eventually((tmp_path / "started").exists, what="the task runs", needs=[worker])
+            pass_messages(channel, EXCHANGE, "cpu", "cpu")
+            finding = finding_with(live, f"shop.export[{task_id}]")
+            assert finding.what.startswith("queue cpu ")
+            assert finding.seen.endswith("on cpu@localhost")
+            assert finding.fix.startswith("let the task finish")
+            (tmp_path / "finish").touch()
+            wait_until_truncated(live, "cpu")
+        finally:
+            worker.kill()
+
+
+def test_names_the_deleted_queue_behind_which_a_delay_queue_fills_the_disk(
+    live: LiveCluster, channel: Any
+) -> None:
+    delay_queue, one_second = "celery_delayed_0", "0." * 27 + "1."
+    channel.exchange_bind(EXCHANGE, DELAY_EXCHANGE, "#.gone")  # what a deleted queue leaves
+    channel.basic_publish(amqp.Message(b"x"), delay_queue, f"{one_second}gone")
+    pass_messages(channel, delay_queue, f"{one_second}io", "io")
+    finding = finding_with(live, "the deleted queue gone")
+    assert finding.what.startswith(f"queue {delay_queue} ")
+    assert finding.fix == live.model.command("queue remove", "gone", "--to", "default")
+    removal.remove(live.model, "gone", "default", print)
+    assert len(live.take("default", 1)) == 1
+    wait_until_truncated(live, delay_queue)
