@@ -18,13 +18,19 @@ def resolved(cluster: Cluster) -> Cluster:
     """Return ``cluster`` with each host address resolved to IPv4, for listening and for firewall rules.
 
     Raises:
-        PreflightError: An address cannot be resolved, or two hosts have the same address.
+        PreflightError: An address cannot be resolved, is shared, or cannot be reached by the other hosts.
     """
     if not cluster.on_hosts:
         return cluster
     problems: list[str] = []
     hosts = {name: _resolve(host, problems) for name, host in cluster.hosts.items()}
     problems += _shared(hosts)
+    if len(hosts) > 1:
+        problems += [
+            f"{name}: {cluster.hosts[name].address} is a loopback address, which the other hosts cannot reach"
+            for name, host in hosts.items()
+            if _is_loopback(host.address)
+        ]
     if problems:
         raise PreflightError(
             "some host addresses cannot be used:",
@@ -67,6 +73,13 @@ def identities(cluster: Cluster) -> dict[str, Identity]:
         )
         for name, host in cluster.hosts.items()
     }
+
+
+def _is_loopback(text: str) -> bool:
+    if _is_name(text):
+        return False
+    address = ipaddress.ip_address(text)
+    return address.is_loopback or address.is_unspecified  # a connection to 0.0.0.0 stays on the host
 
 
 def _is_name(text: str) -> bool:

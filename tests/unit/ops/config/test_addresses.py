@@ -43,6 +43,17 @@ def test_reports_unresolvable_and_duplicate_addresses_together(inventory: Invent
     assert "cluster_address" in caught.value.next_step
 
 
+@pytest.mark.parametrize("address", ["localhost", "127.0.1.1", "0.0.0.0"])  # noqa: S104 - it is refused
+def test_refuses_a_loopback_address_among_several_hosts(inventory: Inventory, address: str) -> None:
+    inventory.hosts(
+        f"brokers: {{hosts: {{h1: {{ansible_host: {address}}}}}}}\n"
+        "results: {hosts: {h1: }}\nworkers: {hosts: {h2: {ansible_host: 192.0.2.2}}}\n"
+        "schedulers: {hosts: {h2: }}\nmonitors: {hosts: {h2: }}\n"
+    )
+    with pytest.raises(PreflightError, match=f"h1: {address} is a loopback address"):
+        addresses.resolved(inventory.load())
+
+
 def test_certificate_covers_host_names_groups_and_address() -> None:
     found = addresses.identities(loader.load("example", ROOT))["h1"]
     assert found.names == (
