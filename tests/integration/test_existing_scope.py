@@ -190,6 +190,16 @@ def test_one_login_serves_every_role_and_destroy_keeps_what_others_have_added(si
     assert (store.keys(), site.store.tenant()) == ([b"cache:1"], tenant)
 
 
+def test_reports_another_programs_key_among_many_results(site: Site) -> None:
+    cluster, store = site.cluster("shop", **site.store.settings(12)), site.store.admin(12)
+    up(cluster)
+    store.mset({f"celery-task-meta-{number}": "{}" for number in range(30_000)})
+    assert "another program" not in " ".join(up(cluster)[1].split())
+    store.set(":1:sessions.secret-id", "theirs")
+    assert "another program's key that starts with ':1:sessions.';" in " ".join(up(cluster)[1].split())
+    store.flushdb()
+
+
 def test_refuses_a_virtual_host_or_database_that_is_in_use(site: Site) -> None:
     cluster = site.cluster("shop", **site.login("policymaker"))
     classic = {"durable": True, "arguments": {"x-queue-type": "classic"}}

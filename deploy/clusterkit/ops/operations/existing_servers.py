@@ -24,7 +24,7 @@ from clusterkit.ops.remote import session
 from clusterkit.ops.remote.management import ApiError
 from clusterkit.ops.state import existing, secrets, vault
 from clusterkit.ops.state.releases import Record
-from clusterkit.runtime.contract.store_keys import OWNER
+from clusterkit.runtime.contract.store_keys import OWN_PREFIXES, OWNER, RESULT_PREFIXES
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 if TYPE_CHECKING:
@@ -35,9 +35,6 @@ if TYPE_CHECKING:
     from clusterkit.ops.state.secrets import Secrets
 
 PHASE: Final = "Existing servers"
-_OWN_KEYS: Final = (b"clusterkit:",)
-#: Keys that Celery's Redis backend writes for the cluster, unless the app keeps its own backend.
-_RESULT_KEYS: Final = (b"celery-task-meta-", b"celery-taskset-meta-", b"chord-unlock-")
 #: Seconds.
 _STORE_TIMEOUT: Final = 10.0
 #: Keys per command.
@@ -285,7 +282,7 @@ def _refuse_used_database(servers: Servers) -> None:
 
 def _keys(cluster: Cluster, store: Any) -> Iterator[bytes]:
     """Yield the keys with names like the cluster's, except the marker."""
-    prefixes = _OWN_KEYS + (_RESULT_KEYS if cluster.result_backend == "cluster" else ())
+    prefixes = OWN_PREFIXES + (RESULT_PREFIXES if cluster.result_backend == "cluster" else ())
     found = store.scan_iter(count=_BATCH)
     return (key for key in found if key.startswith(prefixes) and key != OWNER.encode())
 

@@ -7,6 +7,10 @@ from __future__ import annotations
 
 from typing import Final
 
+#: The prefixes of all of clusterkit's keys, and of those that Celery's Redis backend writes.
+OWN_PREFIXES: Final = (b"clusterkit:",)
+RESULT_PREFIXES: Final = (b"celery-task-meta-", b"celery-taskset-meta-", b"chord-unlock-")
+
 #: The sorted set of revoked task ids.
 REVOKED: Final = "clusterkit:revoked"
 #: The list of actions on Flower's pages, as lines of the audit log, and the prefix of their commands.

@@ -10,7 +10,7 @@ from redis.exceptions import NoPermissionError, OutOfMemoryError, ResponseError
 
 from clusterkit.ops.health import problems
 from clusterkit.ops.health.preflight.report import Check, Report, Verdict
-from clusterkit.runtime.contract.store_keys import WRITE_TEST
+from clusterkit.runtime.contract.store_keys import OWN_PREFIXES, RESULT_PREFIXES, WRITE_TEST
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -84,7 +84,9 @@ def check(cluster: Cluster, store: Redis, replicas: int | None) -> Report:
     if replicas is not None:
         return Report((*checks, *_changed_replicas(cluster, info, replicas)))
     replicas, failover = _failover(store, info)
-    return Report((*checks, _persistence(cluster, info), failover), store_replicas=replicas)
+    return Report(
+        (*checks, _persistence(cluster, info), failover, _own_database(store)), store_replicas=replicas
+    )
 
 
 def info_of(store: Redis) -> dict[str, Any]:
@@ -149,6 +151,25 @@ def _persistence(cluster: Cluster, info: dict[str, Any]) -> Check:
     )
     # Some providers offer only replicas and snapshots.
     return Check("store-restart", Verdict.REFUSED if cluster.own_store else Verdict.WEAKER, what, fix)
+
+
+def _own_database(store: Redis) -> Check:
+    """Look for another program's key. This reads every key's name, which is too slow for the status."""
+    name, cursor = "own-database", None
+    while cursor != 0:
+        (reply,) = _replies(store, ("SCAN", cursor or 0, "COUNT", 5_000))
+        if isinstance(reply, Exception):
+            return Check(name, Verdict.UNKNOWN, f"the result store could not run SCAN ({reply})", "allow it")
+        cursor, keys = reply
+        for key in keys:
+            if not key.startswith(OWN_PREFIXES + RESULT_PREFIXES):
+                start = key[:12].decode(errors="replace")  # the rest may be a session's id
+                what = (
+                    f"the result store's database has another program's key that starts with {start!r}; a"
+                    " flush, such as Django's `cache.clear()`, would delete results, chords and the schedule"
+                )
+                return Check(name, Verdict.WEAKER, what, "give that program another database")
+    return Check(name, Verdict.HOLDS, "the result store's database has no other program's keys")
 
 
 def _failover(store: Redis, info: dict[str, Any]) -> tuple[int, Check]:
