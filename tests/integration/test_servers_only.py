@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 import shutil
 import subprocess
 import sys
@@ -27,7 +28,8 @@ from rich.console import Console
 
 from clusterkit.ops.config import urls
 from clusterkit.ops.config.servers import Servers
-from clusterkit.ops.health import probes
+from clusterkit.ops.health import checks, probes
+from clusterkit.ops.inventory.model import Cluster
 from clusterkit.ops.operations import backup
 from clusterkit.ops.remote import session
 from clusterkit.ops.state import secrets
@@ -75,6 +77,11 @@ def running(cluster: LocalCluster, node: str, folder: Path) -> Iterator[None]:
             process.terminate()
 
 
+def outdated(model: Cluster) -> list[str]:
+    """Return the replicas whose export differs from ``model``, according to the status."""
+    return re.findall(r"of (\S+) differ from the inventory", str(checks.status_of(model).remarks))
+
+
 def test_servers_alone_run_the_tasks_of_external_nodes(cluster: LocalCluster, tmp_path: Path) -> None:
     missing = ["worker node web@*: has no replica", "queue default has no consumer", "no scheduler is active"]
 
@@ -104,6 +111,11 @@ def test_servers_alone_run_the_tasks_of_external_nodes(cluster: LocalCluster, tm
         assert "not in the inventory" not in cluster.make("cluster-doctor").stdout
         assert cluster.plan(differs=False) == set()
         assert cluster.up()["changes"] == 0
+        assert outdated(cluster.model) == []
+        changed = cluster.model.model_copy(update={"environment": {"MODE": "new"}})
+        eventually(
+            lambda: outdated(changed) == [node["name"], "scheduler"], what="both are outdated", every=1
+        )
 
 
 @pytest.fixture(scope="module")

@@ -119,6 +119,8 @@ class Facts:
     store_master: str = ""
     outbox: backlog.Backlog | None = None
     schedule_problems: tuple[Finding, ...] = ()
+    scheduler_export: str = ""
+    """The `NodeFile.digest` of the external scheduler that was last active."""
     failed_runs: dict[str, int] = field(default_factory=dict)
     """Periodic task -> its failed runs in a row."""
     paused: dict[str, pauses.Pause] = field(default_factory=dict)
@@ -383,6 +385,8 @@ def _query_store(cluster: Cluster, store: Any, *, doctor: bool) -> Response:
             "paused": pauses.read(store, cluster.queues),
             "reports": {node: one for node, one in counters.read(store).items() if not one.final},
         }
+        if cluster.external_scheduler:
+            found["scheduler_export"] = timetable.read(store).get("export", "")
         found["clocks"] = _clocks(store, found["reports"])
         if doctor:
             keys = (key for key in store.scan_iter(f"{PREFIX}*") if not key.startswith(f"{PREFIX}:".encode()))

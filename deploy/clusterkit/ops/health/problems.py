@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.common.errors import DeployError
 from clusterkit.ops.config import topology
+from clusterkit.ops.config.roles import scheduler, worker
 from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.ops.health.models import NO_ANSWER, RETIRING, STRAY, TIMED_OUT, UNREACHABLE
 from clusterkit.ops.remote.management import ALARM_ADVICE
@@ -169,6 +170,27 @@ def of_incompatible(cluster: Cluster, nodes: tuple[NodeStatus, ...]) -> list[Fin
         )
         for task, (node, why) in sorted(found.items())
     ]
+
+
+def of_exports(cluster: Cluster, digests: Mapping[str, str]) -> list[Finding]:
+    """Return a remark for each external node or scheduler whose export differs from the inventory.
+
+    ``digests`` maps each replica, and `scheduler`, to its `NodeFile.digest`. Version 0.6.0 reports "".
+    """
+    remarks = []
+    for name in cluster.exported:
+        node = cluster.external.get(name)
+        wanted = (worker.node_file(cluster, node) if node else scheduler.node_file(cluster)).digest()
+        outdated = sorted(
+            replica
+            for replica, digest in digests.items()
+            if replica.partition("@")[0] == name and digest not in {"", wanted}
+        )
+        if outdated:
+            what = f"the `environment` or the settings of {list_names(outdated)} differ from the inventory"
+            advice = f"run `{cluster.export_command(name)}`, and deploy the new files"
+            remarks.append(Finding(what, advice, Severity.REMARK))
+    return remarks
 
 
 def stop_stray(cluster: Cluster, name: str) -> str:

@@ -111,6 +111,9 @@ def judge(facts: Facts) -> Status:
     elsewhere = {
         node: one for node, one in facts.clocks.items() if node.partition("@")[2] not in hosts.clocks
     }
+    exports = {
+        name: stats.get("clusterkit_export", "") for name, stats in facts.workers.get("stats", {}).items()
+    }
     findings = [
         *problems.of_unreachable(cluster, hosts.services, facts.errors),
         *(() if "brokers" in facts.unknown else problems.of_brokers(cluster, facts.brokers, hosts.services)),
@@ -133,6 +136,7 @@ def judge(facts: Facts) -> Status:
         *(() if facts.write_error else facts.schedule_problems),
         *schedule_problems.of_failures(cluster, facts.failed_runs),
         *problems.of_logs(cluster, hosts.unsent),
+        *problems.of_exports(cluster, exports | {"scheduler": facts.scheduler_export}),
         *facts.rotations,
         *problems.of_dev(hosts.dev_source),
         *dict.fromkeys(one for node in found for one in problems.of_degraded(node.degraded)),

@@ -148,7 +148,9 @@ def _read_export(folder: Path, value: str) -> tuple[str, NodeFile]:
         else:
             (folder / cluster[key]).read_bytes()  # or the node would retry its connection forever
     os.environ[_CONFIG] = _in_memory("cluster", json.dumps(cluster)) if value else str(folder / names[1])
-    return cluster["role"], node_file.NodeFile(**settings)
+    node = node_file.NodeFile(**settings)
+    os.environ[node_file.DIGEST_VARIABLE] = node.digest()
+    return cluster["role"], node
 
 
 def _worker_options(node: NodeFile, given: list[str]) -> list[str]:

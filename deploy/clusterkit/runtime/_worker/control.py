@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections import Counter
 from typing import TYPE_CHECKING, Any
@@ -20,6 +21,7 @@ from clusterkit.runtime._worker.execute import revokes
 from clusterkit.runtime._worker.node import inspection
 from clusterkit.runtime.contract.counters import counters
 from clusterkit.runtime.contract.inspection import ROUTING_KEY
+from clusterkit.runtime.contract.node_file import DIGEST_VARIABLE
 from clusterkit.runtime.contract.queues import EXCHANGE, REVOKES
 
 if TYPE_CHECKING:
@@ -113,8 +115,9 @@ class ControlStep(celery.worker.consumer.control.Control):
         self._has_listened = False
 
     def info(self, _consumer: Connected) -> Stats:
-        """Add the failed safeguards, and the tasks that wait for another release, to ``inspect stats``."""
+        """Add the export's digest, the failed safeguards and the deferred tasks to ``inspect stats``."""
         return {
+            "clusterkit_export": os.environ.get(DIGEST_VARIABLE, ""),
             "clusterkit_failed_safeguards": dict(safeguards.failed),
             "clusterkit_incompatible": counters.recently_incompatible(),
         }

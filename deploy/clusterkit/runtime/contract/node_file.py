@@ -17,6 +17,8 @@ CLUSTER_FILE: Final = "cluster.json"
 NODE_FILE: Final = "node.json"
 #: Holds the files (`packed`) where no folder can be mounted.
 EXPORT_VARIABLE: Final = "CLUSTERKIT_EXPORT"
+#: Has the `NodeFile.digest` in the processes of an external node.
+DIGEST_VARIABLE: Final = "CLUSTERKIT_NODE_DIGEST"
 #: ``$CLUSTERKIT_RELEASE`` of an external node that sets none. It does not identify a version of the app.
 UNNAMED_RELEASE: Final = "external"
 
@@ -68,6 +70,11 @@ class NodeFile:
     auto: AutoConcurrency = field(default_factory=AutoConcurrency)
     outbox: str = ""
     version: str = contract.VERSION
+
+    def digest(self) -> str:
+        """Return a checksum of the variables and options, by which the status finds outdated replicas."""
+        parts = [self.environment, self.secrets, self.options, self.settings.get("concurrency")]
+        return f"{zlib.crc32(json.dumps(parts, sort_keys=True).encode()):08x}"
 
     def text(self) -> str:
         """Return the content of `NODE_FILE`."""

@@ -177,6 +177,7 @@ class Stats(TypedDict, total=False):
     total: dict[str, int]
     uptime: int
     clusterkit_degraded: Degradation
+    clusterkit_export: str  # `NodeFile.digest` of an external node, or ""
     clusterkit_failed_safeguards: dict[str, str]  # `safeguards.failed`
     clusterkit_fast_path: FastPathUse
     clusterkit_incompatible: dict[str, str]  # `Counters.recently_incompatible`

@@ -24,6 +24,7 @@ from redis.exceptions import RedisError
 from clusterkit.runtime._compat import beat
 from clusterkit.runtime._store import history
 from clusterkit.runtime._store.connection import store_client
+from clusterkit.runtime.contract.node_file import DIGEST_VARIABLE
 from clusterkit.runtime.contract.schedule_keys import ANSWER, CRASH, DUE, PREFIX, REPORT, REQUESTS
 
 _log = get_logger("celery.beat")
@@ -179,6 +180,8 @@ class Reporter:
             "notes": notes,
             "entries": sorted(map(self._describe, entries[:_MAX_ENTRIES]), key=lambda one: one["name"]),
         }
+        if digest := os.environ.get(DIGEST_VARIABLE):
+            report["export"] = digest
         self._counts = {one.name: getattr(one, "total_run_count", 0) for one in entries}
         self._store.set(REPORT, json.dumps(report))
         pause = _PAUSE_FACTOR * (time.monotonic() - started)
