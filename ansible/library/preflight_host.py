@@ -19,6 +19,7 @@ Returns:
     running: Whether a process of the cluster (systemd) or its supervisord is running.
     packages, programs: The missing packages that can be installed; the paths, as in `distribution_packages`.
     servers: The version and the backported fixes of RabbitMQ and Valkey, if they are among `packages`.
+    store: The result store's program that the host has or would get, or "" if it needs none.
     ca: The CA certificates in `home` (PEM), or "".
     control_address: The control machine's address as this host sees it, or "" without SSH.
     operators: The addresses and networks that the cluster's firewall admits as operators.
@@ -239,6 +240,17 @@ def is_known(package: str) -> bool:
     """Return whether apt's current package lists contain the package."""
     command = shutil.which("apt-cache")
     return command is not None and run([command, "show", package]).returncode == 0
+
+
+def store_program(programs: Mapping[str, str]) -> str:
+    """Return `valkey-server` or `redis-server`, whichever the result store would run here, or ""."""
+    if "valkey-server" not in programs:
+        return ""
+    if programs["valkey-server"]:
+        return Path(programs["valkey-server"]).name
+    # A new host may have no package lists yet. Of the supported releases, only Debian 12 lacks Valkey.
+    lacks_valkey = os_release().get("VERSION_CODENAME") == "bookworm" and not is_known("valkey-server")
+    return "redis-server" if lacks_valkey else "valkey-server"
 
 
 def check_packages(missing: list[str]) -> Iterator[Problem]:
@@ -563,6 +575,7 @@ def main() -> None:
     ca = Path(home, "ca.pem")
     result["ca"] = ca.read_text(errors="replace") if ca.exists() else ""
     result["servers"] = {name: one for name in _SERVERS if name in programs and (one := described(name))}
+    result["store"] = store_program(programs)
     module.exit_json(changed=False, packages=missing, programs=programs, **result)
 
 

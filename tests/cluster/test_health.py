@@ -83,6 +83,15 @@ def test_the_doctor_reports_a_broker_connection_that_fails_mid_query(cluster: La
         query.result()
 
 
+def test_up_refuses_a_store_host_that_has_only_redis(cluster: LabCluster) -> None:
+    cluster.on("h2", "mv /usr/bin/valkey-server /usr/bin/redis-server")
+    try:
+        refusal = printed(cluster.make("cluster-up", "FULL=1", code=4))
+    finally:
+        cluster.on("h2", "mv /usr/bin/redis-server /usr/bin/valkey-server")
+    assert "h1: valkey-server h2: redis-server h3: valkey-server" in refusal
+
+
 MEMBER_DOWN = "runs, but its replica of queue cpu is down"
 
 

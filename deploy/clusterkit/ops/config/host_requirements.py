@@ -5,11 +5,12 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass, field, fields
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config import apps, network
 from clusterkit.ops.state import servers
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from clusterkit.ops.inventory.model import Cluster, Group, Host
 
@@ -27,6 +28,7 @@ _PROMETHEUS: Final = (
     {"names": ["prometheus-alertmanager"], "provides": ["/usr/bin/prometheus-alertmanager"]},
 )
 _FIREWALL: Final = {"names": ["nftables"], "provides": ["/usr/sbin/nft"]}
+MIXED_STORES_GUIDE: Final = "docs/troubleshooting.md#redis-and-valkey-in-one-cluster"
 #: Groups whose hosts receive a release.
 _RUN_THE_APP: Final[frozenset[Group]] = frozenset({"workers", "schedulers", "monitors"})
 
@@ -49,6 +51,8 @@ class HostFacts:
     """The number of CPU cores that worker nodes may use."""
     servers: dict[str, dict[str, Any]] = field(default_factory=dict)
     """Each server package's `version`, whether it is `installed`, and the CVE ids it has `fixed`."""
+    store: str = ""
+    """On a result store host, the program that it has or would get: `valkey-server` or `redis-server`."""
 
     @classmethod
     def of(cls, result: dict[str, Any]) -> Self:
@@ -60,8 +64,20 @@ class HostFacts:
         return {
             name: value
             for name, value in asdict(self).items()
-            if name not in {"running", "operators", "servers"}
+            if name not in {"running", "operators", "servers", "store"}
         }
+
+
+def refuse_mixed_stores(hosts: Mapping[str, HostFacts]) -> None:
+    """Raise `PreflightError` unless all result store hosts among ``hosts`` would run the same program."""
+    programs = {name: facts.store for name, facts in sorted(hosts.items()) if facts.store}
+    if len(set(programs.values())) > 1:
+        raise PreflightError(
+            "nothing was changed; the result store would mix Redis and Valkey, so a failover could lose"
+            " all results:",
+            [f"{name}: {program}" for name, program in programs.items()],
+            next_step=f"give these hosts the same program; see {MIXED_STORES_GUIDE}",
+        )
 
 
 def ports(cluster: Cluster) -> dict[str, list[dict[str, Any]]]:

@@ -10,6 +10,7 @@ from clusterkit.ops.build import release
 from clusterkit.ops.common.errors import DeployError, ReleaseError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import addresses, app_report, app_settings, operators, routes
+from clusterkit.ops.config.host_requirements import refuse_mixed_stores
 from clusterkit.ops.operations import (
     check,
     compatibility,
@@ -75,8 +76,10 @@ def plan(cluster: Cluster, console: Console, *, allow_missing: bool = False) -> 
         clone = Clone(cluster, force=True)  # the plan shows in detail what an outdated clone would undo
         clone.check_inventory()
         cluster = membership.skip(cluster, progress)
-        kept = pinned.id if pinned else ""
-        hosts, built = prepare.check_and_build(cluster, progress, kept, check=cluster.hosts, known={})
+        hosts, built = prepare.check_and_build(
+            cluster, progress, pinned.id if pinned else "", check=cluster.hosts, known={}
+        )
+        refuse_mixed_stores(hosts)
         if not pinned:
             record.refuse_stopped(cluster, built.id)
             clone.check_app(built.id)

@@ -12,7 +12,7 @@ from clusterkit.ops.build import broker_packages, release, servers
 from clusterkit.ops.common.errors import PreflightError, ReleaseError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import addresses, advisories, cluster_files, operators
-from clusterkit.ops.config.host_requirements import HostFacts
+from clusterkit.ops.config.host_requirements import HostFacts, refuse_mixed_stores
 from clusterkit.ops.config.roles import preflight as preflight_role
 from clusterkit.ops.config.roles import worker
 from clusterkit.ops.health import checks
@@ -205,6 +205,7 @@ def preflight(cluster: Cluster, console: Console) -> tuple[dict[str, HostFacts],
     cluster = existing_servers.resolved(addresses.resolved(cluster))
     with Progress(f"cluster {cluster.name}: preflight", [PREFLIGHT], console) as progress:
         hosts = check_hosts(cluster, progress)
+        refuse_mixed_stores(hosts)
         _warn_of_advisories(cluster, hosts, progress)
         with vault.read_only():
             report = checks.of_servers(cluster, own=False, probe=True)

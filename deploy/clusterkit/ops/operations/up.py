@@ -11,6 +11,7 @@ from rich.markup import escape
 from clusterkit.ops.build import bundle, release
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.config import addresses, routes, urls
+from clusterkit.ops.config.host_requirements import refuse_mixed_stores
 from clusterkit.ops.health import checks, problems
 from clusterkit.ops.health.models import Hosts
 from clusterkit.ops.health.preflight.report import Report
@@ -179,6 +180,7 @@ def up(  # noqa: PLR0913, PLR0915 - the options and the steps of the command
         unknown = [host for host in cluster.hosts if host not in (*known.facts, *cluster.skipped)]
         existing = kept.id if kept else restoring.stored(cluster)
         ready = prepare.prepare(cluster, environment, progress, existing, check=unknown, known=known.facts)
+        refuse_mixed_stores(ready.hosts)
         restoring.check(cluster, ready.built.id)
         if not (existing or restoring.has_source):
             clone.check_app(ready.built.id)

@@ -43,6 +43,7 @@ FACTS: dict[str, Any] = {
     "programs": {},
     "operators": [],
     "servers": {},
+    "store": "",
 }
 
 
