@@ -9,7 +9,7 @@ States:
         others. Update users, certificates and the quorum without a restart. Also returns `version`.
     renewed: Reload the server's certificate, even if the old one has expired. Also returns whether the
         Sentinel's certificate has `expired`.
-    replica: Fail over to another server if this one is the master.
+    replica: Fail over to another server if this one is the master, and wait until this one is in sync.
 
 `password` is that of the user `operator`. `sentinel_port` is 0 for a single server. Every state returns
 `address`, the address of the `master` ("" if unknown), and the settings that were `updated`.
@@ -38,6 +38,8 @@ _POLL = 0.2
 _REPLY_TIMEOUT = 3.0
 # Maximum milliseconds for which the master pauses writes during a failover.
 _WRITE_PAUSE_MS = "10000"
+# Seconds of silence after which a replica counts as down (`min-replicas-max-lag`).
+_MAX_LAG = 10
 # X509_V_FLAG_NO_CHECK_TIME of OpenSSL (x509_vfy.h), which Python has no name for.
 _NO_CHECK_TIME = 0x200000
 # X509_V_ERR_CERT_HAS_EXPIRED of OpenSSL.
@@ -317,16 +319,10 @@ class Cluster:
             NotReadyError, ReplyError: The failover has not finished or cannot start yet. Call again.
         """
         if self._master() == self.address:
+            if "master" not in self.updated:  # do not pause writes for a replica that cannot catch up
+                self._require_replicas(caught_up=False)
             self.server.execute(("CLIENT", "PAUSE", _WRITE_PAUSE_MS, "WRITE"))
-            replication = fields(self.server.execute(("INFO", "replication"))[0])
-            behind = [
-                value
-                for name, value in replication.items()
-                if re.fullmatch(r"slave\d+", name)
-                and f"offset={replication['master_repl_offset']}," not in value
-            ]
-            if behind:
-                raise NotReadyError(f"replicas have not caught up: {', '.join(behind)}")
+            self._require_replicas(caught_up=True)
             try:
                 self._apply("master", self.sentinel, "SENTINEL", "FAILOVER", self.name)
             except ReplyError as error:
@@ -351,6 +347,25 @@ class Cluster:
         if own[3] != "connected":
             raise NotReadyError(f"the server has not synchronized with its master {master} yet")
         return {"master": master}
+
+    def _require_replicas(self, *, caught_up: bool) -> None:
+        """Raise NotReadyError unless every other server replicates this one: Sentinel may promote any.
+
+        With `caught_up`, each must also have the latest write.
+        """
+        info = fields(self.server.execute(("INFO", "replication"))[0])
+        # A replica that has received the data, but has not loaded it, is online with offset 0.
+        least = int(info["master_repl_offset"]) if caught_up else 1
+        in_sync = dict.fromkeys(self.others, False)
+        for name, value in info.items():
+            if re.fullmatch(r"slave\d+", name):
+                replica = pairs(re.split("[,=]", value))
+                in_sync[replica["ip"]] = int(replica["offset"]) >= least and int(replica["lag"]) < _MAX_LAG
+        if behind := [address for address, is_in_sync in in_sync.items() if not is_in_sync]:
+            raise NotReadyError(
+                f"the master cannot move while a replica is not in sync: {', '.join(behind)}."
+                " Check the log of that replica"
+            )
 
     def _master(self) -> str:
         [(master, _)] = self.sentinel.execute(("SENTINEL", "GET-MASTER-ADDR-BY-NAME", self.name))

@@ -1,5 +1,5 @@
 ---
-# Rolling restart of cluster_services (empty: all). A broker restarts only when it is safe to stop.
+# Rolling restart of cluster_services (empty: all). A broker or the store's master restarts only when that is safe.
 # Variables: those of servers.yml.
 - name: Find the services
   hosts: all
@@ -50,6 +50,9 @@
     __broker_runs: "{{ service_status | selectattr('name', 'equalto', 'rabbitmq') | map(attribute='state') | list == ['RUNNING'] }}"
     __broker: "{{ __wanted | intersect(['epmd', 'rabbitmq']) if __broker_runs else [] }}"
     __others: "{{ __wanted | difference(__broker) }}"
+    valkey_failover_timeout: "{{ broker_gate_timeout | default(120) }}"
+    __store_runs: "{{ service_status | selectattr('name', 'equalto', 'valkey') | map(attribute='state') | list == ['RUNNING'] }}"
+    __store: "{{ cluster.sentinel and __store_runs and 'valkey' in __wanted }}"
   tasks:
     - name: Restart the broker of the host
       ansible.builtin.include_role:
@@ -60,6 +63,13 @@
         rabbitmq_restart_timeout: "{{ broker_gate_timeout | default(120) }}"
       when: __broker | length > 0
 
+    # Otherwise Sentinel could promote a replica that has no data.
+    - name: Make the host's result store a replica
+      ansible.builtin.include_role:
+        name: valkey
+        tasks_from: step_down
+      when: __store
+
     - name: Restart services of the host
       ansible.builtin.include_role:
         name: service
@@ -67,3 +77,9 @@
       vars:
         service_names: "{{ __others }}"
       when: __others | length > 0
+
+    - name: Wait until the host's result store is in sync
+      ansible.builtin.include_role:
+        name: valkey
+        tasks_from: failover
+      when: __store

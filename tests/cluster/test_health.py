@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from celery import Celery
 from harness import WAIT_TIMEOUT, eventually
 from labcluster import LabCluster
 
@@ -90,6 +91,19 @@ def test_up_refuses_a_store_host_that_has_only_redis(cluster: LabCluster) -> Non
     finally:
         cluster.on("h2", "mv /usr/bin/redis-server /usr/bin/valkey-server")
     assert "h1: valkey-server h2: redis-server h3: valkey-server" in refusal
+
+
+@pytest.mark.long
+def test_a_restart_of_the_store_moves_the_master_first(cluster: LabCluster, app: Celery) -> None:
+    master = cluster.healthy()["store_master"]
+    result = app.send_task("tasks.probes.echo", ["kept"])
+    result.get(timeout=WAIT_TIMEOUT)
+    count = "journalctl --unit clusterkit-valkey-sentinel | grep -c 'user requested FAILOVER'"
+    before = int(cluster.on(master, count, code=None))
+    cluster.make("cluster-restart", "SERVICE=valkey")
+    assert int(cluster.on(master, count, code=None)) > before
+    assert cluster.producer().AsyncResult(result.id).result == "kept"
+    cluster.healthy()
 
 
 MEMBER_DOWN = "runs, but its replica of queue cpu is down"

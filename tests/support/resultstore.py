@@ -68,6 +68,7 @@ class Store:
     sentinel_port: int = field(default_factory=lambda: free_ports(1)[0])
     processes: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
     database: int = 0
+    down_after_ms: int = 1_000
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -109,7 +110,7 @@ class Store:
             f"sentinel auth-pass results {PASSWORD}",
             "sentinel sentinel-user sentinel",
             f"sentinel sentinel-pass {PASSWORD}",
-            "sentinel down-after-milliseconds results 1000",
+            f"sentinel down-after-milliseconds results {self.down_after_ms}",
             "sentinel failover-timeout results 4000",
         ]
 
@@ -209,9 +210,9 @@ def cluster_file(role: str = "producer", **more: Any) -> ClusterFile:
 
 
 @contextlib.contextmanager
-def running(home: Path, *, replicated: bool) -> Iterator[Store]:
+def running(home: Path, *, replicated: bool, down_after_ms: int = 1_000) -> Iterator[Store]:
     """Run one server, or three servers with three Sentinels, for the duration of the block."""
-    store = Store(home, replicated)
+    store = Store(home, replicated, down_after_ms=down_after_ms)
     try:
         store.start()
         yield store

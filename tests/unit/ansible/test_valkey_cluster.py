@@ -342,8 +342,11 @@ def test_former_master_without_data_waits_for_failover(run_module: Call, sentine
 
 
 def test_master_fails_over_after_replicas_catch_up(run_module: Call, server: Fake, sentinel: Fake) -> None:
-    behind, equal = (f"master_repl_offset:9\r\nslave0:ip={THERE},offset={n},lag=0\r\n" for n in (8, 9))
-    server.answers = {"INFO replication": Turns([behind, equal]), **server.answers}
+    behind, equal = (
+        f"master_repl_offset:9\r\nslave0:ip={THERE},offset={n},lag=0\r\nslave1:ip={ELSEWHERE},offset=9,lag=0\r\n"
+        for n in (8, 9)
+    )
+    server.answers = {"INFO replication": Turns([behind, behind, equal]), **server.answers}
     server.answers["ROLE"] = Turns([["master"], ["slave", THERE, "1", "connected"]])
     sentinel.answers["SENTINEL GET-MASTER-ADDR-BY-NAME"] = Turns([[HERE, 1], [HERE, 1], [THERE, 1]])
     # The new master answers too, at its own address.

@@ -21,7 +21,7 @@ commands = command_group("Restart, upgrade, remove and replace RabbitMQ nodes.")
 BrokerHost = Annotated[str, typer.Argument(help="Host name from the inventory.")]
 Timeout = Annotated[
     int,
-    typer.Option("--timeout", min=1, help="Seconds to wait until each broker can be stopped safely."),
+    typer.Option("--timeout", min=1, help="Seconds to wait until each server can be stopped safely."),
 ]
 
 

@@ -359,7 +359,7 @@ def restart(
     """Restart services one at a time.
 
     Running tasks get up to `stop_timeout` to finish. A broker is restarted only if all brokers are
-    healthy, as in `broker restart`.
+    healthy, as in `broker restart`, and the result store's master only if all replicas are in sync.
 
     \b
     Examples:
