@@ -112,6 +112,14 @@ def test_second_run_changes_nothing(monitored: LabCluster) -> None:
     monitored.healthy()
 
 
+@pytest.mark.parametrize("service", ["prometheus", "alertmanager"])
+def test_reports_a_frozen_monitoring_service(monitored: LabCluster, service: str) -> None:
+    host = monitored.model.group("monitors")[0]
+    with monitored.frozen(host, service):
+        monitored.wait_for_problems(f"service {service} on {host} runs, but")
+    monitored.healthy()
+
+
 def test_collector_receives_logs_written_during_its_outage(
     monitored: LabCluster, collector: tuple[Collector, str]
 ) -> None:

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import contextlib
+import ssl
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
+import httpx
 import pytest
 from celery import Celery
 from harness import WAIT_TIMEOUT, eventually
 from labcluster import LabCluster
 
-from clusterkit.ops.health import checks
+from clusterkit.ops.config import urls
+from clusterkit.ops.health import checks, metrics
 from clusterkit.ops.health.doctor import doctor
 from clusterkit.ops.queues import transport
+from clusterkit.ops.state import secrets
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 
@@ -103,6 +107,53 @@ def test_a_restart_of_the_store_moves_the_master_first(cluster: LabCluster, app:
     cluster.make("cluster-restart", "SERVICE=valkey")
     assert int(cluster.on(master, count, code=None)) > before
     assert cluster.producer().AsyncResult(result.id).result == "kept"
+    cluster.healthy()
+
+
+def test_reports_a_replica_that_is_not_in_sync_and_a_sentinel_without_quorum(cluster: LabCluster) -> None:
+    model, master = cluster.model, cluster.healthy()["store_master"]
+    host = next(host for host in model.group("results") if host != master)
+    cli = f"{model.home}/bin/valkey-cli"
+    login, quorum = (
+        f"{cli} acl setuser replication",
+        f"{cli} -p {model.ports.sentinel} sentinel set results quorum",
+    )
+    browser = httpx.Client(
+        auth=("admin", secrets.of(model).flower["admin"]),
+        verify=ssl.create_default_context(cafile=model.state_dir / "ca.pem"),
+        timeout=WAIT_TIMEOUT,
+        trust_env=False,
+    )
+    with (
+        browser,
+        cluster.changed(master, f"{login} off", f"{login} on"),
+        cluster.changed(host, f"{quorum} 4", f"{quorum} 2"),
+    ):
+        cluster.on(host, f"{cli} client kill type master")
+        cluster.wait_for_problems(
+            f"service valkey on {host} runs, but it is not in sync",
+            f"service valkey-sentinel on {host} runs, but a request failed (NOQUORUM",
+        )
+        page, exporter = f"{urls.pages(model)['flower']}queues", urls.metrics(model)[0]
+        eventually(lambda: "not in sync" in browser.get(page).text, what="the page reports it", every=1)
+        eventually(
+            lambda: "store_replicas_missing 1" in browser.get(exporter, auth=metrics.login(model)).text,
+            what="the alert's metric reports it",
+            every=1,
+        )
+        pid = "systemctl show --property MainPID clusterkit-valkey"
+        before = cluster.on(master, pid)
+        cluster.make("cluster-restart", "SERVICE=valkey", "TIMEOUT=1", code=5)
+        assert cluster.on(master, pid) == before
+    cluster.healthy()
+
+
+def test_reports_a_frozen_proxy_and_a_stopped_helper(cluster: LabCluster) -> None:
+    host, helper = cluster.model.group("monitors")[0], "clusterkit-rabbitmq-heal"
+    with cluster.frozen(host, "proxy"):
+        cluster.wait_for_problems(f"service proxy on {host} runs, but")
+    with cluster.changed("h1", f"systemctl stop {helper}", f"systemctl start {helper}"):
+        cluster.wait_for_problems("service rabbitmq-heal on h1: ")
     cluster.healthy()
 
 

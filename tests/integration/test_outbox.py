@@ -13,7 +13,7 @@ import psutil
 import pytest
 import storeproject
 from celery import chord, signature
-from harness import ENVIRONMENT, WAIT_TIMEOUT, LocalCluster, eventually
+from harness import ENVIRONMENT, WAIT_TIMEOUT, LocalCluster, eventually, suspended
 from postgres import Postgres
 from sqlalchemy import Engine, MetaData, create_engine, text
 from storeproject import BANK
@@ -22,6 +22,7 @@ from clusterkit.ops.drills.executions import Store
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime import outbox
 from clusterkit.runtime._builtin.drill import DRILL
+from clusterkit.runtime.contract.store_keys import OUTBOX
 from clusterkit.runtime.outbox.database import MESSAGES, add_tables
 from clusterkit.runtime.outbox.relay import Relay
 
@@ -145,3 +146,11 @@ def test_unroutable_messages_do_not_block_the_others(
         relay.join()
         engine.dispose()
     assert all(task_id in caplog.text for task_id in held)
+
+
+def test_reports_a_frozen_relay(cluster: LocalCluster) -> None:
+    cluster.healthy()
+    with suspended([psutil.Process(cluster.pid_of("outbox"))]):
+        operator_app(cluster.model).backend.client.pexpire(OUTBOX, 1)  # instead of waiting 60 s
+        cluster.wait_for_problems("no outbox relay is reporting the backlog")
+    cluster.healthy()

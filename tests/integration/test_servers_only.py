@@ -19,11 +19,12 @@ from urllib.error import HTTPError
 import amqp
 import httpx
 import load
+import psutil
 import pytest
 import redis
 import yaml
 from guestapps import QUEUE, Guest
-from harness import ENVIRONMENT, PORT_BASE, WAIT_TIMEOUT, LocalCluster, eventually, new_cluster
+from harness import ENVIRONMENT, PORT_BASE, WAIT_TIMEOUT, LocalCluster, eventually, new_cluster, suspended
 from rich.console import Console
 
 from clusterkit.ops.config import urls
@@ -116,6 +117,11 @@ def test_servers_alone_run_the_tasks_of_external_nodes(cluster: LocalCluster, tm
         eventually(
             lambda: outdated(changed) == [node["name"], "scheduler"], what="both are outdated", every=1
         )
+
+
+def test_reports_a_frozen_store_of_a_further_app(cluster: LocalCluster) -> None:
+    with suspended([psutil.Process(cluster.pid_of("valkey-app-search"))]):
+        cluster.wait_for_problems("service valkey-app-search on localhost runs, but", absent="app-billing")
 
 
 @pytest.fixture(scope="module")

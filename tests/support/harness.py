@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import os
 import re
@@ -196,6 +197,18 @@ class LocalCluster:
             found = {"healthy": False, "problems": [str(error)], "nodes": [], "services": []}
         result: dict[str, Any] = json.loads(json.dumps(found))
         return result
+
+    def wait_for_problems(self, *texts: str, absent: str = "") -> None:
+        """Wait until the status has had a problem with each of ``texts``, and has none with ``absent``."""
+        missing, ends = set(texts), time.monotonic() + WAIT_TIMEOUT
+        for deadline in itertools.count(0, 5):  # the status waits that long, which a busy machine may need
+            status = checks.status_of(drain_marks.without(self.model), deadline=deadline)
+            problems = "\n".join(status.problems)
+            missing = {text for text in missing if text not in problems}
+            if not (missing or status.unknown or (absent and absent in problems)):
+                return
+            assert time.monotonic() < ends, f"missing: {missing}, unwanted: {absent!r}\n{problems}"
+            time.sleep(1)
 
     def apply_advice(self, wrong: str) -> None:
         """Wait for a status problem that contains ``wrong``, then run the last command it suggests."""

@@ -170,6 +170,20 @@ class LabCluster(LocalCluster):
         return done.stdout + done.stderr
 
     @contextlib.contextmanager
+    def changed(self, host: str, change: str, undo: str) -> Iterator[None]:
+        """Run the shell command ``change`` on a host, and ``undo`` after the block."""
+        self.on(host, change)
+        try:
+            yield
+        finally:
+            self.on(host, undo)
+
+    def frozen(self, host: str, service: str) -> contextlib.AbstractContextManager[None]:
+        """Suspend the processes of a service for the duration of the block."""
+        send = f"systemctl kill clusterkit-{service} --signal"
+        return self.changed(host, f"{send} STOP", f"{send} CONT")
+
+    @contextlib.contextmanager
     def stopped(self, host: str) -> Iterator[None]:
         """Kill a host's container, and start it again after the block."""
         name = self.container(host)

@@ -336,9 +336,10 @@ def _storage_alerts(cluster: Cluster) -> Iterator[Alert]:
     yield Alert(
         "ClusterkitStoreReplicaMissing",
         "ticket",
-        "clusterkit_store_replicas_missing > 0",
+        # A replica that keeps resynchronizing is in sync for moments, which must not reset the timer.
+        "max_over_time(clusterkit_store_replicas_missing[2m]) > 0",
         "10m",
-        "a result store replica is down",
+        "a result store replica is down or not in sync",
         "{{ $value }} replicas are down or lagging. With no replica left, the store rejects writes.",
         status,
     )

@@ -69,7 +69,8 @@ def files(cluster: Cluster, secrets: Secrets, alert_secrets: Mapping[str, str]) 
         "prometheus.yml": {
             "rule_files": ["rules.yml"],
             "alerting": {"alertmanagers": [alertmanager]},
-            "scrape_configs": [own],
+            # The status learns only from this scrape whether Alertmanager answers.
+            "scrape_configs": [own, {"job_name": "alertmanager", "scrape_interval": "10s", **alertmanager}],
         },
         "alertmanager.yml": _alertmanager(cluster, alert_secrets),
     }

@@ -22,7 +22,7 @@ def pages(cluster: Cluster) -> dict[str, str]:
 def flower_pages(cluster: Cluster) -> dict[str, str]:
     """Return Flower's URLs by user name: `admin`, and on systemd clusters also the read-only `viewer`."""
     place = f"{cluster.listen_address(cluster.group('monitors')[0])}:{cluster.ports.flower}"
-    page = f"{_scheme(cluster)}://{place.removesuffix(':443')}/"
+    page = f"{scheme(cluster)}://{place.removesuffix(':443')}/"
     return {"viewer": page, "admin": f"{page}{flower.ADMIN_PREFIX}/"} if cluster.on_hosts else {"admin": page}
 
 
@@ -30,7 +30,7 @@ def metrics(cluster: Cluster) -> list[str]:
     """Return the metrics URL of each monitor host. All of them serve the same metrics."""
     port = cluster.ports.flower if cluster.on_hosts else cluster.ports.metrics
     return [
-        f"{_scheme(cluster)}://{cluster.listen_address(host)}:{port}/metrics"
+        f"{scheme(cluster)}://{cluster.listen_address(host)}:{port}/metrics"
         for host in cluster.group("monitors")
     ]
 
@@ -42,9 +42,10 @@ def brokers(cluster: Cluster) -> list[str]:
         return [f"{api.scheme}://{address}/" for address in api.addresses]
     port = cluster.ports.management
     return [
-        f"{_scheme(cluster)}://{cluster.listen_address(host)}:{port}/" for host in cluster.group("brokers")
+        f"{scheme(cluster)}://{cluster.listen_address(host)}:{port}/" for host in cluster.group("brokers")
     ]
 
 
-def _scheme(cluster: Cluster) -> str:
+def scheme(cluster: Cluster) -> str:
+    """Return the URL scheme of the web UIs and APIs that clusterkit installs."""
     return "https" if cluster.has_ca else "http"

@@ -14,7 +14,7 @@ from celery import Celery
 from kombu.exceptions import OperationalError
 from redis.exceptions import RedisError
 
-from clusterkit.ops.health import certificates, rotation, schedule_problems
+from clusterkit.ops.health import certificates, jobs, rotation, schedule_problems
 from clusterkit.ops.health.models import RETIRING
 from clusterkit.ops.health.preflight import broker as broker_checks
 from clusterkit.ops.health.preflight import store as store_checks
@@ -128,6 +128,8 @@ class Facts:
     """Worker node -> its latest report, unless it has stopped."""
     clocks: dict[str, int] = field(default_factory=dict)
     """Worker node -> the seconds by which its clock is ahead of this machine's, if it reports that."""
+    failed_jobs: tuple[Finding, ...] = ()
+    """The services that run, but do not do their job."""
     rotations: tuple[Finding, ...] = ()
     certificates: Certificates | None = None
     """Collected only for the status. The remaining fields are collected only for the doctor."""
@@ -196,7 +198,13 @@ def query(
         was_slow, found = found.slow, _attempt(cluster, hosts, seconds, doctor=doctor)
         # A query that was waiting may fail at once when the brokers give up on a frozen peer.
         again = found.slow or (was_slow and bool(found.errors))
-    return found
+    if doctor or found.errors or found.unknown:  # the other services cannot work without the servers
+        return found
+    services = found.hosts.services
+    if found.write_error or any(service.state not in {"running", RETIRING} for service in services):
+        # Unhealthy anyway, so do not wait. But the operator must know which replicas have the results.
+        ends, services = 0, tuple(service for service in services if service.name == "valkey")
+    return replace(found, failed_jobs=jobs.check(cluster, services, ends - time.monotonic(), report))
 
 
 def _has_silent_node(found: Facts) -> bool:

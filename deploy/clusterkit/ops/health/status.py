@@ -122,6 +122,7 @@ def judge(facts: Facts) -> Status:
         *problems.of_incompatible(cluster, found),
         *problems.of_pauses(cluster, found, paused),
         *problems.of_services(cluster, hosts.services),
+        *facts.failed_jobs,
         *problems.of_edited(cluster, hosts.edited),
         *problems.of_handovers(cluster, hosts.services),
         *problems.of_stalled(cluster, {node: one.stalled for node, one in facts.reports.items()}),

@@ -5,7 +5,7 @@ The status adds advice to each `Problem`, because only the command has the inven
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from clusterkit.runtime._util.durations import duration
 from clusterkit.runtime._util.quorum_members import UNKNOWN
@@ -23,6 +23,8 @@ _MAX_NAMES: Final = 3
 _STALLED_AFTER, _STALLED_FACTOR = 60, 3
 #: A periodic task is failing after this many failed runs in a row.
 FAILED_RUNS: Final = 3
+#: Seconds of lag at which the result store counts a replica as down (`min-replicas-max-lag`).
+_MAX_LAG: Final = 10
 
 
 class Problem(NamedTuple):
@@ -54,6 +56,17 @@ def of_replicas(node: str, queues: list[str]) -> str:
     """Describe an item of `quorum_members.members_down`."""
     whose = "all broker nodes run, but a" if node == UNKNOWN else f"broker node {node} runs, but its"
     return f"{whose} replica of queue {subject(queues)} down"
+
+
+def replicas_in_sync(info: Mapping[str, Any]) -> set[str]:
+    """Return the addresses of the result store's replicas that are in sync, from the master's `INFO`."""
+    replicas = [info[f"slave{number}"] for number in range(info["connected_slaves"])]
+    # A replica that has received the data, but has not loaded it, is online with offset 0.
+    return {
+        replica["ip"]
+        for replica in replicas
+        if replica["state"] == "online" and replica["offset"] > 0 and replica["lag"] < _MAX_LAG
+    }
 
 
 def of_queues(

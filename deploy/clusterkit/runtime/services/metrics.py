@@ -191,7 +191,7 @@ METRICS: Final[dict[str, Metric]] = {
         "gauge", (), "Memory use at which the result store refuses writes; 0 means no limit."
     ),
     "clusterkit_store_replicas_missing": Metric(
-        "gauge", (), "Number of result store replicas that are down or lag by 10 s or more."
+        "gauge", (), "Number of result store replicas that are down, lack the data, or lag by 10 s or more."
     ),
     "clusterkit_host_disk_free_bytes": Metric(
         "gauge", ("host",), "Free space on the fullest disk of a worker host."
@@ -238,8 +238,6 @@ _OF_BROKER: Final = {
     "mem_limit": "clusterkit_broker_memory_limit_bytes",
 }
 _OF_HOST: Final = "clusterkit_host_"
-#: Seconds of lag at which the result store counts a replica as down (`min-replicas-max-lag`).
-_MAX_LAG: Final = 10
 
 #: A sample: the metric name, the label values, and the arguments of `add_metric`.
 Value = tuple[str, tuple[str, ...], tuple[Any, ...]]
@@ -319,10 +317,9 @@ class Metrics:
         info: Any = self._store.info("memory", "replication")
         yield "clusterkit_store_memory_bytes", (), (info["used_memory"],)
         yield "clusterkit_store_memory_limit_bytes", (), (info["maxmemory"],)
-        replicas = [info[f"slave{number}"] for number in range(info["connected_slaves"])]
-        in_sync = sum(one["state"] == "online" and one["lag"] < _MAX_LAG for one in replicas)
-        wanted = sum(name == "results" for _, name, *_ in servers) - 1
-        yield "clusterkit_store_replicas_missing", (), (max(wanted - in_sync, 0),)
+        stores = {address for _, name, address, _ in servers if name == "results"}
+        missing = len(stores - health.replicas_in_sync(info)) - 1 if stores else 0  # one is the master
+        yield "clusterkit_store_replicas_missing", (), (missing,)
 
     def _of_dead_letters(self) -> Iterator[Value]:
         deaths = [(queue, reason) for queue in self._names if queue != DEAD_LETTERS for reason in REASONS]

@@ -116,8 +116,12 @@ def test_every_promise_names_a_test_that_exists() -> None:
     assert [row for row in rows if f"def {row.strip('`')}(" not in files] == []
 
 
-def test_every_difference_between_the_brokers_names_a_test_that_exists() -> None:
-    section = (DOCS / "howto/migrate.md").read_text(encoding="utf-8").partition("## Differences between")[2]
+@pytest.mark.parametrize(
+    ("page", "heading"),
+    [("howto/migrate.md", "## Differences between"), ("howto/operate.md", "## What `healthy` has verified")],
+)
+def test_every_row_of_a_guide_names_a_test_that_exists(page: str, heading: str) -> None:
+    section = (DOCS / page).read_text(encoding="utf-8").partition(heading)[2]
     rows = re.findall(r"^\| .+\. \| (.+) \|$", section.partition("\n## ")[0], re.MULTILINE)
     files = "\n".join(path.read_text(encoding="utf-8") for path in (ROOT / "tests").rglob("test_*.py"))
     assert rows

@@ -232,9 +232,9 @@ CASES = (
     ),
     Case(
         "ClusterkitStoreReplicaMissing",
-        ("9m", "11m", "21m"),
+        ("9m", "11m", "23m"),
         {},
-        "clusterkit_store_replicas_missing{} 1x39 0x900",
+        "clusterkit_store_replicas_missing{} 1x9 0 0 1x27 0x900",
     ),
     Case("ClusterkitSchedulerMissing", ("4m", "6m", "21m"), {}, "clusterkit_scheduler_up{} 0x39 1x900"),
     Case(

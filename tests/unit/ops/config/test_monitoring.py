@@ -52,7 +52,7 @@ def test_prometheus_config_is_valid_and_scrapes_the_local_exporter(
     command = [prometheus.program("promtool"), "check", "config", str(tmp_path / "prometheus.yml")]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
-    (job,) = yaml.safe_load(found["prometheus.yml"])["scrape_configs"]
+    job, _ = yaml.safe_load(found["prometheus.yml"])["scrape_configs"]
     assert job["static_configs"] == [{"targets": ["127.0.0.1:5557"], "labels": {"cluster": "test"}}]
     assert f'up{{job="{job["job_name"]}"}} == 0' in found["rules.yml"]
 

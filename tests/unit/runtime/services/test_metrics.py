@@ -21,7 +21,7 @@ from clusterkit.runtime.services.metrics import METRICS, Metrics
 #: In the order in which the tests name them.
 LABELS = (*dict.fromkeys(label for metric in METRICS.values() for label in metric.labels), "le")
 #: A result store with two replicas, of which one does not keep up.
-STORES = [[host, "results", "192.0.2.1", 6379] for host in ("h1", "h2", "h3")]
+STORES = [[f"h{number}", "results", f"192.0.2.{number}", 6379] for number in range(4)]
 Samples = dict[tuple[str, tuple[str, ...]], float]
 
 
@@ -48,8 +48,9 @@ def samples(
         exists=lambda _: 1,
         mget=lambda keys: [b"2" if key.endswith("expired") else None for key in keys],
     )
-    info: dict[str, Any] = {"used_memory": 7, "maxmemory": 9, "connected_slaves": 2}
-    info |= {"slave0": {"state": "online", "lag": 1}, "slave1": {"state": "online", "lag": 40}}
+    info: dict[str, Any] = {"used_memory": 7, "maxmemory": 9, "connected_slaves": 3}
+    for number, (offset, lag) in enumerate([(9, 1), (9, 40), (0, 0)]):  # in sync, silent, without data
+        info[f"slave{number}"] = {"ip": f"192.0.2.{number}", "state": "online", "offset": offset, "lag": lag}
 
     def get_info(*_: str) -> dict[str, Any]:
         return info
@@ -179,7 +180,7 @@ def test_reports_free_capacity_of_hosts_and_servers(monkeypatch: pytest.MonkeyPa
     assert capacity["memory_size_bytes"] == psutil.virtual_memory().total
     assert found["clusterkit_broker_disk_free_bytes", ("rabbit@h1",)] == 5
     assert found["clusterkit_store_memory_bytes", ()] == 7
-    assert found["clusterkit_store_replicas_missing", ()] == 1
+    assert found["clusterkit_store_replicas_missing", ()] == 2
 
 
 def test_ignores_unknown_fields_from_a_newer_worker() -> None:

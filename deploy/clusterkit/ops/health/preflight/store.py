@@ -79,7 +79,7 @@ def check(cluster: Cluster, store: Redis, replicas: int | None) -> Report:
             "store-commands", _COMMANDS, commands, "has transactions, channels and Redis 6.2's commands"
         ),
     )
-    if cluster.own_store:  # the status checks its replicas as services
+    if cluster.own_store:  # `jobs` checks its replicas
         return Report((*checks, _persistence(cluster, info)))
     if replicas is not None:
         return Report((*checks, *_changed_replicas(cluster, info, replicas)))

@@ -89,7 +89,7 @@ class Site:
             if name == "clusterkit_node_consuming" and not value:
                 yield f"worker node {labels[0]} is down, or does not consume all of its queues"
             elif name == "clusterkit_store_replicas_missing" and value:
-                yield "a replica of the result store is down or lags"
+                yield "a replica of the result store is down or not in sync"
             elif name == "clusterkit_scheduler_up" and not value and expected.get("scheduler"):
                 yield "no scheduler is active"
         yield from (one.what for one in health.of_schedule(timetable.failures(self.store)))

@@ -1,0 +1,203 @@
+"""Check that each running service does its job. docs/howto/operate.md lists the checks.
+
+The brokers, the worker nodes, the outbox relay and the store's master already answer `facts.collect`.
+"""
+
+from __future__ import annotations
+
+import socket
+import ssl
+import time
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final
+
+import httpx
+from redis.exceptions import RedisError
+
+from clusterkit.ops.config import monitoring, urls
+from clusterkit.ops.config.host_requirements import MIXED_STORES_GUIDE
+from clusterkit.ops.config.roles import flower
+from clusterkit.ops.config.servers import CA_FILE, Servers
+from clusterkit.ops.health import problems
+from clusterkit.ops.health.findings import Finding
+from clusterkit.ops.state import secrets
+from clusterkit.ops.state.secrets import METRICS_USER
+from clusterkit.runtime._queues.health import replicas_in_sync
+from clusterkit.runtime._store.connection import store_client
+from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.contract.schedule_keys import CRASH, LOCK
+from clusterkit.runtime.contract.store_keys import WRITE_TEST
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from clusterkit.ops.health.models import ServiceStatus
+    from clusterkit.ops.inventory.model import Cluster
+
+#: Seconds for each request, and between attempts.
+_TIMEOUT, _INTERVAL = 10.0, 1.0
+#: A fault of any other service does not make it unsafe to take a host out of service.
+_ESSENTIAL: Final = ("valkey", "valkey-sentinel", "scheduler")
+
+
+def check(
+    cluster: Cluster, services: Iterable[ServiceStatus], seconds: float, report: Callable[[str], None]
+) -> tuple[Finding, ...]:
+    """Return a problem for each of the running ``services`` that does not do its job.
+
+    A service may be starting or busy, so a failed check is repeated for ``seconds``. ``report`` gets a line
+    about that.
+    """
+    jobs, ends = _Jobs(cluster), time.monotonic() + seconds
+    running = [(service.host, service.name) for service in services if service.state == "running"]
+    if cluster.service_backend == "compose":  # Flower's container also runs the exporter
+        running += [(host, "metrics") for host, name in running if name == "flower"]
+    faults = jobs.faults(running)
+    if faults and time.monotonic() < ends:
+        report(f"{next(iter(faults.values()))}; checking again for up to {seconds:.0f} s")
+    while faults and time.monotonic() < ends:
+        time.sleep(_INTERVAL)
+        faults = jobs.faults(list(faults))
+    return tuple(
+        Finding(what, _advice(cluster, host, name), in_app=name == "scheduler", blocks=name in _ESSENTIAL)
+        for (host, name), what in faults.items()
+    )
+
+
+def _advice(cluster: Cluster, host: str, name: str) -> str:
+    if name == "valkey":  # `cluster restart` would stop at the master
+        logs = cluster.command("cluster logs", "--service", name)
+        return (
+            f"check the log with `{logs}`; to restart it, on {host}: sudo systemctl restart clusterkit-{name}"
+        )
+    if cluster.service_backend == "compose" and name == "metrics":
+        name = "flower"
+    return problems.restart(cluster, name)
+
+
+class _Jobs:
+    """Each check takes a host and a service's name, and returns what is wrong, or ""."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster, self._secrets = cluster, secrets.of(cluster)
+        self._file = ClusterFile.load(cluster.operator_file)
+        self._pages = {instance.name: instance.path for instance in flower.instances(cluster)}
+        self._apps = {f"valkey-{app.user}": app for app in cluster.apps}
+        self._checks: dict[str, Callable[[str, str], str]] = {
+            "scheduler": self._scheduler,
+            "metrics": self._exporter,
+            "proxy": self._proxy,
+            "prometheus": self._scraped,
+            "alertmanager": self._scraped,
+            **dict.fromkeys(self._pages, self._flower),
+            **dict.fromkeys(self._apps, self._app_store),
+        }
+        if self._file.result_master:
+            self._checks |= {"valkey": self._replica, "valkey-sentinel": self._sentinel}
+
+    def faults(self, services: list[tuple[str, str]]) -> dict[tuple[str, str], str]:
+        """Check ``services``, each a host and a name, in parallel. Describe those that fail."""
+        with ThreadPoolExecutor(32) as pool:
+            pending = {
+                (host, name): pool.submit(self._checks[name], host, name)
+                for host, name in services
+                if name in self._checks
+            }
+        faults = {}
+        for (host, name), future in pending.items():
+            try:
+                fault = future.result()
+            except httpx.HTTPStatusError as error:
+                fault = f"{error.request.url} returns HTTP {error.response.status_code}"
+            except (httpx.HTTPError, RedisError, OSError, ValueError) as error:
+                fault = f"a request failed ({error})"
+            if fault:
+                faults[host, name] = f"service {name} on {host} runs, but {fault}"
+        return faults
+
+    def _address(self, host: str) -> str:
+        """Return the address that the certificate of ``host`` and the store's master know."""
+        address = self._cluster.listen_address(host)
+        return socket.gethostbyname(address) if self._cluster.on_hosts else address
+
+    def _master(self) -> Any:
+        return store_client(self._file, retry_for=0, timeout=_TIMEOUT)
+
+    def _server(self, host: str, port: int, role: str = "operator") -> Any:
+        login = Servers(self._cluster, self._secrets).store(role)
+        url = replace(login, scheme="redis", addresses=(f"{self._address(host)}:{port}",), path="0").url
+        return store_client(
+            replace(self._file, result_url=url, result_master=""), retry_for=0, timeout=_TIMEOUT
+        )
+
+    def _replica(self, host: str, _: str) -> str:
+        with self._master() as master, self._server(host, self._cluster.ports.results) as server:
+            of_master, own = master.info(), server.info()
+        faults = []
+        if own["run_id"] != of_master["run_id"] and self._address(host) not in replicas_in_sync(of_master):
+            faults.append("it is not in sync with the master, so a failover to it would lose results")
+        program, masters = ("Valkey" if "valkey_version" in info else "Redis" for info in (own, of_master))
+        if program != masters:
+            faults.append(f"it is {program} and the master is {masters} (first read {MIXED_STORES_GUIDE})")
+        return "; ".join(faults)
+
+    def _sentinel(self, host: str, _: str) -> str:
+        name = self._file.result_master
+        with self._server(host, self._cluster.ports.sentinel) as sentinel:
+            sentinel.execute_command("SENTINEL", "CKQUORUM", name)  # an error unless it can start a failover
+            master, replicas = sentinel.sentinel_master(name), sentinel.sentinel_slaves(name)
+        if master["is_sdown"]:
+            return f"it cannot reach the master {master['ip']}"
+        return "it reaches no replica to promote" if all(replica["is_sdown"] for replica in replicas) else ""
+
+    def _app_store(self, host: str, name: str) -> str:
+        app = self._apps[name]
+        with self._server(host, app.results_port, app.user) as store:
+            store.set(WRITE_TEST, "", px=1)
+        return ""
+
+    def _scheduler(self, *_: str) -> str:
+        with self._master() as store:
+            # Only a tick renews the lock. `schedule_problems` reports a crash.
+            return "" if store.exists(LOCK, CRASH) else "no scheduler is active"
+
+    def _get(
+        self, host: str, path: str, login: tuple[str, str] | None = None, port: int = 0
+    ) -> httpx.Response:
+        cluster = self._cluster
+        return httpx.get(
+            f"{urls.scheme(cluster)}://{self._address(host)}:{port or cluster.ports.flower}{path}",
+            auth=login or ("admin", self._secrets.flower["admin"]),
+            verify=ssl.create_default_context(cafile=cluster.state_dir / CA_FILE)
+            if cluster.has_ca
+            else False,
+            timeout=_TIMEOUT,
+            trust_env=False,
+        )
+
+    def _proxy(self, host: str, _: str) -> str:
+        self._get(host, "/healthcheck")  # nginx itself answers, with 403
+        return ""
+
+    def _flower(self, host: str, name: str) -> str:
+        self._get(host, f"{self._pages[name]}workers?json=1").raise_for_status()
+        return ""
+
+    def _exporter(self, host: str, _: str) -> str:
+        cluster, login = self._cluster, (METRICS_USER, self._secrets.metrics[METRICS_USER])
+        port = cluster.ports.flower if cluster.on_hosts else cluster.ports.metrics
+        text = self._get(host, "/metrics", login, port).raise_for_status().text
+        for source, title in (("broker", "broker"), ("results", "result store")):
+            if f'clusterkit_source_up{{source="{source}"}} 1' not in text:
+                return f"it cannot read the {title}"
+        return ""
+
+    def _scraped(self, host: str, name: str) -> str:
+        job = monitoring.job_name(self._cluster) if name == "prometheus" else name
+        reply = self._get(host, "/prometheus/api/v1/query?query=up").raise_for_status().json()
+        states = {series["metric"]["job"]: series["value"][1] for series in reply["data"]["result"]}
+        if job not in states:  # 0.6.0 did not scrape Alertmanager
+            up = problems.up(self._cluster)
+            return f"Prometheus has not scraped the job {job} (after an upgrade, run `{up}`)"
+        return "" if states[job] == "1" else f"Prometheus cannot scrape the job {job}"

@@ -1,0 +1,57 @@
+"""The status reports a service that runs, but does not do its job."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+
+import psutil
+import pytest
+from harness import LocalCluster, suspended
+
+from clusterkit.ops.remote import session
+from clusterkit.runtime.contract.schedule_keys import LOCK
+
+LIVE = {
+    "queues": {"default": {}, "cpu": {}, "io": {}},
+    "worker_nodes": [{"name": "all", "queues": ["default", "cpu", "io"], "concurrency": 1}],
+}
+LIVE_SERVICES = ("worker-all", "scheduler", "flower", "metrics")
+
+
+@contextlib.contextmanager
+def changed_store(cluster: LocalCluster, change: str, undo: str) -> Iterator[None]:
+    with session.store(cluster.model) as store:
+        store.execute_command(*change.split())  # type: ignore[no-untyped-call]
+        try:
+            yield
+        finally:
+            store.execute_command(*undo.split())  # type: ignore[no-untyped-call]
+
+
+@pytest.mark.parametrize(
+    ("service", "problem"),
+    [
+        ("worker-all", "worker node all@localhost: does not answer"),
+        ("flower", "service flower on localhost runs, but a request failed"),
+        ("scheduler", "service scheduler on localhost runs, but no scheduler is active"),
+    ],
+)
+def test_reports_a_frozen_service(cluster: LocalCluster, service: str, problem: str) -> None:
+    cluster.wait_for_problems(absent=problem)
+    with suspended([psutil.Process(cluster.pid_of(service))]):
+        if service == "scheduler":
+            with session.store(cluster.model) as store:
+                store.pexpire(LOCK, 1)  # instead of waiting 30 s
+        cluster.wait_for_problems(problem)
+
+
+def test_reports_an_exporter_that_cannot_read_the_store(cluster: LocalCluster) -> None:
+    cluster.wait_for_problems(absent="service metrics")
+    with changed_store(cluster, "ACL SETUSER flower -info", "ACL SETUSER flower +info"):
+        cluster.wait_for_problems("service metrics on localhost runs, but it cannot read the result store")
+
+
+def test_reports_a_store_that_rejects_writes(cluster: LocalCluster) -> None:
+    with changed_store(cluster, "CONFIG SET maxmemory 1", "CONFIG SET maxmemory 1gb"):
+        cluster.wait_for_problems("the result store rejects writes")
