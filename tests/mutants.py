@@ -1,4 +1,4 @@
-"""`make mutants`: run mutmut on the functions that acknowledge, requeue, republish or remove a message.
+"""`make mutants`: run mutmut on the functions that acknowledge, requeue, republish, remove or skip a message.
 
 The arguments are patterns of mutants' names, such as `*Keeper*`. tests/README.md explains the survivors.
 mutmut works on a copy of the code, in which comments exclude everything else.
@@ -37,9 +37,10 @@ TARGETS = {
     "runtime/_worker/settle/interruptions": "hand_over",
     "runtime/_worker/settle/deferral": "defer seconds_left",
     "runtime/_worker/settle/requeue": "requeue",
-    "runtime/_worker/lifecycle": "defer_ack _abandon _requeue _dead_letter acknowledge",
+    "runtime/_worker/lifecycle": "defer_ack _abandon _requeue _dead_letter acknowledge"
+    " _wrap_tracer maybe_expire _keep_progress_from_expiring revoked",
     "runtime/_worker/execute/error_boundary": "should_requeue abandon",
-    "runtime/_compat/request": "send_ack send_reject",
+    "runtime/_compat/request": "send_ack send_reject _success_was_stored maybe_expire",
     "runtime/_compat/wire": "track add flush _frames _settled_up_to _pop_done",
     "runtime/_store/checkpoints": "_adopt prepare_retry conclude _refuse_early_end claim _retry_signature"
     " _carried has_position may_have_position resume",
@@ -49,6 +50,13 @@ TARGETS = {
     "runtime/_queues/messages": "move publish remove",
     "runtime/_queues/replay": "replay resend",
     "runtime/services/flower/failure_index": "run",
+    "runtime/_worker/receive/duplicates": "skip _finish_from_store",
+    "runtime/_worker/execute/revokes": "is_revoked is_outcome",
+    "runtime/_worker/admit/keys": "ask",
+    "runtime/_worker/admit/unique": "wrap_body wrap_tracer",
+    "runtime/_store/revokes": "has",
+    "runtime/_store/settled": "has_succeeded",
+    "runtime/contract/publish_ids": "succeeded",
     "ops/queues/dead_letters": "_is_selected _remove",
     "ops/queues/dump": "_settle",
     "ops/queues/shovel": "empty",
@@ -60,6 +68,9 @@ TESTS = [
     "tests/unit/delivery/test_moves.py",
     "tests/unit/runtime/worker/test_acks.py",
     "tests/unit/runtime/worker/test_requeue.py",
+    "tests/unit/runtime/worker/test_result_store.py",
+    "tests/unit/runtime/worker/test_revokes.py",
+    "tests/component/runtime/worker/test_keys.py::test_a_duplicate_is_skipped_only_after_a_success",
     "tests/unit/runtime/worker/test_error_boundary.py::test_an_error_in_the_main_process_rejects_only_its_own_message",
 ]
 SETTINGS = {

@@ -46,6 +46,7 @@ def admin(store: Store, monkeypatch: pytest.MonkeyPatch) -> Any:
     tasks = {"one": limit, "timed": limit | {"time_limit": 0.5}, "short": {}}
     tasks["no key"] = limit | {"clusterkit_concurrency_key": "{folder[id]}"}
     tasks["rare"] = limit | {"rate_limit": "1/h"}
+    tasks["unique"] = {"clusterkit_unique_key": "{action}"}
     tasks["rare unique"] = {"clusterkit_unique_key": "{action}", "rate_limit": "1/h"}
     for name, key in {
         "pay": "bank:{action}",
@@ -204,6 +205,21 @@ def test_only_starts_count_towards_a_rate_limit(start_worker: Start, copies: Any
     for copy in copies[:2]:
         deliver_again(worker, copy)
     assert (worker.runs, len(copies)) == (["first"], 2)
+
+
+@pytest.mark.parametrize(("action", "runs"), [("", ["first"]), ("reject", ["first", "duplicate"])])
+def test_a_duplicate_is_skipped_only_after_a_success(
+    start_worker: Start, copies: Any, action: str, runs: list[str]
+) -> None:
+    worker = start_worker("threads")
+    worker.send("first duplicate", "unique", first=action, duplicate=action)
+    worker.send("other", "unique", other="another key")
+    worker.settled("first duplicate other")
+    time.sleep(0.002)
+    for copy, argument in zip(copies[:3], (action, action, "another key"), strict=True):
+        deliver_again(worker, copy, argument)
+    assert worker.runs == [*runs, "other"]
+    assert worker.settled("duplicate") == ["dead" if action else "ack"]
 
 
 def test_a_rate_limited_task_gives_up_its_concurrency_lease(
