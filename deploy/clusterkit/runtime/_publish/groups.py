@@ -219,7 +219,7 @@ class _Group(CapturingProducer):
         Celery would take a second producer, and deadlock once groups hold all producers of the pool.
         """
         producer: Producer = self.app.amqp.pooled_producer(self.connection)
-        producer.deadline = self._pooled.deadline
+        producer.deadline, producer.is_borrowed = self._pooled.deadline, True
         return producer
 
     def _producer_for(self, producer: Any, name: str, options: Mapping[str, Any]) -> Any:

@@ -61,6 +61,9 @@ class Producer(BaseProducer):
     ``cluster`` describes the broker, if the app has joined a cluster.
     """
 
+    #: Whether the connection belongs to a group that is being sent.
+    is_borrowed = False
+
     def __init__(
         self, *args: Any, deadline: float | None = None, cluster: ClusterFile | None = None, **kwargs: Any
     ) -> None:
@@ -71,6 +74,11 @@ class Producer(BaseProducer):
         self._refusal: Exception | None = None
         self._logged_at = 0.0
         super().__init__(*args, **kwargs)
+
+    def __exit__(self, *error: Any) -> None:  # noqa: PYI036 - passed on
+        """Keep a group's connection open after an error, or the group would resend unconfirmed members."""
+        if not self.is_borrowed:
+            super().__exit__(*error)
 
     def publish(self, body: Any, *args: Any, **options: Any) -> Any:
         """Publish ``body``. The option ``timeout`` (seconds) overrides the deadline for this call.

@@ -288,6 +288,14 @@ def test_a_bad_member_leaves_the_earlier_ones_confirmed(
     assert f"will run: {position} (positions 0-{position - 1}); that may run: none" in error.__notes__[-1]
 
 
+def test_a_bad_nested_member_does_not_repeat_the_earlier_ones(faults: Faults, app: Any) -> None:
+    task = app.tasks["one"]
+    bad = task.s(object()) | task.s()
+    with pytest.raises(EncodeError):
+        group(task.s(0), bad).delay()
+    assert (faults.tap.events.count("publish"), numbers(faults)) == (1, [0])
+
+
 def test_a_failing_generator_leaves_the_earlier_members_confirmed(faults: Faults, app: Any) -> None:
     with pytest.raises(ZeroDivisionError) as raised:
         group(app.tasks["one"].s(number, 1 / (SIZE - number)) for number in range(2 * SIZE)).delay()
