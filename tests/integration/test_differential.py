@@ -98,8 +98,9 @@ def run(cluster: LiveCluster, tmp_path_factory: pytest.TempPathFactory) -> Run:
     folder = tmp_path_factory.mktemp("sides")
     stock, kit = Side(cluster, folder / "stock"), Kit(cluster, folder / "kit")
     with contextlib.closing(stock), ThreadPoolExecutor() as pool:
-        stock.start_servers()
-        kit.start_servers()
+        for side in (stock, kit):
+            side.start_servers()
+            side.start_flower()
         return Run(kit, *pool.map(Side.run, (stock, kit)))
 
 

@@ -1,4 +1,4 @@
-"""Runs `differentialapp` on stock Celery with Valkey and on a live cluster, and collects what each shows."""
+"""Runs an app on stock Celery with Valkey and on a live cluster, and collects what each shows."""
 
 from __future__ import annotations
 
@@ -30,7 +30,6 @@ from clusterkit.ops.config import cluster_files
 from clusterkit.ops.remote import session
 from clusterkit.ops.state import secrets
 
-APP = "differentialapp:app"
 #: Variant -> the queues of its worker.
 QUEUES = {"usual": "default,io", "rare": "cpu"}
 #: "ASPECT ID FIELD" -> a value as JSON. An id is a task's, a group's, a case's or a worker's.
@@ -52,26 +51,33 @@ _LOG_LINE = re.compile(
 class Side:
     """The app's processes on stock Celery. They have the versions of the cluster's release."""
 
-    def __init__(self, live: LiveCluster, folder: Path) -> None:
-        self.live, self.folder = live, folder
+    def __init__(self, live: LiveCluster, folder: Path, app: str = "differentialapp") -> None:
+        self.live, self.folder, self.app = live, folder, f"{app}:app"
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self.port, self.flower_port = free_ports(2)
         self.login: tuple[str, str] | None = None
         (folder / "modules").mkdir(parents=True)
         (folder / "runs").touch()
-        for module in ("differentialapp.py", "keptsettings.py"):
+        for module in (f"{app}.py", "keptsettings.py"):
             (folder / "modules" / module).symlink_to(Path(__file__).with_name(module))
 
     def start_servers(self) -> None:
-        """Start the broker, the result store and Flower, and wait until Flower receives events."""
+        """Start the broker and the result store."""
         options = ["--port", str(self.port), "--bind", "127.0.0.1", "--save", ""]
         self.spawn("valkey", [testservers.programs().valkey, *options])
-        flower = ["flower", "--address=127.0.0.1", f"--port={self.flower_port}"]
         with self.store() as store:
             wait_until("Valkey serves", store.ping)
+
+    def start_flower(self) -> None:
+        """Start Flower, and wait until it receives events."""
+        flower = ["flower", "--address=127.0.0.1", f"--port={self.flower_port}"]
+        with self.store() as store:
             # Flower deadlocks with the small `broker_pool_limit` of the variant "usual".
             self.spawn(
-                "flower", [BIN / "celery", "--app", APP, *flower], "old", FLOWER_UNAUTHENTICATED_API="true"
+                "flower",
+                [BIN / "celery", "--app", self.app, *flower],
+                "old",
+                FLOWER_UNAUTHENTICATED_API="true",
             )
             self._await("Flower listens", store.pubsub_numpat)
 
@@ -99,7 +105,12 @@ class Side:
 
     def celery(self, name: str, role: str, options: str, variant: str = "usual") -> None:
         variables = self.variables(role)
-        command = [self.live.release_bin / "celery", "--app", ENTRY if variables else APP, *options.split()]
+        command = [
+            self.live.release_bin / "celery",
+            "--app",
+            ENTRY if variables else self.app,
+            *options.split(),
+        ]
         self.spawn(name, command, variant, **variables)
 
     def log(self, name: str) -> str:
@@ -113,7 +124,7 @@ class Side:
         return {one[1] for one in self.records() if (one[0], one[2]) == ("progress", what)}
 
     def run(self) -> Facts:
-        """Send the workload, start the workers and the scheduler, and return the facts once they are done."""
+        """Run the workload of `differentialapp` with workers and a scheduler, and return the facts."""
         try:
             for variant in VARIANTS:
                 command = [self.live.release_bin / "python", "-m", "differentialapp", str(WAIT_TIMEOUT)]
@@ -234,12 +245,16 @@ class Kit(Side):
     """The app's processes on the cluster ``live``. Nothing listens at the app's own Redis URL."""
 
     def start_servers(self) -> None:
-        """Wait until the cluster's Flower receives events."""
+        """Write the cluster files. The servers already run."""
         model = self.live.model
-        self.flower_port, self.login = model.ports.flower, ("admin", secrets.of(model).flower["admin"])
         for role in ("worker", "scheduler"):
             cluster_files.write(self.live.file(role), self.folder / f"{role}.json")
         (self.folder / "producer.json").write_text(cluster_files.path_of(model, "web").read_text())
+
+    def start_flower(self) -> None:
+        """Wait until the cluster's Flower receives events."""
+        model = self.live.model
+        self.flower_port, self.login = model.ports.flower, ("admin", secrets.of(model).flower["admin"])
         bindings = f"bindings/{self.live.name}"
         eventually(
             lambda: any(one["source"] == "celeryev" for one in self.live.shared.api.query(bindings)),
@@ -250,11 +265,16 @@ class Kit(Side):
         return session.store(self.live.model)
 
     def variables(self, role: str) -> dict[str, str]:
-        return {"CLUSTERKIT_CONFIG": str(self.folder / f"{role}.json"), "CLUSTERKIT_APP": APP}
+        return {"CLUSTERKIT_CONFIG": str(self.folder / f"{role}.json"), "CLUSTERKIT_APP": self.app}
 
     def manifest(self, variant: str) -> Any:
         """Return the manifest of a variant, from which `clusterkit check` makes its report."""
-        command = [str(self.live.release_bin / "python"), "-m", "clusterkit.runtime._deploy.manifest", APP]
+        command = [
+            str(self.live.release_bin / "python"),
+            "-m",
+            "clusterkit.runtime._deploy.manifest",
+            self.app,
+        ]
         environment = self.environment(variant, **self.variables("worker"))
         return json.loads(
             subprocess.check_output(command, env=environment, cwd=self.folder, timeout=WAIT_TIMEOUT)

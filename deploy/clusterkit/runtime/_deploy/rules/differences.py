@@ -38,7 +38,7 @@ def stock_differences(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
     )
     yield (
         "dead letters: an expired or unknown task is kept; an unknown one fails with DeadLetterError, and an"
-        " expired one sends no task_revoked"
+        " expired one sends no task_revoked; both fail their chain or chord, and call error callbacks"
     )
     if cluster.stock or manifest.get("degraded"):
         return
@@ -51,6 +51,8 @@ def stock_differences(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
     yield "Flower: a short task reports its arrival when it ends, so its count of retries can be one too low"
     yield "results: one that cannot be stored stops the task's chain and callbacks; Celery may run them"
     yield "Ignore: a task that raises it fails the rest of its chain or chord, which would wait forever"
+    yield "nested chords: one that fails also fails the outer chord, which would wait forever"
+    yield "ignore_result: a task in a chord's header stores its result all the same"
     yield "hard time limit: error callbacks and task_failure are called once; Celery calls them twice"
     yield "prefork: a pool process has one more thread, which is idle until somebody reads a task's stack"
     yield "log: a task's arrival names its sender, and its result is cut to 200 characters"
