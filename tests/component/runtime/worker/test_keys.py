@@ -7,6 +7,7 @@ import signal
 import socket
 import time
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -21,7 +22,7 @@ from steppedworker import Start, Worker
 
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime._store import backend, leases
-from clusterkit.runtime._worker.admit import keys, rates
+from clusterkit.runtime._worker.admit import keys, rates, unique
 from clusterkit.runtime._worker.settle import republish
 from clusterkit.runtime.contract.counters import Counters
 from clusterkit.runtime.contract.headers import SINCE, TURN
@@ -46,7 +47,7 @@ def admin(store: Store, monkeypatch: pytest.MonkeyPatch) -> Any:
     tasks = {"one": limit, "timed": limit | {"time_limit": 0.5}, "short": {}}
     tasks["no key"] = limit | {"clusterkit_concurrency_key": "{folder[id]}"}
     tasks["rare"] = limit | {"rate_limit": "1/h"}
-    tasks["unique"] = {"clusterkit_unique_key": "{action}"}
+    tasks["unique"] = {"clusterkit_unique_key": "{action}", "ignore_result": False}
     tasks["rare unique"] = {"clusterkit_unique_key": "{action}", "rate_limit": "1/h"}
     for name, key in {
         "pay": "bank:{action}",
@@ -207,19 +208,24 @@ def test_only_starts_count_towards_a_rate_limit(start_worker: Start, copies: Any
     assert (worker.runs, len(copies)) == (["first"], 2)
 
 
-@pytest.mark.parametrize(("action", "runs"), [("", ["first"]), ("reject", ["first", "duplicate"])])
+@pytest.mark.parametrize("action", ["succeed", "reject", "resume"])
 def test_a_duplicate_is_skipped_only_after_a_success(
-    start_worker: Start, copies: Any, action: str, runs: list[str]
+    start_worker: Start, copies: Any, monkeypatch: pytest.MonkeyPatch, action: str
 ) -> None:
+    """A resumed run does not count: it did part of its work before the duplicate was sent."""
+    if action == "resume":
+        monkeypatch.setattr(
+            unique, "checkpoints", SimpleNamespace(latest=lambda: SimpleNamespace(is_resumed=True))
+        )
     worker = start_worker("threads")
-    worker.send("first duplicate", "unique", first=action, duplicate=action)
-    worker.send("other", "unique", other="another key")
+    worker.send("first duplicate", "unique", again=False, first=action, duplicate=action)
+    worker.send("other", "unique", again=False, other="another key")
     worker.settled("first duplicate other")
     time.sleep(0.002)
     for copy, argument in zip(copies[:3], (action, action, "another key"), strict=True):
         deliver_again(worker, copy, argument)
-    assert worker.runs == [*runs, "other"]
-    assert worker.settled("duplicate") == ["dead" if action else "ack"]
+    assert worker.runs == (["first", "other"] if action == "succeed" else ["first", "duplicate", "other"])
+    assert worker.app.AsyncResult("duplicate").successful() == (action != "reject")
 
 
 def test_a_rate_limited_task_gives_up_its_concurrency_lease(

@@ -16,6 +16,7 @@ from billiard.einfo import ExceptionInfo
 from billiard.exceptions import WorkerLostError
 from celery import Celery, chord, signals
 from celery.app.task import Context
+from celery.backends.cache import CacheBackend
 from celery.concurrency import solo
 from celery.exceptions import Ignore, SoftTimeLimitExceeded
 from celery.worker import state
@@ -199,6 +200,21 @@ def test_an_earlier_success_does_not_hide_an_exit_before_the_task(worker: Worker
     finally:
         signals.task_prerun.disconnect(leave)
     assert (worker.result[0], worker.runs) == ("FAILURE", ["first"])
+
+
+def test_runs_a_redelivery_if_the_app_has_its_own_result_backend(worker: Worker) -> None:
+    worker.task.backend = CacheBackend(worker.app, backend="memory")
+    worker.run(worker.publish("own"), again=True)
+    assert worker.runs == ["own"]
+
+
+def test_runs_a_stamped_task_that_is_neither_revoked_nor_expired(worker: Worker) -> None:
+    revokes.marks[revokes.COMPLETE] = 1
+    try:
+        worker.run(worker.publish("valid", expires=3_600, stamped_headers=["order"], order=worker.id))
+    finally:
+        revokes.invalidate()
+    assert worker.runs == ["valid"]
 
 
 def test_an_expired_message_does_not_revoke_its_id(worker: Worker) -> None:
