@@ -167,46 +167,40 @@ def of_task(task: Any) -> tuple[str, bool]:
     if hasattr(task, "flush_interval"):  # celery-batches passes a list of requests instead
         return _ANY, True
     try:
-        parameters, _ = _unwrapped(task.__call__)
-        is_wrapped = False
-        if any(parameter.kind in _VARIADIC for parameter in parameters):
-            # The function as it was declared: a monitoring agent may replace `run`, in workers only.
-            parameters, is_wrapped = _unwrapped(getattr(task, "__wrapped__", task.run))
-            is_wrapped |= _unwrapped(task.run) != (parameters, False)
+        # `__wrapped__` is the function as declared: a monitoring agent may replace `run`, in workers only.
+        layers = [*_layers(task.__call__), *_layers(getattr(task, "__wrapped__", task.run))]
     except (TypeError, ValueError):  # compiled code may have no signature
         return _ANY, True
-    is_wrapped |= not all(_is_transparent(getattr(type(task), name)) for name in _HOOKS)
-    plain = [
-        Parameter(
-            parameter.name,
-            parameter.kind,
-            default=parameter.empty if parameter.default is parameter.empty else ...,
-        )
-        for parameter in parameters
-    ]
-    return str(inspect.Signature(plain)).replace("=Ellipsis", "=..."), is_wrapped
+    hooks = [getattr(type(task), name) for name in _HOOKS]
+    # The outermost function that names all its parameters, or else the innermost, describes the call.
+    options: dict[str, Parameter] = {}
+    while len(layers) > 1 and any(parameter.kind in _VARIADIC for parameter in layers[0][1]):
+        wrapper, parameters = layers.pop(0)
+        hooks.append(wrapper)
+        options |= {parameter.name: parameter for parameter in parameters if parameter.default is ...}
+    named = {parameter.name: parameter for parameter in layers[0][1]}
+    for name, option in options.items():  # a wrapper's own keywords
+        named.setdefault(name, option.replace(kind=Parameter.KEYWORD_ONLY))
+    signature = inspect.Signature(sorted(named.values(), key=lambda parameter: parameter.kind))
+    return str(signature).replace("=Ellipsis", "=..."), not all(map(_is_transparent, hooks))
 
 
-def _unwrapped(function: Any) -> tuple[list[Parameter], bool]:
-    """Return the parameters of the outermost function that names all of them, or else of the innermost.
-
-    Also return whether one of the app's decorators was skipped.
-    """
-    bound, is_wrapped = 0, False
+def _layers(function: Any) -> Iterator[tuple[Any, list[Parameter]]]:
+    """Yield ``function`` and each function that it wraps, with its unbound parameters."""
+    bound = 0
     for _ in range(sys.getrecursionlimit()):
         if inspect.ismethod(function):
             function, bound = function.__func__, bound + 1
-        parameters = list(inspect.signature(function, follow_wrapped=False).parameters.values())
-        if not (
-            hasattr(function, "__wrapped__") and any(parameter.kind in _VARIADIC for parameter in parameters)
-        ):
-            kept = [
-                parameter
-                for at, parameter in enumerate(parameters)
-                if at >= bound or parameter.kind not in _POSITIONAL
-            ]
-            return kept, is_wrapped
-        function, is_wrapped = function.__wrapped__, is_wrapped or not _is_transparent(function)
+        declared = inspect.signature(function, follow_wrapped=False).parameters.values()
+        parameters = [
+            Parameter(given.name, given.kind, default=given.empty if given.default is given.empty else ...)
+            for at, given in enumerate(declared)
+            if at >= bound or given.kind not in _POSITIONAL
+        ]
+        yield function, parameters
+        if not hasattr(function, "__wrapped__"):
+            return
+        function = function.__wrapped__
     raise ValueError("the function wraps itself")
 
 

@@ -174,6 +174,20 @@ def test_records_the_outermost_parameters_that_are_named(app: Celery) -> None:
     assert found == {"class": "(day)", "call": "(day)", "decorator": "(day)", "batches": "(*args, **kwargs)"}
 
 
+def test_records_the_keywords_that_a_decorator_or_a_task_class_takes_itself(app: Celery) -> None:
+    class WithTenant(Task):
+        def __call__(self, *args: Any, tenant: str = "", **kwargs: Any) -> None: ...
+
+    def purge(n: int, **kwargs: Any) -> None: ...
+
+    @functools.wraps(purge)
+    def wrapper(*args: Any, dry_run: bool = False, **kwargs: Any) -> None: ...
+
+    app.task(wrapper, name="purge", base=WithTenant)
+    recorded = signatures.of(app, ["purge"], {})["parameters"]
+    assert recorded == {"purge": "(n, *, tenant=..., dry_run=..., **kwargs)"}
+
+
 def test_checks_the_arguments_of_the_schedule(app: Celery) -> None:
     def report(day: str) -> None: ...
 
