@@ -359,14 +359,9 @@ def _times(reply: Outcomes, task: str, number: int) -> list[float]:
     return [one for one in latest if not isinstance(one, str)][-number:]
 
 
-def _ran(counts: Mapping[str, int]) -> Runs:
-    """Return ``counts`` without the starts that ended in a deferral, before any code of the task ran."""
-    return Runs(counts) - Runs(started=counts.get(INCOMPATIBLE, 0))
-
-
 def _between(before: Outcomes, after: Outcomes) -> dict[str, Runs]:
     """Return the runs by task name between two replies of a node."""
     earlier: Mapping[str, dict[str, int]] = before["tasks"] if before.get("pid") == after["pid"] else {}
     changed = ((task, counts) for task, counts in after["tasks"].items() if counts != earlier.get(task))
-    runs = {task: _ran(counts) - _ran(earlier.get(task, {})) for task, counts in changed}
+    runs = {task: Runs(counts) - Runs(earlier.get(task, {})) for task, counts in changed}
     return {task: counted for task, counted in runs.items() if counted}

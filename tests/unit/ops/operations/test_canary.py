@@ -47,11 +47,12 @@ class Nodes:
 
     def run(self, node: str, task: str = "pay", outcome: str = "", sender: str | None = None) -> None:
         counted = self.counted[node]
-        counted.started(task, None, redelivered=False)
-        counted.sent_by(sender, task, "started", outcome or "succeeded")
         if outcome == "incompatible":
             counted.incompatible(task, "unexpected keyword")
-        elif outcome in BAD_OUTCOMES:
+            return
+        counted.started(task, None, redelivered=False)
+        counted.sent_by(sender, task, "started", outcome or "succeeded")
+        if outcome in BAD_OUTCOMES:
             counted.went_wrong(task, outcome)
         elif not outcome:
             counted.succeeded(task, self.seconds)
