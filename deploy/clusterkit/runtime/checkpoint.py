@@ -24,6 +24,7 @@ from typing import Any, Final, NoReturn, TypeVar
 
 from clusterkit.runtime._store import checkpoints, cursors, values
 from clusterkit.runtime._store.steps import FROM_START, CheckpointError, Interrupted, Position, Run
+from clusterkit.runtime._util.digests import digest
 
 __all__ = [
     "CheckpointError",
@@ -119,6 +120,15 @@ def _finish(run: Run, position: Position, result: object) -> None:
         value = values.encode(result)
     run.advance(position, value, position.done)
     position.finished = True
+
+
+def _position_of_call(name: str, args: Any, kwargs: dict[str, Any]) -> Position:
+    """Return the first position of a `once` step, with a digest of the arguments that can be compared."""
+    digests = []
+    for argument in (*args, *kwargs.values()):
+        with contextlib.suppress(TypeError):
+            digests.append(digest([argument]))
+    return Position(name, source=f"arguments with the checksum {digest(digests)}" if digests else "")
 
 
 def _call(step: Position, function: Callable[[Run, Position], _T]) -> _T:
@@ -239,12 +249,12 @@ def once(name: str, function: Callable[..., _T], /, *args: Any, **kwargs: Any) -
     A result that is not a small JSON value is not stored: a later run gets a placeholder, any use of which
     raises `CheckpointError`. The other errors are those of `step`.
     """
-    return _call(Position(name), lambda *_: function(*args, **kwargs))
+    return _call(_position_of_call(name, args, kwargs), lambda *_: function(*args, **kwargs))
 
 
 async def aonce(name: str, function: Callable[..., Awaitable[_T]], /, *args: Any, **kwargs: Any) -> _T:
     """Like `once`, but await ``function``."""
-    return await _await(Position(name), lambda *_: function(*args, **kwargs))
+    return await _await(_position_of_call(name, args, kwargs), lambda *_: function(*args, **kwargs))
 
 
 def abandon() -> None:

@@ -248,6 +248,21 @@ def test_verifies_the_whole_list(job: Job, row: Any) -> None:
     assert_refused(job, "had a list of 1,001 items")
 
 
+@pytest.mark.parametrize("kind", ["each", "once"])
+def test_does_not_skip_a_finished_step_that_now_has_other_work(job: Job, kind: str) -> None:
+    later = Work(stop)
+
+    def body() -> None:
+        if kind == "each":
+            checkpoint.each("first", [job.runs], id)
+        else:
+            checkpoint.once("first", slice, object(), job.runs)
+        later.loop()
+
+    job.run(body)
+    assert_refused(job, "cannot resume: the step 'first' had")
+
+
 def test_verifies_a_list_of_which_no_item_is_done(job: Job) -> None:
     claimed = [[], ALL]
     job.run(lambda: ((stop if job.runs == 1 else list)(), Work().loop(claimed.pop())))

@@ -37,7 +37,7 @@ class Position:
     total: int = 0
     finished: bool = False
     is_loop: bool = False
-    #: Describes the items of `each`, to which the cursor refers.
+    #: Describes the items of `each`, to which the cursor refers, or the arguments of `once`.
     source: str = ""
     #: Whether the step ran after an earlier step had failed, which only 0.6.0 allowed.
     is_cleanup: bool = False
@@ -78,7 +78,9 @@ class Run:
         for step in self.steps:
             if rewind and step.is_loop:
                 step.rewind()
-            elif step.source and not step.finished and "format" not in position:
+            elif step.finished and "format" not in position:
+                step.source = ""  # the code has changed since 0.6.0, so the items cannot be compared
+            elif step.source and "format" not in position:
                 step.value, step.done = "", 0  # 0.6.0 counted the items that were read, not those done
         self.count, self.is_resumed = position.get("count", 0), True
         self._inherited = self.progress()
@@ -135,11 +137,14 @@ class Run:
                 f" {position.name!r}. Steps must run one after another, in the same order. If a release has"
                 f" renamed, moved or removed steps, restore them and retry the failed task, or {FROM_START}"
             )
-        if not position.finished and (position.source or position.value) and position.source != step.source:
+        # A call that has not finished may run again with other arguments.
+        is_open_loop = position.is_loop and not position.finished and (position.source or position.value)
+        if (is_open_loop or (position.finished and position.source)) and position.source != step.source:
             self.refuse(
                 f"cannot resume: the step {name!r} had {position.source or 'a cursor'}, but now has"
-                f" {step.source or 'no items'}. A list must have the same items in the same order in every"
-                f" run; otherwise pass a QuerySet, or a function and a cursor. To start afresh, {FROM_START}"
+                f" {step.source or 'no items'}. A list, and the arguments of once(), must be the same in"
+                " every run; otherwise pass a QuerySet or a function, or compute the arguments inside the step."
+                f" To start afresh, {FROM_START}"
             )
         self.reached += 1
         self.count += 1
