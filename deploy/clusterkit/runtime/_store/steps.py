@@ -143,7 +143,7 @@ class Run:
             self.refuse(
                 f"cannot resume: the step {name!r} had {position.source or 'a cursor'}, but now has"
                 f" {step.source or 'no items'}. A list, and the arguments of once(), must be the same in"
-                " every run; otherwise pass a QuerySet or a function, or compute the arguments inside the step."
+                " every run; otherwise pass a QuerySet or a function, or compute the arguments in the step."
                 f" To start afresh, {FROM_START}"
             )
         self.reached += 1
