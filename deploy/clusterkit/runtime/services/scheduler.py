@@ -183,7 +183,7 @@ class Scheduler(confirmed_runs.ConfirmedRuns, RedBeatScheduler):
         """
         for name, fields in entries.items():
             try:
-                stored = self.Entry.from_key(self.app.redbeat_conf.key_prefix + name, app=self.app)
+                stored = self.Entry.from_key(self.app.redbeat_conf.key_prefix + name, app=self.app)  # type: ignore[attr-defined, unused-ignore]
             except KeyError:
                 super().update_from_dict({name: fields})
                 continue
