@@ -27,6 +27,7 @@ from sqlalchemy import orm
 
 from clusterkit.runtime import checkpoint
 from clusterkit.runtime._store import checkpoints
+from clusterkit.runtime._util.digests import digest
 from clusterkit.runtime.checkpoint import CheckpointError
 from clusterkit.runtime.contract.headers import CHECKPOINT, ORIGIN
 
@@ -109,6 +110,14 @@ def test_a_redelivered_task_is_requeued_while_its_position_cannot_be_read(
     assert 2 not in calls
 
 
+@pytest.mark.parametrize(("sent", "state"), [(None, SUCCESS), (1.0, FAILURE)])
+def test_only_the_message_that_has_succeeded_may_end_early(job: Job, sent: float | None, state: str) -> None:
+    task_id = f"succeeded-{sent}"
+    position = {"format": 2, "count": 1, "steps": [["items", "", 6, 6, True, True]], "succeeded": True}
+    position |= {"sent": sent, "key": checkpoints.key_of({"id": task_id, ORIGIN: 1.0})}
+    assert job.run(list, task_id=task_id, headers={CHECKPOINT: json.dumps(position), ORIGIN: 1.0}) == state
+
+
 def test_abandon_ends_a_resumed_task_on_purpose(job: Job) -> None:
     work = Work(stop)
     assert (job.run(lambda: checkpoint.abandon() if work else work.loop()), work) == (SUCCESS, ALL[:4])
@@ -173,6 +182,30 @@ def test_loops_run_again_if_the_store_has_missed_the_failure(
     monkeypatch.setattr(checkpoints.StoredRun, "_end", lambda *_, **__: None)
     assert job.run(lambda: (work.loop(), job.runs > 1 or throw())) == FAILURE
     assert (job.retry_failed(), work) == (SUCCESS, ALL * 2)
+
+
+@pytest.mark.parametrize("retries", [False, True])
+def test_loops_of_a_resumed_task_run_again_if_the_store_has_missed_its_end(
+    job: Job, monkeypatch: pytest.MonkeyPatch, retries: bool
+) -> None:
+    work = Work(stop)
+    monkeypatch.setattr(checkpoints.StoredRun, "_end", lambda *_, **__: None)
+    job.run(lambda: (work.loop(), job.runs > 2 or throw(AutoretriedError if retries else LookupError)))
+    assert (job.state if retries else job.retry_failed(), work) == (SUCCESS, ALL * 2)
+
+
+def test_loops_run_again_if_a_step_fails_during_an_error_outside_any_step(job: Job) -> None:
+    work = Work(throw, at=6)
+
+    def task() -> None:
+        try:
+            work.loop()
+            if job.runs == 1:
+                throw(ConnectionError)
+        finally:
+            checkpoint.once("tidy", work.do, "tidy")
+
+    assert (job.run(task), job.retry_failed(), work) == (FAILURE, SUCCESS, [*ALL, *ALL, "tidy"])
 
 
 @pytest.mark.parametrize("handling", ["none", "retry", "wrap", "autoretry"])
@@ -627,12 +660,12 @@ def test_keeps_the_steps_of_0_6_0_but_repeats_its_open_loop(job: Job, is_cleanup
     def task() -> None:
         checkpoint.each("finished", ALL, work.do)
         assert checkpoint.once("begin", throw) == 7
-        work.loop(lambda last: ALL[last + 1 :], start=-1, cursor=int)
+        work.loop()
 
     steps = [
         ["finished", "", 6, 0, True, True, "a function", False],
         ["begin", "7", 0, 0, True, False, "", is_cleanup],
-        ["items", "2", 3, 0, False, True, "a function", False],
+        ["items", "3", 3, 6, False, True, f"a list of 6 items (checksum {digest(ALL)})", False],
     ]
     position = {"count": 14, "steps": steps, "key": checkpoints.key_of({"id": task_id, ORIGIN: 1.0})}
     job.run(task, task_id=task_id, headers={CHECKPOINT: json.dumps(position), ORIGIN: 1.0})
