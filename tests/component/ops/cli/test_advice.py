@@ -45,7 +45,9 @@ def as_text(node: ast.AST) -> str:
         ):
             return ""  # Typer's decorator
         case ast.Call(
-            func=ast.Attribute(value=ast.Name(id="DEAD") | ast.Attribute(attr="source"), attr="command"),
+            func=ast.Attribute(
+                value=ast.Name(id="DEAD" | "source") | ast.Attribute(attr="source"), attr="command"
+            ),
             args=[verb],
         ):
             return f"failed {as_text(verb)} --dead"  # `Source.command` returns only a subcommand
