@@ -159,7 +159,7 @@ def rollback(
         what = f"release {release_id!r} was never deployed" if release_id else "there is no previous release"
         raise BadInputError(
             f"{what} on cluster {cluster.name!r}; known releases: {known}",
-            next_step=f"list the releases with {cluster.command('cluster releases')}, and name one of them",
+            next_step=f"name one that {cluster.command('cluster releases')} lists and that was not withdrawn",
         )
     built_from = cluster.model_copy(update={"app_source": entry.source})
     return _roll(built_from, console, options, "rollback", entry.id, pinned=True)
