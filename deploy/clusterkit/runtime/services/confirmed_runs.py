@@ -96,9 +96,10 @@ class ConfirmedRuns(Scheduler):
             self.apply_async(entry, producer=self.producer, advance=False)
         except Exception as error:  # noqa: BLE001 - one broken entry must not stop the others
             outcome = "was sent" if self.__is_confirmed else "stays due"  # a task class may raise afterwards
-            _log.error(
-                "beat: %r %s: %s", entry.name, outcome, error, exc_info=entry.name not in self.__retry_at
-            )
+            # A lock that expired in an outage, or a full queue, is no error in the entry's code.
+            is_outage = isinstance(error.__context__, RedisError | RefusedError)
+            with_traceback = not is_outage and entry.name not in self.__retry_at
+            _log.error("beat: %r %s: %s", entry.name, outcome, error, exc_info=with_traceback)
             return self.__is_confirmed
         return True
 

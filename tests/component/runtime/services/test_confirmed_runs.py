@@ -177,6 +177,7 @@ def test_a_scheduler_that_was_cut_off_does_not_repeat_the_standbys_runs(beats: S
         beats.store.pexpire(LOCK, 2_000)  # instead of 30 s; a renewal would still keep it
         assert beats.take(len(DUE)) == DUE
     process.wait(WAIT_TIMEOUT)  # its service would restart as a standby
+    assert "SchedulingError" not in beats.logs[process].read_text()
     beats.assert_sent_once([])
 
 
