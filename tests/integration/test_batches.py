@@ -187,37 +187,6 @@ def test_the_only_consumer_runs_tasks_in_order(workers: BatchWorkers) -> None:
     assert not any(run["redelivered"] for run in runs)
 
 
-def wait_for_a_lowered_prefetch(workers: BatchWorkers, node: str) -> None:
-    eventually(lambda: "prefetching 1 " in workers.log(node), what="the prefetch is lowered")
-    eventually(lambda: workers.inspect(node, "stats")["prefetch_count"] == 1, what="the prefetch is 1")
-
-
-def test_a_priority_overtakes_on_the_only_consumer_after_short_tasks(
-    workers: BatchWorkers, app: Celery, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setitem(ENVIRONMENT, WAIT_VARIABLE, "1")  # tasks count as short on a busy machine too
-    workers.send(WARM)
-    node = workers.start()
-    workers.wait_for(*range(WARM))
-    wait_for_a_lowered_prefetch(workers, node)
-    workers.send(50, {0: "block"})
-    app.send_task("step", [WARM], queue=QUEUE, ignore_result=True, priority=9)
-    workers.release(0)
-    assert WARM in [run["number"] for run in workers.wait_for(WARM)][WARM : WARM + 3]
-
-
-def test_the_only_consumer_keeps_the_order_when_it_lowers_its_prefetch_with_a_backlog(
-    workers: BatchWorkers, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setitem(ENVIRONMENT, WAIT_VARIABLE, "1")
-    workers.send(600, {WARM: "block"})
-    node = workers.start()
-    workers.wait_for(WARM)
-    wait_for_a_lowered_prefetch(workers, node)
-    workers.release(WARM)
-    assert [run["number"] for run in workers.wait_for(*range(600))] == list(range(600))
-
-
 def test_a_node_that_joins_later_gets_the_prefetched_tasks_as_first_deliveries(workers: BatchWorkers) -> None:
     workers.send(WARM + 100, {WARM: "block"})
     workers.start()

@@ -179,7 +179,7 @@ def stays_within_the_limits(app: App, broker: provider.Broker) -> None:
         consumers = broker.api.request("GET", f"consumers/{app.name}")
         return any(one["queue"]["name"] == "e" and one["prefetch_count"] > 8 for one in consumers)
 
-    eventually(prefetch_has_grown, what="the node prefetches more", cluster=app, every=0.3)  # never idle
+    eventually(prefetch_has_grown, what="the node prefetches more", cluster=app, every=2)
     policy = broker.api.request("GET", f"queues/{app.name}/default")["effective_policy_definition"]
     assert policy["consumer-timeout"] > provider.AMAZON["consumer_timeout"]
 

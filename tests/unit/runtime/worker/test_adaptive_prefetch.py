@@ -25,16 +25,11 @@ class Node(SimpleNamespace):
         self.controller = SimpleNamespace(concurrency=2, semaphore=LaxBoundedSemaphore(2))
         self.blueprint = SimpleNamespace(state=bootsteps.RUN)
         self.timer = SimpleNamespace(call_repeatedly=lambda *_: None)
-        self.connection, self.task_consumer = (
-            SimpleNamespace(connected=True),
-            SimpleNamespace(queues=[SimpleNamespace(name="cpu")]),
-        )
+        self.connection, self.task_consumer = None, SimpleNamespace(queues=[SimpleNamespace(name="cpu")])
         self.task_consumer.consumers_of = lambda *_: 1
-        self.task_consumer.fits, self.task_consumer.suspended = True, set()
-        self.qos, self.qos_global = SimpleNamespace(), True
         self.unparsed = self.parse_waiting = list
         self.queried: list[str] = []
-        self.depths = SimpleNamespace(query=self.queried.extend, listeners=[], ready={"cpu": 5})
+        self.depths = SimpleNamespace(query=self.queried.extend, listeners=[])
         self.requeue_log = SimpleNamespace(record=lambda _: None)
         self.soon: list[Any] = []
         self.call_soon = lambda call, *args: self.soon.append(partial(call, *args) if args else call)
@@ -56,11 +51,8 @@ class Node(SimpleNamespace):
         """Finish ``tasks`` within one second; return the resulting prefetch multiplier."""
         self.prefetch.sample.add(tasks, tasks * each)
         self.prefetch.review()
-        earlier = len(self.soon)
         while self.queried:
             self.depths.listeners[0](self.queried.pop(), 0, consumers)
-        while self.soon[earlier:]:
-            self.soon.pop()()
         assert self.initial_prefetch_count == 2 * self.prefetch_multiplier
         return self.prefetch_multiplier
 
@@ -94,9 +86,9 @@ def test_a_higher_max_wait_raises_the_prefetch(
     assert Node().second(50, 0.01) == multiplier
 
 
-def test_too_small_a_sample_gives_the_smallest_prefetch() -> None:
+def test_too_small_a_sample_leaves_the_prefetch_unchanged() -> None:
     assert Node().second(5, 0.0001) == 1
-    assert Node(60).second(2, 0.5) == 1
+    assert Node(60).second(2, 0.5) == 60
 
 
 def test_an_idle_worker_adapts_without_waiting_for_the_periodic_review() -> None:
@@ -121,7 +113,7 @@ def test_lowers_the_prefetch_when_tasks_get_longer() -> None:
     assert node.second(20, 0.05) == 1
 
 
-def test_the_only_consumer_keeps_its_prefetch_while_messages_are_on_their_way() -> None:
+def test_the_prefetch_shrinks_only_when_the_queue_has_another_consumer() -> None:
     node = Node(60)
     assert node.second(20, 0.05, consumers=1) == 60
     assert node.second(20, 0.05, consumers=2) == 1
@@ -146,12 +138,6 @@ def test_the_only_consumer_requeues_before_the_consumer_timeout() -> None:
     assert Node(16).stall(Request(None, waited=MAX_HOLD + 1), Request(None), consumers=1) == []
 
 
-def test_requeues_even_one_message_that_exceeds_a_lowered_prefetch() -> None:
-    node = Node()
-    node.task_consumer.fits = False
-    assert node.stall(Request(None, waited=MAX_HOLD + 1), consumers=1) == []
-
-
 def test_requeues_the_excess_after_the_prefetch_was_lowered() -> None:
     node = Node(60)
     assert node.second(20, 0.05) == 1
@@ -161,7 +147,7 @@ def test_requeues_the_excess_after_the_prefetch_was_lowered() -> None:
 def test_requeues_a_slow_backlog_although_some_tasks_finish() -> None:
     node = Node(60)
     node.waiting.extend(Request(None) for _ in range(100))
-    assert node.second(5, 0.05) == 1
+    assert node.second(5, 0.05) == 60
     assert not node.soon  # they may have just arrived
     node.second(5, 0.05)
     assert node.soon == [node.prefetch.requeue_excess]

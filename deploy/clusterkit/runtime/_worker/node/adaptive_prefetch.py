@@ -12,17 +12,12 @@ import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+from celery import bootsteps
 from celery.utils.log import get_logger
 
 from clusterkit.runtime._config import profiles
 from clusterkit.runtime._worker.node import resize
-from clusterkit.runtime._worker.protocols import is_consuming
-from clusterkit.runtime._worker.settle.requeue import (
-    may_requeue,
-    own_consumers,
-    requeue_waiting,
-    unacknowledged_by_tag,
-)
+from clusterkit.runtime._worker.settle.requeue import may_requeue, own_consumers, requeue_waiting
 from clusterkit.runtime.contract.queues import named
 
 if TYPE_CHECKING:
@@ -80,7 +75,7 @@ class AdaptivePrefetch:
         #: The queues whose consumer count was requested, and the earliest time for the next query.
         self._queried: set[str | None] = set()
         self._next_query = 0.0
-        #: The multiplier to change to once the broker has reported its queues.
+        #: The multiplier to change to when the broker reports another consumer.
         self._smaller: int | None = None
         consumer.depths.listeners.append(self._on_queue_depth)
         consumer.timer.call_repeatedly(resize.INTERVAL, self.review)
@@ -93,7 +88,6 @@ class AdaptivePrefetch:
         if tasks >= self._min_sample():
             self._adapt(seconds / tasks)
             return
-        self._propose(1)
         # After an idle period nothing is known about the next tasks, so adapt as soon as enough have run.
         slots = self._consumer.controller.semaphore
         self.sample.full_at = self._min_sample() if slots.value == slots.initial_value else math.inf
@@ -113,25 +107,14 @@ class AdaptivePrefetch:
             self._set_multiplier(best)
             # Tasks get faster in larger batches, so measure their duration again soon.
             self.sample.full_at = self.sample.tasks + self._consumer.initial_prefetch_count * 2
-        elif current * mean_seconds > _SLACK * self._max_wait:
-            self._propose(best)
-
-    def _propose(self, multiplier: int) -> None:
-        if multiplier < self._consumer.prefetch_multiplier and is_consuming(self._consumer):
-            self._smaller = multiplier
+        elif best < current and current * mean_seconds > _SLACK * self._max_wait and self._is_consuming():
+            # A smaller prefetch cancels a consumer, and the broker then requeues what was on its way to it.
+            # That disturbs the order, so it is done only if another node can take the tasks.
+            self._smaller = best
             self._consumer.depths.query(queue.name for queue in self._consumer.task_consumer.queues)
 
-    def _shrink(self, is_shared: bool) -> None:  # noqa: FBT001
-        # Shrinking cancels a consumer, and the broker requeues what was on its way to it, out of order. So a
-        # queue's only node waits for a moment at which the queue is empty or the prefetch is used up.
-        consumer = self._consumer
-        if not (self._smaller and is_consuming(consumer)):
-            return
-        backlogs = {queue for queue, ready in consumer.depths.ready.items() if ready}
-        expected = consumer.initial_prefetch_count * len(backlogs - consumer.task_consumer.suspended)
-        if is_shared or unacknowledged_by_tag(consumer).total() >= expected:
-            self._set_multiplier(self._smaller)
-            resize.update_prefetch(consumer)
+    def _is_consuming(self) -> bool:
+        return bool(self._consumer.blueprint.state == bootsteps.RUN and self._consumer.task_consumer)
 
     def _set_multiplier(self, multiplier: int) -> None:
         self._smaller = None
@@ -157,7 +140,7 @@ class AdaptivePrefetch:
         consumer = self._consumer
         consumer.parse_waiting()
         requests = [each for each in consumer.waiting if may_requeue(each)]
-        if consumer.prefetch_multiplier > 1 or not consumer.task_consumer.fits:
+        if consumer.prefetch_multiplier > 1:
             return requests
         # Even with a multiplier of 1, each queue delivers one message per slot.
         minimum = consumer.controller.concurrency * len(consumer.task_consumer.queues)
@@ -165,11 +148,11 @@ class AdaptivePrefetch:
 
     def _on_queue_depth(self, queue: str, _ready: int, consumers: int) -> None:
         requeue = queue in self._queried and self._consumer.waiting
-        is_shared = (requeue or self._smaller) and consumers > own_consumers(self._consumer, queue)
-        if requeue and is_shared:
-            self._consumer.call_soon(self._requeue, queue)  # only the loop may wait for the broker
-        if self._smaller:
-            self._consumer.call_soon(self._shrink, is_shared)
+        if (requeue or self._smaller) and consumers > own_consumers(self._consumer, queue):
+            if self._smaller:
+                self._set_multiplier(self._smaller)
+            if requeue:
+                self._consumer.call_soon(self._requeue, queue)  # only the loop may wait for the broker
         self._queried.discard(queue)
 
     def _requeue(self, queue: str | None = None) -> None:
