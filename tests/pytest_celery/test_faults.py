@@ -35,12 +35,12 @@ def test_second_node_finishes_the_chord_of_a_killed_node(
     assert clusterkit_pool in inspector.stats()[node]["pool"]["implementation"]
 
     # The second node is paused, so that the first one has work when it is killed.
-    second.container.pause()
+    second.container._container.pause()
     durations = [3 + number / 1000 for number in range(8)]
     members = [app.signature("tasks.probes.sleep", [seconds], queue="io") for seconds in durations]
     result = chord(members, app=app)(app.signature("tasks.probes.echo", queue="default"))
     eventually(lambda: inspector.active()[node], what="the first node runs a member of the chord")
     first.kill()
-    second.container.unpause()
+    second.container._container.unpause()
     assert result.get(timeout=WAIT_TIMEOUT) == durations
     assert second.container.status == "running"
