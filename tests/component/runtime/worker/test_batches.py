@@ -344,10 +344,10 @@ def runtime_modules() -> Iterator[set[str]]:
     crossed |= {name.rpartition(".")[2] for name in names if name.startswith("clusterkit.runtime")}
 
 
-MESSAGE_PATH = {"wire", "lifecycle", "validation", "task_log", "batches", "prefork", "counters"}
+MESSAGE_PATH = {"wire", "lifecycle", "validation", "deferral", "task_log", "batches", "prefork", "counters"}
 
 
-def test_a_parsed_message_crosses_at_most_seven_runtime_modules(start: Start) -> None:
+def test_a_parsed_message_crosses_at_most_eight_runtime_modules(start: Start) -> None:
     worker = start()
     worker.batch("a b")
     worker.settled("a b")
