@@ -1,6 +1,6 @@
 # `make` lists the everyday targets, `make help` all targets with their variables.
 #
-# `make host-drain HOST=h4 FORCE=yes` runs `clusterkit host drain h4 --force` (deploy/clusterkit/ops/cli/make.py).
+# `make host-drain HOST=h4 FORCE=yes` runs `clusterkit host drain h4 --force` (deploy/clusterkit/entry/make.py).
 # Values are passed without shell expansion. Only CLUSTER, LAB and YES are also read from the environment.
 
 .DEFAULT_GOAL := targets
@@ -33,7 +33,7 @@ help:
 	@cat docs/reference/targets.txt
 
 $(COMMANDS): .venv/.ready
-	@.venv/bin/python -m clusterkit.ops.cli.make $@ $(filter $(COMMANDS),$(MAKECMDGOALS))
+	@.venv/bin/python -m clusterkit.entry.make $@ $(filter $(COMMANDS),$(MAKECMDGOALS))
 
 # Development targets. `only` rejects variables that a target does not accept.
 only = $(if $(and $(filter 0,$(MAKELEVEL)),$(filter-out $(1) PYTHON,$(typed))),$(error $@ does not accept $(filter-out $(1) PYTHON,$(typed)); it accepts: $(or $(1),nothing)))
@@ -87,7 +87,7 @@ docs: .venv/.ready-dev ## Build the documentation site into site/, or serve it o
 	$(call only,SERVE)@PATH="$$PWD/.venv/bin:$$PATH" NO_MKDOCS_2_WARNING=1 mkdocs $(or $(call yes,SERVE,serve),build --strict)
 
 reference: .venv/.ready ## Generate docs/reference/ from the code.
-	$(call only)@.venv/bin/python -m clusterkit.ops.cli.reference
+	$(call only)@.venv/bin/python tests/support/reference.py
 	@.venv/bin/python tests/support/patchtable.py
 
 requirements: .venv/.ready ## Pin the newest releases that requirements/*.in allow, with hashes.

@@ -40,8 +40,8 @@ TARGETS = {
     "runtime/_worker/lifecycle": "defer_ack _abandon _requeue _dead_letter acknowledge"
     " _wrap_tracer maybe_expire _keep_progress_from_expiring revoked",
     "runtime/_worker/execute/error_boundary": "should_requeue abandon",
-    "runtime/_compat/request": "send_ack send_reject _success_was_stored maybe_expire",
-    "runtime/_compat/wire": "track add flush _frames _settled_up_to _pop_done",
+    "runtime/_compat/worker/request": "send_ack send_reject _success_was_stored maybe_expire",
+    "runtime/_compat/amqp/wire": "track add flush _frames _settled_up_to _pop_done",
     "runtime/_store/checkpoints": "_adopt prepare_retry conclude _refuse_early_end claim _retry_signature"
     " _carried has_position may_have_position resume",
     "runtime/_store/steps": "_contains resume __enter__ __exit__ begin advance after _is_from_step",
@@ -60,7 +60,7 @@ TARGETS = {
     "ops/queues/dead_letters": "_is_selected _remove",
     "ops/queues/dump": "_settle",
     "ops/queues/shovel": "empty",
-    "ops/operations/importing": "_send",
+    "ops/operations/recovery/importing": "_send",
 }
 TESTS = [
     "tests/unit/runtime/test_checkpoint.py",

@@ -1,5 +1,5 @@
 ---
-# Collects what clusterkit.ops.operations.baseline needs to decide whether `up` has anything to change.
+# Collects what clusterkit.ops.operations.deploy.baseline needs to decide whether `up` has anything to change.
 - name: The services
   ansible.builtin.import_playbook: status.yml
 

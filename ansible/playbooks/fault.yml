@@ -1,5 +1,5 @@
 ---
-# Injects a drill's fault: runs fault_scripts[host] (clusterkit.ops.drills.host_actions) on each host that has one.
+# Injects a drill's fault: runs fault_scripts[host] (clusterkit.extras.drills.host_actions) on each host that has one.
 # The script of a lasting fault first schedules its own undo on the host.
 - name: Fault
   hosts: "{{ fault_scripts | default({}) | list }}"

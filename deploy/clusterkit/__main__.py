@@ -1,5 +1,5 @@
 """``python -m clusterkit``."""
 
-from clusterkit.ops.cli.start import main
+from clusterkit.entry.start import main
 
 main()

@@ -18,9 +18,9 @@ from typing import Final
 import yaml
 from rich.console import Console
 
+from clusterkit.extras.lab.plan import GENERATED
 from clusterkit.ops.cli.options import ROOT
 from clusterkit.ops.common.tables import new_table
-from clusterkit.ops.lab.plan import GENERATED
 from tests.benchmarks import machine, report
 from tests.benchmarks.processes import MeasureError
 

@@ -24,7 +24,7 @@ from ports import free_ports
 from rich.console import Console
 
 from clusterkit.ops.queues import dead_letters, transport
-from clusterkit.ops.state import secrets
+from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime._queues.dead_message import FAILURES, Selection
 from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.contract.failure_record import FAILED

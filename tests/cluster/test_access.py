@@ -16,7 +16,7 @@ from harness import ROOT, WAIT_TIMEOUT
 from labcluster import LabCluster
 
 from clusterkit.ops.inventory.model import Group
-from clusterkit.ops.state import secrets
+from clusterkit.ops.state.credentials import secrets
 
 #: Server -> its host group, a plaintext request, and part of the reply it would send without TLS.
 SERVERS: dict[str, tuple[Group, bytes, bytes]] = {

@@ -14,7 +14,7 @@ from otlp import Collector, collecting
 from webhook import Hook
 
 from clusterkit.ops.config import urls
-from clusterkit.ops.state import secrets
+from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime import client
 
 pytestmark = pytest.mark.long

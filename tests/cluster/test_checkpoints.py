@@ -13,7 +13,7 @@ from celery import chord
 from harness import WAIT_TIMEOUT, eventually
 from labcluster import MEASUREMENTS, LabCluster
 
-from clusterkit.ops.drills.long_tasks import ITEMS, LongTask
+from clusterkit.extras.drills.long_tasks import ITEMS, LongTask
 from clusterkit.ops.remote import session
 from clusterkit.runtime._builtin.drill import ITEM_SECONDS
 from clusterkit.runtime._store.checkpoints import INTERVAL

@@ -13,7 +13,7 @@ import pytest
 from harness import BIN, ROOT, WAIT_TIMEOUT
 from labcluster import LAB, MEASUREMENTS, LabCluster, new_lab
 
-from clusterkit.ops.state import secrets
+from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime import client
 
 NAME = f"{LAB}-clones"

@@ -15,7 +15,7 @@ import yaml
 from harness import WAIT_TIMEOUT, eventually
 from labcluster import LAB, LabCluster, new_lab
 
-from clusterkit.ops.lab import machines, ssh
+from clusterkit.extras.lab import machines, ssh
 
 
 @contextlib.contextmanager

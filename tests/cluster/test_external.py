@@ -25,7 +25,7 @@ from clusterkit.ops.config import urls
 from clusterkit.ops.health import checks, metrics
 from clusterkit.ops.operations import pause
 from clusterkit.ops.remote.replies import listeners
-from clusterkit.ops.state import secrets
+from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime import client
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.contract.cluster_file import ClusterFile

@@ -22,9 +22,9 @@ from harness import ROOT, WAIT_TIMEOUT, eventually
 from kubenode import Kubernetes
 from labcluster import LabCluster
 
+from clusterkit.extras.lab import machines
 from clusterkit.ops.build import images
 from clusterkit.ops.compose.images import compose_command
-from clusterkit.ops.lab import machines
 from clusterkit.runtime import client
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.contract.cluster_file import ClusterFile

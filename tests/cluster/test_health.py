@@ -18,7 +18,7 @@ from clusterkit.ops.config import urls
 from clusterkit.ops.health import checks, metrics
 from clusterkit.ops.health.doctor import doctor
 from clusterkit.ops.queues import transport
-from clusterkit.ops.state import secrets
+from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 

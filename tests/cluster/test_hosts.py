@@ -20,10 +20,10 @@ from labcluster import MEASUREMENTS, LabCluster, up_result
 from team import Operator
 
 from clusterkit.ops.config import addresses
-from clusterkit.ops.operations import baseline
-from clusterkit.ops.operations.baseline import Baseline
-from clusterkit.ops.operations.credentials import Credentials
-from clusterkit.ops.state import app_environment, secrets
+from clusterkit.ops.operations.deploy import baseline
+from clusterkit.ops.operations.deploy.baseline import Baseline
+from clusterkit.ops.operations.deploy.credentials import Credentials
+from clusterkit.ops.state.credentials import app_environment, secrets
 from clusterkit.runtime import client
 
 BROKERS = WORKERS = ("h1", "h2", "h3")

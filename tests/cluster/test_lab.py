@@ -16,9 +16,9 @@ import pytest
 from harness import ENVIRONMENT, WAIT_TIMEOUT
 from labcluster import LAB
 
+from clusterkit.extras.lab import lab, ssh
+from clusterkit.extras.lab.lab import Lab
 from clusterkit.ops.build import images
-from clusterkit.ops.lab import lab, ssh
-from clusterkit.ops.lab.lab import Lab
 
 ROOT = Path(__file__).resolve().parents[2]
 NAME = f"{LAB}-blank"

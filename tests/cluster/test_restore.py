@@ -14,8 +14,8 @@ from labcluster import LAB, LabCluster, new_lab
 from redbeat.decoder import RedBeatJSONEncoder
 
 from clusterkit.ops.remote import session
-from clusterkit.ops.state import drain_marks
-from clusterkit.ops.state.releases import Record
+from clusterkit.ops.state.records import drain_marks
+from clusterkit.ops.state.records.releases import Record
 from clusterkit.runtime import client
 from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.schedule_keys import DUE, PREFIX

@@ -23,7 +23,7 @@ from replicas import Replicas
 from clusterkit.ops.build import images
 from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.health import rotation
-from clusterkit.ops.state import secrets
+from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime import client
 from clusterkit.runtime.errors import ClusterUnreachableError
 

@@ -16,7 +16,7 @@ from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExport
 from opentelemetry.sdk.trace.export import BatchSpanProcessor
 from otlp import Collector, collecting, set_up
 
-from clusterkit.ops.lab import plan
+from clusterkit.extras.lab import plan
 from clusterkit.ops.remote import session
 from clusterkit.runtime import client
 

@@ -16,8 +16,8 @@ from labcluster import KEPT_LAB, MEASUREMENTS, LabCluster
 from load import Load
 from team import Operator, wait_for_version
 
-from clusterkit.ops.state import shared
 from clusterkit.ops.state.lock import cluster_lock
+from clusterkit.ops.state.sharing import shared
 
 pytestmark = pytest.mark.long
 

@@ -16,10 +16,10 @@ from redbeat import RedBeatSchedulerEntry
 from redbeat.decoder import RedBeatJSONEncoder
 
 from clusterkit.ops.build import release
-from clusterkit.ops.operations import backup
+from clusterkit.ops.operations.recovery import backup
 from clusterkit.ops.remote import session
-from clusterkit.ops.state.releases import Record
-from clusterkit.ops.state.vault import Vault
+from clusterkit.ops.state.credentials.vault import Vault
+from clusterkit.ops.state.records.releases import Record
 from clusterkit.runtime import client
 from clusterkit.runtime._store import revokes
 from clusterkit.runtime.contract import pauses

@@ -15,8 +15,8 @@ from harness import WAIT_TIMEOUT, LocalCluster, eventually, suspended
 from workers import ENTRY, Workers
 
 from clusterkit.ops.inventory.model.canary import Canary
-from clusterkit.ops.operations.canary import Watch
-from clusterkit.ops.operations.canary_runs import Releases
+from clusterkit.ops.operations.release.canary import Watch
+from clusterkit.ops.operations.release.canary_runs import Releases
 from clusterkit.ops.queues import dead_letters
 from clusterkit.ops.remote import session
 from clusterkit.ops.remote.handover import Pair

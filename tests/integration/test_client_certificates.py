@@ -25,7 +25,7 @@ from clusterkit.ops.config.servers import CA_FILE
 from clusterkit.ops.health import certificates
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import GROUPS, Cluster
-from clusterkit.ops.operations.credentials import Credentials
+from clusterkit.ops.operations.deploy.credentials import Credentials
 from clusterkit.runtime import client
 from clusterkit.runtime._setup import configure, join
 from clusterkit.runtime.contract.cluster_file import ClusterFile

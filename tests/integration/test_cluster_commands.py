@@ -30,11 +30,11 @@ from harness import (
 from clusterkit.ops.build import conda, servers
 from clusterkit.ops.config import network
 from clusterkit.ops.health import checks
-from clusterkit.ops.operations import baseline
-from clusterkit.ops.operations.baseline import Baseline
+from clusterkit.ops.operations.deploy import baseline
+from clusterkit.ops.operations.deploy.baseline import Baseline
 from clusterkit.ops.queues import transport
 from clusterkit.ops.remote.session import operator_app
-from clusterkit.ops.state import secrets
+from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 
 CONSUMER_TIMEOUT = "{ok, T} = application:get_env(rabbit, consumer_timeout)"

@@ -11,9 +11,9 @@ import pytest
 import yaml
 from harness import ENVIRONMENT, PORT_BASE, ROOT, WAIT_TIMEOUT, LocalCluster, new_cluster
 
-from clusterkit.comparison.app import ALLOWED_FILE, CALL
-from clusterkit.ops.compare import report
-from clusterkit.ops.compare.variants import chosen
+from clusterkit.extras.compare import report
+from clusterkit.extras.compare.variants import chosen
+from clusterkit.extras.comparison.app import ALLOWED_FILE, CALL
 from clusterkit.runtime import client
 from clusterkit.runtime.errors import TaskFailedError
 

@@ -15,8 +15,8 @@ from livecluster import LiveCluster
 from workers import Workers
 
 from clusterkit.ops.common.errors import ReleaseError
-from clusterkit.ops.operations import compatibility
-from clusterkit.ops.operations.compatibility import Interface
+from clusterkit.ops.operations.release import compatibility
+from clusterkit.ops.operations.release.compatibility import Interface
 from clusterkit.ops.queues import transport, waiting
 from clusterkit.ops.remote import replies, session
 from clusterkit.runtime._queues.messages import Message, Publisher

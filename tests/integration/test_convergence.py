@@ -12,7 +12,7 @@ import psutil
 import pytest
 from harness import BIN, ENVIRONMENT, MAKE_TIMEOUT, ROOT, LocalCluster
 
-from clusterkit.ops.operations import baseline
+from clusterkit.ops.operations.deploy import baseline
 from clusterkit.ops.remote import session
 
 #: Differs from the default settings in the data of every role of a local cluster.

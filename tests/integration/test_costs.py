@@ -20,7 +20,7 @@ from workers import Workers
 from clusterkit.ops.config.roles import worker
 from clusterkit.ops.inventory.model import WorkerNode
 from clusterkit.ops.remote import session
-from clusterkit.ops.state import secrets
+from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime._queues import costs
 from clusterkit.runtime.contract import counters, node_file
 

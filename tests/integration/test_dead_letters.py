@@ -336,7 +336,7 @@ def test_refuses_to_remove_a_required_or_unknown_queue(cluster: LocalCluster) ->
 #: Runs the CLI, and kills it after the broker confirms message 700 but before the progress is saved.
 KILLED = """
 import os, signal
-from clusterkit.ops.cli.main import main
+from clusterkit.entry.main import main
 from clusterkit.ops.queues import dump
 
 class Killed(dump._Progress):

@@ -13,7 +13,7 @@ from load import SOURCE, Load, has_started, new_version
 
 from clusterkit.ops.inventory.model import Producer
 from clusterkit.ops.remote import session
-from clusterkit.ops.state import secrets
+from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime._builtin.probe import PROBE
 from clusterkit.runtime._compat.versions import SUSPENDED
 from clusterkit.runtime.contract import counters

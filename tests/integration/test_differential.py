@@ -15,7 +15,7 @@ from livecluster import LiveCluster
 from sidebyside import Facts, Kit, Side
 from workers import Workers
 
-from clusterkit.runtime._deploy import rules
+from clusterkit.runtime._checks import rules
 
 LIVE_SERVICES = ("flower",)
 LIVE = {"priority_order": "redis"}

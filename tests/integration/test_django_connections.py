@@ -19,7 +19,7 @@ from postgres import Postgres, postgres
 from workers import ENTRY, Workers
 
 from clusterkit.ops.config import cluster_files
-from clusterkit.ops.state import secrets
+from clusterkit.ops.state.credentials import secrets
 
 SETTINGS = storeproject.SETTINGS
 #: The connections that a process of `connectionapp` keeps.

@@ -14,10 +14,10 @@ import pytest
 from harness import BIN, ENVIRONMENT, PORT_BASE, ROOT, WAIT_TIMEOUT, LocalCluster, eventually, new_cluster
 from workers import Workers, vacated
 
+from clusterkit.extras.drills.faults import Fault
+from clusterkit.extras.drills.malformed import KINDS
 from clusterkit.ops.config import cluster_files
-from clusterkit.ops.drills.faults import Fault
-from clusterkit.ops.drills.malformed import KINDS
-from clusterkit.ops.state import secrets
+from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime import client
 from clusterkit.runtime._builtin.drill import DRILL
 from clusterkit.runtime.contract.cluster_file import ClusterFile

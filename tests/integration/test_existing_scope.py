@@ -25,11 +25,12 @@ from clusterkit.ops.health import checks
 from clusterkit.ops.health.doctor import doctor
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import Cluster
-from clusterkit.ops.operations import existing_servers, producers
-from clusterkit.ops.operations.credentials import Credentials
+from clusterkit.ops.operations.access import producers
+from clusterkit.ops.operations.deploy import existing_servers
+from clusterkit.ops.operations.deploy.credentials import Credentials
 from clusterkit.ops.remote import session
-from clusterkit.ops.state import secrets
-from clusterkit.ops.state.releases import Record
+from clusterkit.ops.state.credentials import secrets
+from clusterkit.ops.state.records.releases import Record
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.store_keys import OWNER
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError

@@ -27,7 +27,8 @@ from relay import Relay
 from clusterkit.ops.config import topology
 from clusterkit.ops.queues import dead_letters, transport
 from clusterkit.ops.remote import session
-from clusterkit.ops.state import audit, secrets
+from clusterkit.ops.state import audit
+from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime import configure
 from clusterkit.runtime._queues.dead_message import DEAD, FAILURES, DeadLetter, Selection, Source
 from clusterkit.runtime._setup import join

@@ -21,7 +21,7 @@ from resultstore import error_count
 
 from clusterkit.ops.queues import transport
 from clusterkit.ops.remote import session
-from clusterkit.ops.state import secrets
+from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.size_limits import LARGEST_MESSAGE

@@ -28,7 +28,7 @@ from playwright.sync_api import Page
 from clusterkit.ops.queues import dead_letters, transport
 from clusterkit.ops.queues.dump import dump
 from clusterkit.ops.remote import session
-from clusterkit.ops.state import secrets
+from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime import configure
 from clusterkit.runtime._builtin import drill
 from clusterkit.runtime._queues import messages

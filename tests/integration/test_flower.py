@@ -28,7 +28,7 @@ from playwright.sync_api import Locator, Page
 from clusterkit.ops.operations import pause
 from clusterkit.ops.queues import dead_letters, transport
 from clusterkit.ops.remote import session
-from clusterkit.ops.state import secrets
+from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime._builtin.drill import DRILL
 from clusterkit.runtime._builtin.probe import PROBE
 from clusterkit.runtime._queues.dead_message import FAILURES, Selection

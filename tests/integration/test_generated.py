@@ -23,7 +23,7 @@ import pytest
 from harness import ROOT, WAIT_TIMEOUT
 from sidebyside import Kit, Side
 
-from clusterkit.runtime._deploy import rules
+from clusterkit.runtime._checks import rules
 from clusterkit.runtime.contract.queues import DELAY_PREFIX
 
 LIVE_SERVICES = ()  # each test has a live cluster of its own

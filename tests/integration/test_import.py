@@ -32,11 +32,12 @@ from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import cluster_files, urls
 from clusterkit.ops.config.servers import CA_FILE
-from clusterkit.ops.operations import importing
+from clusterkit.ops.operations.recovery import importing
 from clusterkit.ops.queues.server_url import ServerUrl
 from clusterkit.ops.queues.sources import RedisSource
 from clusterkit.ops.queues.transport import connected
-from clusterkit.ops.state import audit, pki
+from clusterkit.ops.state import audit
+from clusterkit.ops.state.credentials import pki
 from clusterkit.runtime.contract.size_limits import LARGEST_MESSAGE
 from tests.component.ops.config.test_plain_celery import TlsStore
 from tests.integration.test_client_certificates import Broker, broker  # noqa: F401 - a fixture

@@ -27,10 +27,10 @@ from harness import ENVIRONMENT, PIDBOX, WAIT_TIMEOUT, LocalCluster, eventually
 from labcluster import MEASUREMENTS
 from workers import Workers
 
+from clusterkit.extras.drills.accounting import percentile
+from clusterkit.extras.drills.executions import Store
+from clusterkit.extras.drills.key_faults import most_at_once
 from clusterkit.ops.config import cluster_files
-from clusterkit.ops.drills.accounting import percentile
-from clusterkit.ops.drills.executions import Store
-from clusterkit.ops.drills.key_faults import most_at_once
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime import client
 from clusterkit.runtime._builtin import drill

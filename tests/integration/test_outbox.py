@@ -18,7 +18,7 @@ from postgres import Postgres
 from sqlalchemy import Engine, MetaData, create_engine, text
 from storeproject import BANK
 
-from clusterkit.ops.drills.executions import Store
+from clusterkit.extras.drills.executions import Store
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime import outbox
 from clusterkit.runtime._builtin.drill import DRILL

@@ -27,7 +27,7 @@ from ports import free_ports
 
 from clusterkit.ops.config.topology import DELAY_BITS, definitions, matrix
 from clusterkit.ops.inventory.loader import load
-from clusterkit.ops.state.secrets import ROLES, generate
+from clusterkit.ops.state.credentials.secrets import ROLES, generate
 from clusterkit.runtime._config.capabilities import fitted
 from clusterkit.runtime._setup import configure, join
 from clusterkit.runtime.bulk import submit_many
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.secrets import Secrets
+    from clusterkit.ops.state.credentials.secrets import Secrets
 
 NODE = "permissions@localhost"
 WITH_POLICY = {"default", "cpu", "idle", "celery.dead", "celery.dead.notices", "celery.failed"}

@@ -27,8 +27,8 @@ from clusterkit.ops.health.preflight import store as store_checks
 from clusterkit.ops.health.preflight.report import Report
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import Cluster
-from clusterkit.ops.operations import existing_servers, up
-from clusterkit.ops.state import secrets
+from clusterkit.ops.operations.deploy import existing_servers, up
+from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 QUIET = Console(file=io.StringIO())

@@ -28,7 +28,8 @@ from celery import chord
 from harness import PORT_BASE, WAIT_TIMEOUT, LocalCluster, disown, eventually, kill_all
 from labcluster import MEASUREMENTS
 
-from clusterkit.ops.state import audit, secrets
+from clusterkit.ops.state import audit
+from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.errors import MessageTooLargeError
 from clusterkit.runtime.executor import ClusterExecutor

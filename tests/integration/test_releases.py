@@ -21,7 +21,7 @@ from harness import ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
 from labcluster import MEASUREMENTS
 from load import SOURCE, Load, bad_version, has_started, interrupt_release, new_version, repair
 
-from clusterkit.ops.drills.long_tasks import LongTask
+from clusterkit.extras.drills.long_tasks import LongTask
 from clusterkit.ops.remote.session import administrator, operator_app
 from clusterkit.runtime.contract.failure_record import FAILED
 

@@ -31,10 +31,10 @@ from clusterkit.ops.config import urls
 from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.health import checks, probes
 from clusterkit.ops.inventory.model import Cluster
-from clusterkit.ops.operations import backup
+from clusterkit.ops.operations.recovery import backup
 from clusterkit.ops.remote import session
-from clusterkit.ops.state import secrets
-from clusterkit.ops.state.vault import Vault
+from clusterkit.ops.state.credentials import secrets
+from clusterkit.ops.state.credentials.vault import Vault
 from clusterkit.runtime import client
 
 HOST = {"hosts": {"localhost": {"ansible_connection": "local", "ansible_python_interpreter": sys.executable}}}

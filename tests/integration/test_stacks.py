@@ -33,7 +33,7 @@ from workers import ENTRY, Workers
 from clusterkit.ops.cli import main
 from clusterkit.ops.remote import logs, session
 from clusterkit.ops.remote.playbook import Outcome
-from clusterkit.ops.state import secrets
+from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime._queues import running
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.failure_record import FAILED

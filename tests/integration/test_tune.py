@@ -7,7 +7,7 @@ from typing import Any
 
 from harness import LocalCluster, eventually
 
-from clusterkit.ops.operations import tune
+from clusterkit.ops.operations.scaling import tune
 
 SLEEP = 0.02
 

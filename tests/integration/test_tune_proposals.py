@@ -9,7 +9,7 @@ import psutil
 import pytest
 from harness import LocalCluster, eventually
 
-from clusterkit.ops.operations import tune
+from clusterkit.ops.operations.scaling import tune
 
 pytestmark = pytest.mark.long
 NODES = [

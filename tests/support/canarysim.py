@@ -14,8 +14,8 @@ from typing import Any, Final, NamedTuple
 from unittest import mock
 
 from clusterkit.ops.inventory.model.canary import Canary
-from clusterkit.ops.operations import canary
-from clusterkit.ops.operations.canary_runs import Releases, Replies
+from clusterkit.ops.operations.release import canary
+from clusterkit.ops.operations.release.canary_runs import Releases, Replies
 from clusterkit.ops.remote.handover import Pair
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.replies import Outcomes

@@ -18,7 +18,7 @@ import resultstore
 from celery import Celery, states
 from celery.app.trace import build_tracer
 
-from clusterkit.runtime._compat.ignored_results import Handover
+from clusterkit.runtime._compat.results.ignored_results import Handover
 from clusterkit.runtime._config import stops
 from clusterkit.runtime._publish import producer
 from clusterkit.runtime._queues import messages, replay

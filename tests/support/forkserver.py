@@ -30,7 +30,7 @@ from pathlib import Path
 from clusterkit.ops.common.resources import prepare_for_ansible
 
 _PRELOADED = {
-    "command": """clusterkit.ops.cli.main ansible_runner celery.app.amqp celery.app.control celery.app.task
+    "command": """clusterkit.entry.main ansible_runner celery.app.amqp celery.app.control celery.app.task
         celery.backends.redis cryptography.x509 httpcore httpx jinja2 kombu.transport.pyamqp
         redis rich.live""",
     "playbook": "ansible.cli.playbook",
@@ -79,8 +79,8 @@ def _preload(program: str) -> None:
     for name in _PRELOADED[program].split():
         importlib.import_module(name)
     if program == "command":
-        sys.modules["clusterkit.ops.cli.main"].parser()
-        sys.modules["clusterkit.ops.state.vault"].Vault(typed="imports Ansible").encrypt(b"")
+        sys.modules["clusterkit.entry.main"].parser()
+        sys.modules["clusterkit.ops.state.credentials.vault"].Vault(typed="imports Ansible").encrypt(b"")
     elif program == "playbook":
         loader = vars(sys.modules["ansible.plugins.loader"])
         loader["init_plugin_loader"]()

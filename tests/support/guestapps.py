@@ -14,7 +14,7 @@ import yaml
 from harness import WAIT_TIMEOUT, LocalCluster
 
 from clusterkit.ops.inventory.model.existing import Existing
-from clusterkit.ops.operations import apps
+from clusterkit.ops.operations.access import apps
 from clusterkit.runtime._util.rabbitmq_api import HttpApi
 
 #: The name of the owner's queue and policy too, so that a deployment could mistake one for the other.

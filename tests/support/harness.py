@@ -31,7 +31,8 @@ from clusterkit.ops.inventory.model import Cluster
 from clusterkit.ops.queues import transport
 from clusterkit.ops.remote import session
 from clusterkit.ops.remote.management import Broker
-from clusterkit.ops.state import drain_marks, identity
+from clusterkit.ops.state import identity
+from clusterkit.ops.state.records import drain_marks
 from clusterkit.runtime import client
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError

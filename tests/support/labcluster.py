@@ -19,10 +19,10 @@ import labimage
 import pytest
 from harness import BIN, ENVIRONMENT, MAKE_TIMEOUT, ROOT, WAIT_TIMEOUT, LocalCluster
 
+from clusterkit.extras.lab import machines, plan, ssh
 from clusterkit.ops.build import images
 from clusterkit.ops.config import addresses
-from clusterkit.ops.lab import machines, plan, ssh
-from clusterkit.ops.state import pki
+from clusterkit.ops.state.credentials import pki
 
 #: Name of the tests' lab, and prefix of their other labs. It is unique per checkout, because checkouts share
 #: one Docker engine, and stable, so that the leftovers of an interrupted run can be removed.

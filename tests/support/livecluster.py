@@ -28,7 +28,8 @@ from clusterkit.ops.config.roles import release as release_role
 from clusterkit.ops.config.roles.app import App
 from clusterkit.ops.health import metrics
 from clusterkit.ops.remote import session
-from clusterkit.ops.state import app_environment, audit, secrets
+from clusterkit.ops.state import audit
+from clusterkit.ops.state.credentials import app_environment, secrets
 from clusterkit.runtime._config.capabilities import fitted
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 

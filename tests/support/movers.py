@@ -26,7 +26,7 @@ from oldbroker import OldBroker
 from workernode import Node
 
 from clusterkit.ops.config import cluster_files
-from clusterkit.ops.operations.importing import Report
+from clusterkit.ops.operations.recovery.importing import Report
 from clusterkit.ops.queues import dead_letters, shovel
 from clusterkit.runtime import checkpoint
 from clusterkit.runtime._config import stops

@@ -12,7 +12,7 @@ from livecluster import LiveCluster
 from rich.console import Console
 
 from clusterkit.ops.common.progress import Progress
-from clusterkit.ops.operations import importing
+from clusterkit.ops.operations.recovery import importing
 from clusterkit.ops.queues.server_url import ServerUrl
 
 

@@ -46,7 +46,7 @@ _ASSIGNED: Final = (
 )
 _CONTAINERS: Final = (dict, list, set, deque, bytearray)
 #: Its state is a running thread, which later tests use too.
-_KEPT: Final = "clusterkit.runtime._compat.event_loop"
+_KEPT: Final = "clusterkit.runtime._asyncio.event_loop"
 _MISSING: Final = object()
 
 

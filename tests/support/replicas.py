@@ -14,8 +14,8 @@ import labimage
 import load
 from harness import ROOT, WAIT_TIMEOUT, eventually
 
+from clusterkit.extras.lab import machines
 from clusterkit.ops.build import images, wheels
-from clusterkit.ops.lab import machines
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -26,7 +26,7 @@ from ports import free_ports
 from clusterkit.ops.config.roles import rabbitmq
 from clusterkit.ops.inventory.loader import load
 from clusterkit.ops.inventory.model import Cluster
-from clusterkit.ops.state import secrets
+from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime._util.rabbitmq_api import ERRORS, HttpApi
 
 VARIABLE = "TEST_RABBITMQ"

@@ -28,7 +28,7 @@ from workers import ENTRY
 
 from clusterkit.ops.config import cluster_files
 from clusterkit.ops.remote import session
-from clusterkit.ops.state import secrets
+from clusterkit.ops.state.credentials import secrets
 
 #: Variant -> the queues of its worker.
 QUEUES = {"usual": "default,io", "rare": "cpu"}

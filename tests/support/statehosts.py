@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 
 from clusterkit.ops.inventory.model import Cluster
-from clusterkit.ops.state import host_ssh
+from clusterkit.ops.state.sharing import host_ssh
 
 #: Python code that gives a test's subprocess the hosts of the `state_hosts` fixture.
 PREAMBLE = f"""

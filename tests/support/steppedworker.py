@@ -21,8 +21,8 @@ from celery.exceptions import Reject, Retry
 from fuzz import Fuzzed
 from workernode import Node
 
-from clusterkit.runtime._compat import wire
-from clusterkit.runtime._compat.events import BufferedDispatcher
+from clusterkit.runtime._compat.amqp import wire
+from clusterkit.runtime._compat.monitoring.events import BufferedDispatcher
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime._util import server_waits
 from clusterkit.runtime._worker.consumer import Consumer

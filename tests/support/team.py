@@ -20,7 +20,7 @@ from load import Load, has_started
 
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import Cluster
-from clusterkit.ops.state.vault import PASSWORD_VARIABLE
+from clusterkit.ops.state.credentials.vault import PASSWORD_VARIABLE
 
 
 @dataclass

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from clusterkit.ops.build import conda, servers
-from clusterkit.ops.state.servers import system_programs
+from clusterkit.ops.state.records.servers import system_programs
 
 ROOT = Path(__file__).resolve().parents[2]
 

@@ -23,8 +23,8 @@ from labcluster import MEASUREMENTS, LabCluster
 from load import Load
 
 from clusterkit.ops.config import result_acl, urls
-from clusterkit.ops.operations.credentials import Credentials
-from clusterkit.ops.state.releases import Record
+from clusterkit.ops.operations.deploy.credentials import Credentials
+from clusterkit.ops.state.records.releases import Record
 from clusterkit.runtime import client
 from clusterkit.runtime.contract.cluster_file import SCALER
 from clusterkit.runtime.errors import ClusterkitError

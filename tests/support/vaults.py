@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.state import keystore, pki
+from clusterkit.ops.state.credentials import keystore, pki
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -12,9 +12,13 @@ from urllib.parse import urlsplit
 
 from celery import bootsteps
 
+from clusterkit.runtime._asyncio import django_threads
 from clusterkit.runtime._builtin import calls, drill, errbacks, probe, stock
-from clusterkit.runtime._compat import apps, async_tasks, dead_peers, django_threads, registry, versions
+from clusterkit.runtime._compat import registry, versions
+from clusterkit.runtime._compat.amqp import dead_peers
+from clusterkit.runtime._compat.app import apps
 from clusterkit.runtime._compat.registry import Role
+from clusterkit.runtime._compat.worker import async_tasks
 from clusterkit.runtime._config import app_choices, json_log
 from clusterkit.runtime._config.celery_settings import NO_LOSS, OPERATION, OVERRIDES, describe_tested
 from clusterkit.runtime._publish import groups

@@ -27,7 +27,7 @@ from celery.result import AsyncResult, GroupResult, ResultSet
 from kombu.exceptions import OperationalError
 
 from clusterkit.runtime._compat import internals
-from clusterkit.runtime._compat.result_consumer import try_reading
+from clusterkit.runtime._compat.results.result_consumer import try_reading
 from clusterkit.runtime._publish import connecting
 from clusterkit.runtime._setup import configure, is_configured, join
 from clusterkit.runtime._store import backend

@@ -12,7 +12,7 @@ from celery.contrib.testing.worker import start_worker
 from celery.exceptions import ChordError, Ignore, Reject
 from resultstore import Store
 
-from clusterkit.runtime._compat import ignored_results
+from clusterkit.runtime._compat.results import ignored_results
 
 from .store.test_backend import store
 

@@ -19,7 +19,7 @@ from livecluster import LiveCluster
 from relay import Relay
 from resultstore import cluster_file, error_count
 
-from clusterkit.runtime._compat.events import BufferedDispatcher
+from clusterkit.runtime._compat.monitoring.events import BufferedDispatcher
 from clusterkit.runtime._publish import pipeline
 from clusterkit.runtime._publish import producer as publish
 from clusterkit.runtime._setup import configure, join

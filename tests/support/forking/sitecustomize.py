@@ -20,7 +20,7 @@ def _hand_over(program: str) -> None:
 
 
 match sys.orig_argv[1:]:
-    case ["-m", "clusterkit.ops.cli.make", *_]:
+    case ["-m", "clusterkit.entry.make", *_]:
         _hand_over("command")
     case [script, *_] if script.endswith("/bin/clusterkit"):
         _hand_over("command")

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 import vaults
 
-from clusterkit.ops.state import pki
+from clusterkit.ops.state.credentials import pki
 
 Call = Callable[..., dict[str, Any]]
 

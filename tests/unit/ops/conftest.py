@@ -10,7 +10,7 @@ from statehosts import StateHosts
 
 from clusterkit.ops.common.errors import InventoryError
 from clusterkit.ops.inventory.loader import load
-from clusterkit.ops.state import host_ssh, shared
+from clusterkit.ops.state.sharing import host_ssh, shared
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

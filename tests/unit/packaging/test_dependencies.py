@@ -48,7 +48,7 @@ def _normal(name: str) -> str:
     [
         (".", "deploy/clusterkit/ops"),
         ("deploy/clusterkit/runtime", "deploy/clusterkit/runtime"),
-        ("deploy/clusterkit/comparison", "deploy/clusterkit/comparison"),
+        ("deploy/clusterkit/extras/comparison", "deploy/clusterkit/extras/comparison"),
         ("tasks", "tasks/tasks"),
     ],
 )

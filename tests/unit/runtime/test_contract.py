@@ -80,6 +80,7 @@ def test_every_header_has_a_type() -> None:
 def test_commands_name_only_modules_that_older_releases_have() -> None:
     """After a rollback, this version's service definitions and hooks run in an older release."""
     files = [*ROOT.glob("deploy/clusterkit/ops/**/*.py"), *ROOT.glob("ansible/library/*.py")]
+    files += ROOT.glob("deploy/clusterkit/extras/**/*.py")
     pattern = r'(?:"|-m |--app )clusterkit\.runtime\.([\w.]+)'
     named = {name for file in files for name in re.findall(pattern, file.read_text())}
     assert named == {

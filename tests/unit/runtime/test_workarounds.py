@@ -58,5 +58,5 @@ def test_extensions_page_names_modules_and_tests_that_exist(test_names: set[str]
     ],
 )
 def test_library_internals_are_used_only_in_compat(pattern: str, allowed_in: str | None) -> None:
-    modules = [path for path in RUNTIME.rglob("*.py") if path.parent.name != allowed_in]
+    modules = [path for path in RUNTIME.rglob("*.py") if allowed_in not in path.parts]
     assert [path.name for path in modules if re.search(pattern, path.read_text())] == []

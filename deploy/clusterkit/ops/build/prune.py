@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Final
 
-from clusterkit.ops.state.archives import KEEP_DEPLOYED
+from clusterkit.ops.state.sharing.archives import KEEP_DEPLOYED
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

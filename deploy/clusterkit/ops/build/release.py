@@ -37,9 +37,9 @@ from clusterkit.ops.build.wheels import Target, own_target
 from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory import project_root
-from clusterkit.ops.state import shared
-from clusterkit.ops.state.archives import KEEP_DEPLOYED
-from clusterkit.ops.state.releases import Record
+from clusterkit.ops.state.records.releases import Record
+from clusterkit.ops.state.sharing import shared
+from clusterkit.ops.state.sharing.archives import KEEP_DEPLOYED
 
 if TYPE_CHECKING:
     from clusterkit.ops.build.app_wheel import App

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Final
 from clusterkit.ops.build import conda
 from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.state import servers
-from clusterkit.ops.state.servers import Servers
+from clusterkit.ops.state.records import servers
+from clusterkit.ops.state.records.servers import Servers
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -32,7 +32,7 @@ def export(
     Examples:
       clusterkit app export billing ../billing/deploy/clusters/production --cluster lab
     """
-    from clusterkit.ops.operations import apps
+    from clusterkit.ops.operations.access import apps
 
     loaded = load_deployed(cluster)
     written = apps.export(loaded, name, out)
@@ -56,8 +56,8 @@ def rotate(
       clusterkit app rotate billing --cluster lab
       clusterkit app rotate billing --cluster lab --finish
     """
-    from clusterkit.ops.operations import apps
-    from clusterkit.ops.operations.rotate import passwords
+    from clusterkit.ops.operations.access import apps
+    from clusterkit.ops.operations.access.rotate import passwords
 
     loaded = load_deployed(cluster)
     passwords(loaded, [apps.find(loaded, name).user], stderr, finish=finish, revoke=revoke)
@@ -80,7 +80,7 @@ def remove(
     Examples:
       clusterkit app remove billing --cluster lab
     """
-    from clusterkit.ops.operations import apps
+    from clusterkit.ops.operations.access import apps
 
     loaded = load_deployed(cluster)
     apps.remove(loaded, name, stderr, discard=discard)

@@ -43,7 +43,7 @@ def restart(
       clusterkit broker restart --cluster lab
       clusterkit broker restart --cluster lab --host h2
     """
-    from clusterkit.ops.operations import brokers
+    from clusterkit.ops.operations.broker import brokers
 
     loaded = _load(cluster, "restart")
     done = brokers.restart(loaded, host, stderr, gate_timeout=timeout)
@@ -84,8 +84,8 @@ def upgrade(
       clusterkit broker upgrade --cluster lab --bundle .cluster/bundles/trixie.tar
       clusterkit broker upgrade --cluster lab --to forky
     """
-    from clusterkit.ops.operations import broker_full_stop, brokers
-    from clusterkit.ops.state.broker_upgrade import BrokerUpgrade
+    from clusterkit.ops.operations.broker import broker_full_stop, brokers
+    from clusterkit.ops.state.records.broker_upgrade import BrokerUpgrade
 
     loaded = _load(cluster, "upgrade")
     unfinished = BrokerUpgrade.load(loaded)
@@ -112,7 +112,7 @@ def remove(host: BrokerHost, cluster: ClusterName = DEFAULT_CLUSTER) -> None:
     Examples:
       clusterkit broker remove h5 --cluster lab   # then remove h5 from the group brokers
     """
-    from clusterkit.ops.operations import brokers
+    from clusterkit.ops.operations.broker import brokers
 
     loaded = _load(cluster, "remove")
     brokers.remove(loaded, host, stderr)
@@ -133,7 +133,7 @@ def replace(host: BrokerHost, cluster: ClusterName = DEFAULT_CLUSTER) -> None:
     Examples:
       clusterkit broker replace h3 --cluster lab && clusterkit cluster up --cluster lab
     """
-    from clusterkit.ops.operations import brokers
+    from clusterkit.ops.operations.broker import brokers
 
     loaded = _load(cluster, "replace")
     brokers.remove(loaded, host, stderr)

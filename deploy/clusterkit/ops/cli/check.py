@@ -40,8 +40,8 @@ def check(
       clusterkit check --cluster production --strict   # in CI
       clusterkit check --json | jq -r '.findings[].id'
     """
-    from clusterkit.ops.operations import check
-    from clusterkit.runtime._deploy.report import REFERENCE
+    from clusterkit.ops.operations.deploy import check
+    from clusterkit.runtime._checks.report import REFERENCE
 
     project_root.check_owns(options.ROOT, cluster)
     loaded = loader.load(cluster, options.ROOT)  # `options.load` would read the hosts' state
@@ -76,13 +76,13 @@ _PAGE: Final = """\
 [`clusterkit check`](../howto/check.md), every deployment and `clusterkit-worker check` report these findings.
 An *error* stops a deployment, a *warning* needs your decision, and an *info* describes a difference from
 stock Celery. The inventory's `accepted_findings` takes the id of any warning or info, and of the errors that
-say so. `make reference` generates this page from `deploy/clusterkit/runtime/_deploy/rules/`.
+say so. `make reference` generates this page from `deploy/clusterkit/runtime/_checks/rules/`.
 """
 
 
 def document() -> str:
     """Return the Markdown text of docs/reference/findings.md."""
-    from clusterkit.runtime._deploy import rules
+    from clusterkit.runtime._checks import rules
 
     def labelled(label: str, text: str) -> str:
         line = f"**{label}:** " + text.replace("*", "\\*") + "."

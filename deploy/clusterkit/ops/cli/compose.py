@@ -94,7 +94,7 @@ def status(cluster: OwnClusterName = DEFAULT_CLUSTER, watch: Watch = False, as_j
       clusterkit compose status --watch
       clusterkit compose status --json | jq '.services[] | {name, state}'
     """
-    from clusterkit.ops.cli import status
+    from clusterkit.ops.cli.cluster import status
     from clusterkit.ops.compose import compose
 
     if watch:

@@ -37,7 +37,7 @@ def drain(
       clusterkit host drain h4 --cluster lab --reason 'new disk'
       clusterkit host drain h4 --cluster lab --timeout 600   # then lists unfinished tasks
     """
-    from clusterkit.ops.operations import drain as draining
+    from clusterkit.ops.operations.scaling import drain as draining
 
     loaded = load_deployed(cluster)
     done = draining.drain(loaded, host, draining.DrainOptions(reason, timeout, force), stderr)
@@ -55,7 +55,7 @@ def undrain(host: WorkerHost, cluster: ClusterName = DEFAULT_CLUSTER, as_json: J
       clusterkit host undrain h4 --cluster lab
     """
     from clusterkit.ops.cli import views
-    from clusterkit.ops.operations import drain as draining
+    from clusterkit.ops.operations.scaling import drain as draining
 
     loaded = load_deployed(cluster)
     done = draining.undrain(loaded, host, stderr)

@@ -1,50 +1,41 @@
-"""Entry point of the `clusterkit` command, and the subcommands that have no module of their own."""
+"""The tree of the core's commands, and the commands that have no module of their own."""
 
 from __future__ import annotations
 
-import os
-import sys
 import webbrowser
 from dataclasses import asdict
-from functools import cache
 from pathlib import Path
 from shlex import quote
-from typing import TYPE_CHECKING, Annotated, Any, NoReturn
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from clusterkit.ops.build.images import RELEASES, Release
 from clusterkit.ops.cli import (
     apps,
-    backup,
     broker,
     check,
-    compare,
     compose,
     dev,
-    diagnostics,
     drain,
-    drills,
-    failed,
     fixture,
     headings,
-    importing,
     init,
-    lab,
-    metrics,
-    options,
-    plan,
     producer,
-    queue,
-    release,
     scale,
-    schedule,
     secrets,
-    status,
-    takeover,
-    task,
     upgrade,
     worker,
+)
+from clusterkit.ops.cli.cluster import (
+    backup,
+    diagnostics,
+    importing,
+    metrics,
+    plan,
+    release,
+    status,
+    takeover,
 )
 from clusterkit.ops.cli.console import (
     confirm,
@@ -72,18 +63,16 @@ from clusterkit.ops.cli.options import (
     load,
     load_deployed,
 )
+from clusterkit.ops.cli.tasks import failed, queue, schedule, task
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.inventory.loader import VAULT_FILE
-from clusterkit.ops.state import keystore
+from clusterkit.ops.state.credentials import keystore
 from clusterkit.runtime import __version__
-from clusterkit.runtime._util.pipes import is_read
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import (
     BadInputError,
-    ClusterkitError,
-    report,
 )
 
 if TYPE_CHECKING:
@@ -141,7 +130,6 @@ app.add_typer(producer.commands, name="producer")
 app.add_typer(apps.commands, name="app")
 app.add_typer(worker.commands, name="worker")
 app.add_typer(tls_commands, name="tls")
-app.add_typer(lab.commands, name="lab")
 app.add_typer(compose.commands, name="compose")
 app.command()(init.init)
 app.command()(check.check)
@@ -161,7 +149,7 @@ def preflight(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> 
       clusterkit cluster preflight --cluster lab
     """
     from clusterkit.ops.cli import views
-    from clusterkit.ops.operations import prepare
+    from clusterkit.ops.operations.deploy import prepare
 
     loaded = load(cluster)
     hosts, servers = prepare.preflight(loaded, stderr)
@@ -207,9 +195,10 @@ def up(
       clusterkit cluster up --cluster lab --times
     """
     from clusterkit.ops.cli import views
-    from clusterkit.ops.operations import rollout, up
+    from clusterkit.ops.operations.deploy import up
+    from clusterkit.ops.operations.release import rollout
     from clusterkit.ops.remote import timings
-    from clusterkit.ops.state import drain_marks
+    from clusterkit.ops.state.records import drain_marks
 
     loaded = load(cluster)
     done = up.up(
@@ -283,7 +272,7 @@ cluster_commands.command()(metrics.metrics)
 def _probe(cluster: str, deadline: float, *, as_json: bool) -> None:
     from clusterkit.ops.cli import views
     from clusterkit.ops.health import checks, problems
-    from clusterkit.ops.state import drain_marks
+    from clusterkit.ops.state.records import drain_marks
 
     loaded = load_deployed(cluster, containers=True)
     probes = checks.check(loaded, deadline)
@@ -366,7 +355,7 @@ def restart(
       clusterkit cluster restart
       clusterkit cluster restart worker-cpu flower
     """
-    from clusterkit.ops.operations import restart
+    from clusterkit.ops.operations.deploy import restart
 
     names = restart.restart(load_deployed(cluster), services or [], stderr, timeout)
     if as_json:
@@ -437,7 +426,7 @@ def renew(
         new_ca = due.ca
     # Imported late, so that a timer with nothing to renew does not load Celery and Ansible.
     from clusterkit.ops.cli import views
-    from clusterkit.ops.operations import rotate
+    from clusterkit.ops.operations.access import rotate
 
     only = due.hosts if due else ()
     certs = rotate.rotate(loaded, stderr, ca=new_ca, only=only, finish=finish, revoke=revoke)
@@ -461,7 +450,7 @@ def down(cluster: ClusterName = DEFAULT_CLUSTER) -> None:
     Examples:
       clusterkit cluster down
     """
-    from clusterkit.ops.operations import down
+    from clusterkit.ops.operations.deploy import down
 
     loaded = load_deployed(cluster, connects=False)
     down.down(loaded, stderr)
@@ -494,7 +483,7 @@ def destroy(
       clusterkit cluster destroy
       clusterkit cluster destroy --yes
     """
-    from clusterkit.ops.operations import down
+    from clusterkit.ops.operations.deploy import down
 
     loaded = load(cluster)
     if not yes:
@@ -600,7 +589,7 @@ def flower(
       clusterkit flower --open --passwords
     """
     from clusterkit.ops.config import urls
-    from clusterkit.ops.state import secrets
+    from clusterkit.ops.state.credentials import secrets
 
     loaded = load_deployed(cluster, containers=True, connects=False)
     passwords = dict(secrets.of(loaded).flower) if show_passwords else {}
@@ -619,50 +608,4 @@ def flower(
         stderr.print("could not start a browser; open the URL manually")
 
 
-app.command()(drills.drill)
-app.command()(compare.compare)
 app.command(hidden=True)(fixture.fixture)
-
-
-@cache
-def parser() -> Any:
-    """Return the root Click command of the `clusterkit` CLI. The command is built once and cached."""
-    return typer.main.get_command(app)
-
-
-#: The commands of 0.5.0 that others have replaced. Each fails with the name of its successor.
-_REPLACED = {
-    "dlq": "clusterkit failed list --dead; `failed show`, `retry` and `drop` take --dead too",
-    "cluster move": "clusterkit cluster import --from OLD --cluster NEW",
-    "cluster rotate": "clusterkit tls renew",
-    "lab down": "clusterkit lab destroy",
-    **{f"cluster {verb}": f"clusterkit worker {verb}" for verb in ("scale", "tune")},
-    **{
-        f"cluster {verb}": f"clusterkit host {verb}"
-        for verb in ("drain", "undrain", "upgrade", "discover", "autoscale")
-    },
-}
-
-
-def _refuse_replaced(arguments: list[str]) -> None:
-    for old, new in _REPLACED.items():
-        if arguments[: len(old.split())] == old.split():
-            raise BadInputError(f"the command `{old}` has been replaced", next_step=f"run {new}")
-
-
-def main() -> NoReturn:
-    """Run the command and exit with its exit code. A closed output pipe (`| head`) is not an error."""
-    printed = os.dup(1)  # rich redirects descriptor 1 after a broken pipe
-    try:
-        _refuse_replaced(sys.argv[1:])
-        parser()(prog_name="clusterkit")  # exits, with 2 for a usage error and 130 for Ctrl-C
-    except ClusterkitError as error:
-        for cluster in options.loaded:
-            error.next_step = options.advice(cluster, error.next_step)
-        code = report(error)
-        if resources.INSTALLED and "docs/" in f"{error} {error.next_step}":
-            typer.echo(f"docs:  {resources.DOCS}", err=True)
-        sys.exit(code)
-    except SystemExit as stop:
-        sys.exit(0 if stop.code == 1 and not is_read(printed) else stop.code)
-    sys.exit(0)

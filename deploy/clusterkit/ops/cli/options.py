@@ -11,7 +11,10 @@ from clusterkit.ops.cli.console import print_warnings
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory import loader, project_root
 from clusterkit.ops.remote import reachability
-from clusterkit.ops.state import drain_marks, identity, keystore, shared
+from clusterkit.ops.state import identity
+from clusterkit.ops.state.credentials import keystore
+from clusterkit.ops.state.records import drain_marks
+from clusterkit.ops.state.sharing import shared
 from clusterkit.runtime.errors import (
     BadInputError,
     NoClusterError,

@@ -51,7 +51,7 @@ def export(
     Examples:
       clusterkit producer export web /tmp/web --cluster lab
     """
-    from clusterkit.ops.operations import producers
+    from clusterkit.ops.operations.access import producers
 
     loaded = load_deployed(cluster, containers=True)
     written = producers.export(loaded, name, out)
@@ -80,8 +80,8 @@ def rotate(
       clusterkit producer rotate web --cluster lab --finish
       clusterkit producer rotate web --cluster lab --revoke   # after a leak
     """
-    from clusterkit.ops.operations import producers
-    from clusterkit.ops.operations.rotate import passwords
+    from clusterkit.ops.operations.access import producers
+    from clusterkit.ops.operations.access.rotate import passwords
 
     loaded = load_deployed(cluster)
     passwords(loaded, [producers.find(loaded, name).user], stderr, finish=finish, revoke=revoke)

@@ -40,7 +40,7 @@ def scale(
       clusterkit worker scale cpu 8
       clusterkit worker scale cpu 1 --cluster lab --timeout 3600
     """
-    from clusterkit.ops.operations import scale as scaling
+    from clusterkit.ops.operations.scaling import scale as scaling
 
     loaded = load_deployed(cluster)
     done = scaling.scale(loaded, node, size, stderr, timeout=timeout)
@@ -155,7 +155,7 @@ def tune(
       clusterkit worker tune --task tasks.compute.monte_carlo_pi --args '[200000]'
       clusterkit worker tune --apply && clusterkit cluster up
     """
-    from clusterkit.ops.operations import tune as tuning
+    from clusterkit.ops.operations.scaling import tune as tuning
     from clusterkit.ops.remote.session import operator_app
 
     loaded = load_deployed(cluster)

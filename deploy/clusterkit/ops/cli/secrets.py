@@ -20,7 +20,7 @@ def list_secrets(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) 
       clusterkit secrets list --cluster lab
     """
     from clusterkit.ops.cli import views
-    from clusterkit.ops.state import variable_changes
+    from clusterkit.ops.state.credentials import variable_changes
 
     loaded = load(cluster, containers=True)
     found = variable_changes.secrets_of(loaded)

@@ -31,10 +31,10 @@ if TYPE_CHECKING:
     from clusterkit.ops.health.probes import Probes
     from clusterkit.ops.health.status import Status
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.operations.rollout import KnownRelease
-    from clusterkit.ops.operations.up import Deployed
-    from clusterkit.ops.state.drain_marks import DrainMark
-    from clusterkit.ops.state.variable_changes import Secret
+    from clusterkit.ops.operations.deploy.up import Deployed
+    from clusterkit.ops.operations.release.rollout import KnownRelease
+    from clusterkit.ops.state.credentials.variable_changes import Secret
+    from clusterkit.ops.state.records.drain_marks import DrainMark
 
 _UNKNOWN: Final = "unknown"
 #: A task of the example app, suggested after a deployment.

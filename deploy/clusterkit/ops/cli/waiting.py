@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from clusterkit.ops.state import lock, shared
+from clusterkit.ops.state import lock
+from clusterkit.ops.state.sharing import shared
 
 if TYPE_CHECKING:
     from collections.abc import Callable

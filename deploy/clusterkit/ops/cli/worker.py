@@ -35,7 +35,7 @@ def export(
     Examples:
       clusterkit worker export web --out /tmp/web --cluster lab
     """
-    from clusterkit.ops.operations import external
+    from clusterkit.ops.operations.access import external
 
     loaded = load_deployed(cluster)
     written = external.export(loaded, node, out)
@@ -63,8 +63,8 @@ def rotate(
       clusterkit worker rotate web --cluster lab --finish
       clusterkit worker rotate web --cluster lab --revoke   # after a leak
     """
-    from clusterkit.ops.operations import external
-    from clusterkit.ops.operations.rotate import passwords
+    from clusterkit.ops.operations.access import external
+    from clusterkit.ops.operations.access.rotate import passwords
 
     loaded = load_deployed(cluster)
     passwords(loaded, external.accounts(loaded, node), stderr, finish=finish, revoke=revoke)

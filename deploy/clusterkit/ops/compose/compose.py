@@ -21,15 +21,17 @@ from clusterkit.ops.config import app_report, app_settings, cluster_files, route
 from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.health import checks, status
 from clusterkit.ops.health.models import Hosts, ServiceStatus
-from clusterkit.ops.operations import compatibility
-from clusterkit.ops.operations.compatibility import Interface
+from clusterkit.ops.operations.release import compatibility
+from clusterkit.ops.operations.release.compatibility import Interface
 from clusterkit.ops.remote import session
 from clusterkit.ops.remote.hooks import ReleaseHooks
 from clusterkit.ops.remote.log_files import entries_of
 from clusterkit.ops.remote.playbook import Failure, Outcome, Task
-from clusterkit.ops.state import app_environment, releases, snapshot, variable_changes
-from clusterkit.ops.state import secrets as secret_store
+from clusterkit.ops.state.credentials import app_environment, variable_changes
+from clusterkit.ops.state.credentials import secrets as secret_store
 from clusterkit.ops.state.lock import cluster_lock
+from clusterkit.ops.state.records import releases
+from clusterkit.ops.state.sharing import snapshot
 from clusterkit.runtime._config.capabilities import fitted
 from clusterkit.runtime.errors import NoClusterError
 
@@ -44,7 +46,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.health.probes import Probes
     from clusterkit.ops.health.status import Status
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.secrets import Secrets
+    from clusterkit.ops.state.credentials.secrets import Secrets
 
 _BUILD, _IMAGES, _SERVERS, _WORKERS = "App release", "Images", "Servers", "Workers"
 #: Timeout in seconds for started containers to become healthy. On two cores they take 10 to 30 s.

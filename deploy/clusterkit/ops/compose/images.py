@@ -17,7 +17,7 @@ from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import DeployError, PreflightError, ReleaseError
 from clusterkit.ops.common.output import end_of
 from clusterkit.ops.config import routes
-from clusterkit.ops.state import app_environment
+from clusterkit.ops.state.credentials import app_environment
 from clusterkit.runtime._config.app_choices import SCHEDULER_VARIABLE
 from clusterkit.runtime._deploy.environment import VARIABLE
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.build.images import ComposeRelease
     from clusterkit.ops.build.release import Release
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.app_environment import AppEnvironment
+    from clusterkit.ops.state.credentials.app_environment import AppEnvironment
     from clusterkit.runtime.contract.manifest import Manifest
 
     Report = Callable[[str], None]

@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.config.roles import shapes
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.app_environment import AppEnvironment
-    from clusterkit.ops.state.secrets import Secrets
+    from clusterkit.ops.state.credentials.app_environment import AppEnvironment
+    from clusterkit.ops.state.credentials.secrets import Secrets
 
 #: Compose's `--env-file`, in the state directory. It lists the Compose files and their variables.
 ENVIRONMENT_FILE: Final = "compose.env"

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory.host_groups import ADDRESS_VARIABLE
-from clusterkit.ops.state.pki import Identity
+from clusterkit.ops.state.credentials.pki import Identity
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster, Host

@@ -1,18 +1,18 @@
-"""Apply the compatibility report (`runtime._deploy.report`) to a deployment."""
+"""Apply the compatibility report (`runtime._checks.report`) to a deployment."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from clusterkit.ops.common.errors import ReleaseError
-from clusterkit.runtime._deploy.findings import RULES
-from clusterkit.runtime._deploy.report import REFERENCE, Report
+from clusterkit.runtime._checks.findings import RULES
+from clusterkit.runtime._checks.report import REFERENCE, Report
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.releases import Record
+    from clusterkit.ops.state.records.releases import Record
     from clusterkit.runtime.contract.manifest import Manifest
 
 

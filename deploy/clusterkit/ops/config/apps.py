@@ -11,7 +11,7 @@ from clusterkit.ops.inventory.model.apps import APP
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster, GuestApp
-    from clusterkit.ops.state.secrets import Secrets
+    from clusterkit.ops.state.credentials.secrets import Secrets
 
 #: The directory in a cluster's home that has a directory for each app's store, named after the app's user.
 STORES: Final = "stores"

@@ -12,7 +12,7 @@ from clusterkit.runtime.contract.cluster_file import NODE, OWN_PRODUCERS, Cluste
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.secrets import Secrets
+    from clusterkit.ops.state.credentials.secrets import Secrets
 
 #: Subdirectory of the state directory for the files of the inventory's producers.
 _PRODUCERS: Final = "producers"

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config import apps, network
-from clusterkit.ops.state import servers
+from clusterkit.ops.state.records import servers
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence

@@ -11,13 +11,13 @@ from urllib.parse import urlsplit
 import yaml
 
 from clusterkit.ops.config import alerts
-from clusterkit.ops.state.secrets import METRICS_USER
+from clusterkit.ops.state.credentials.secrets import METRICS_USER
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.secrets import Secrets
+    from clusterkit.ops.state.credentials.secrets import Secrets
 
 #: Scrape interval. It must be under a minute, after which a worker's last report expires.
 SCRAPE: Final = "30s"

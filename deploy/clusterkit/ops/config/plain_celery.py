@@ -20,9 +20,9 @@ _PACKAGE: Final = "cluster_celery"
 _CLIENT_FILE: Final = "client.pem"
 #: The loader and the modules that it imports.
 _COPIED: Final = (
-    *("_compat/loader", "_compat/bindings"),
+    *("_compat/app/loader", "_compat/app/bindings"),
     *("contract/custom_properties", "contract/inspection", "contract/priority_order"),
-    *("_compat/refusals", "contract/app_queues"),
+    *("_compat/app/refusals", "contract/app_queues"),
     *("contract/parameters", "contract/stored_results", "contract/workflow"),
 )
 _MODULE: Final = Template('''\

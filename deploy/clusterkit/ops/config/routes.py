@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Final
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory.model.fields import overlap, queue_name
 from clusterkit.ops.inventory.model.workers import QueueSettings
+from clusterkit.runtime._checks import review
 from clusterkit.runtime._config import capabilities
-from clusterkit.runtime._deploy import import_error, review
+from clusterkit.runtime._deploy import import_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable

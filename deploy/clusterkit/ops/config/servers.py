@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
 from clusterkit.ops.inventory.model.apps import APP
-from clusterkit.ops.state.secrets import NUMBERED
+from clusterkit.ops.state.credentials.secrets import NUMBERED
 from clusterkit.runtime.contract.cluster_file import NODE, OWN_PRODUCERS, PRODUCER, SCALER
 
 if TYPE_CHECKING:
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.inventory.model.cluster import Group
     from clusterkit.ops.inventory.model.existing import Url
-    from clusterkit.ops.state.secrets import Secrets
+    from clusterkit.ops.state.credentials.secrets import Secrets
 
 #: Roles whose cluster file is copied to hosts. Producer and operator files stay on the control machine.
 ROLES_ON_HOSTS: Final = ("worker", "scheduler", "flower", "retry")

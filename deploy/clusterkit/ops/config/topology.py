@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.config.servers import Servers
-from clusterkit.ops.state.secrets import Scope
+from clusterkit.ops.state.credentials.secrets import Scope
 from clusterkit.runtime.contract import app_queues, inspection
 from clusterkit.runtime.contract.cluster_file import NODE
 from clusterkit.runtime.contract.failure_record import FAILED
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from clusterkit.ops.inventory.model import Cluster, Producer, WorkerNode
-    from clusterkit.ops.state.secrets import Secrets
+    from clusterkit.ops.state.credentials.secrets import Secrets
 
 #: The topic exchange tasks are published to (`clusterkit.runtime.contract.queues.EXCHANGE`).
 EXCHANGE: Final = "celery"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from clusterkit.ops.config.roles import flower
-from clusterkit.ops.state import existing
+from clusterkit.ops.state.credentials import existing
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster

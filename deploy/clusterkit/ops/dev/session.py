@@ -20,12 +20,14 @@ from clusterkit.ops.dev.deployed import Supervisor
 from clusterkit.ops.dev.processes import Process, Tail
 from clusterkit.ops.dev.source import Source
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.operations import rollout, up
-from clusterkit.ops.operations.credentials import Credentials
+from clusterkit.ops.operations.deploy import up
+from clusterkit.ops.operations.deploy.credentials import Credentials
+from clusterkit.ops.operations.release import rollout
 from clusterkit.ops.remote.logs import Printer
-from clusterkit.ops.state import dev_session, releases
+from clusterkit.ops.state import dev_session
 from clusterkit.ops.state.dev_session import DevProcess, DevSession
 from clusterkit.ops.state.lock import cluster_lock
+from clusterkit.ops.state.records import releases
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:

@@ -20,15 +20,15 @@ from cryptography.exceptions import InvalidSignature
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config.servers import CA_FILE
 from clusterkit.ops.health.findings import Finding
-from clusterkit.ops.state import pki
-from clusterkit.ops.state.pki import DUE_BEFORE, RENEW_BEFORE
+from clusterkit.ops.state.credentials import pki
+from clusterkit.ops.state.credentials.pki import DUE_BEFORE, RENEW_BEFORE
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
     from typing import TypeAlias
 
     from clusterkit.ops.inventory.model import Cluster, Group
-    from clusterkit.ops.state.pki import Pki
+    from clusterkit.ops.state.credentials.pki import Pki
 
     #: Host, server name and port.
     Server: TypeAlias = tuple[str, str, int]

@@ -18,8 +18,8 @@ from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.health.preflight.report import Report
 from clusterkit.ops.health.services import TIMEOUT, of_supervisor, of_systemd, timed_out
 from clusterkit.ops.remote import replies, session
-from clusterkit.ops.state import secrets
-from clusterkit.runtime._deploy.rules import delivery
+from clusterkit.ops.state.credentials import secrets
+from clusterkit.runtime._checks.rules import delivery
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 if TYPE_CHECKING:

@@ -21,7 +21,7 @@ from clusterkit.ops.health.preflight import store as store_checks
 from clusterkit.ops.remote import session
 from clusterkit.ops.remote.management import STATS_DELAY
 from clusterkit.ops.remote.replies import listening
-from clusterkit.ops.state import existing
+from clusterkit.ops.state.credentials import existing
 from clusterkit.runtime import client
 from clusterkit.runtime._publish import connecting
 from clusterkit.runtime._setup import configure, join, set_publish_deadline

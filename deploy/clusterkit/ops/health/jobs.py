@@ -21,8 +21,8 @@ from clusterkit.ops.config.roles import flower
 from clusterkit.ops.config.servers import CA_FILE, Servers
 from clusterkit.ops.health import problems
 from clusterkit.ops.health.findings import Finding
-from clusterkit.ops.state import secrets
-from clusterkit.ops.state.secrets import METRICS_USER
+from clusterkit.ops.state.credentials import secrets
+from clusterkit.ops.state.credentials.secrets import METRICS_USER
 from clusterkit.runtime._queues.health import replicas_in_sync
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.contract.cluster_file import ClusterFile

@@ -13,8 +13,8 @@ from redis.exceptions import RedisError
 from clusterkit.ops.config import addresses, alerts, dashboard, monitoring, urls
 from clusterkit.ops.config.servers import CA_FILE
 from clusterkit.ops.health import certificates
-from clusterkit.ops.state import secrets
-from clusterkit.ops.state.secrets import METRICS_USER
+from clusterkit.ops.state.credentials import secrets
+from clusterkit.ops.state.credentials.secrets import METRICS_USER
 from clusterkit.runtime import contract
 from clusterkit.runtime.contract import store_keys
 from clusterkit.runtime.contract.counters import EXPECTED, Expected

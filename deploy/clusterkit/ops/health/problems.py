@@ -12,8 +12,10 @@ from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.ops.health.models import NO_ANSWER, RETIRING, STRAY, TIMED_OUT, UNREACHABLE
 from clusterkit.ops.remote.management import ALARM_ADVICE
 from clusterkit.ops.remote.playbook import FREE_SPACE
-from clusterkit.ops.state import audit, deployed, drain_marks, lock, releases, snapshot
+from clusterkit.ops.state import audit, lock
 from clusterkit.ops.state.dev_session import APP_SERVICES
+from clusterkit.ops.state.records import deployed, drain_marks, releases
+from clusterkit.ops.state.sharing import snapshot
 from clusterkit.runtime._config.celery_settings import describe_tested
 from clusterkit.runtime._queues.health import list_names, of_broker
 from clusterkit.runtime._queues.pausing import UNSUPPORTED

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.health import certificates
 from clusterkit.ops.health.findings import Finding, Severity
-from clusterkit.ops.state import secrets
+from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime.contract.cluster_file import NODE, SCALER
 from clusterkit.runtime.errors import ClusterUnreachableError
 

@@ -14,7 +14,8 @@ from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.ops.health.models import NO_REPLICA, STRAY, UNRESPONSIVE, NodeStatus
 from clusterkit.ops.health.preflight.report import Verdict
 from clusterkit.ops.remote.replies import from_all
-from clusterkit.ops.state import audit, drain_marks
+from clusterkit.ops.state import audit
+from clusterkit.ops.state.records import drain_marks
 from clusterkit.runtime.contract.node_name import logical, pool_of
 from clusterkit.runtime.contract.queues import DELAY_PREFIX
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.health.models import ServiceStatus
     from clusterkit.ops.inventory.model import Cluster, WorkerNode
     from clusterkit.ops.remote.management import Node, Queue
-    from clusterkit.ops.state.drain_marks import DrainMark
+    from clusterkit.ops.state.records.drain_marks import DrainMark
     from clusterkit.runtime.contract import pauses
     from clusterkit.runtime.contract.replies import ActiveQueue, Replies, Stats
     from clusterkit.runtime.outbox.backlog import Backlog

@@ -22,10 +22,12 @@ from clusterkit.ops.config import addresses
 from clusterkit.ops.health import checks, demand
 from clusterkit.ops.health.models import NO_ANSWER
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.operations import drain, membership, prepare, up
-from clusterkit.ops.state import drain_marks, releases, scaled_hosts
+from clusterkit.ops.operations.deploy import membership, prepare, up
+from clusterkit.ops.operations.scaling import drain
+from clusterkit.ops.state import scaled_hosts
 from clusterkit.ops.state.clone import Clone
 from clusterkit.ops.state.lock import add_to_audit, cluster_lock
+from clusterkit.ops.state.records import drain_marks, releases
 from clusterkit.runtime._deploy.hook import run_command
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, InterruptedByUserError, WaitTimeoutError
 

@@ -16,11 +16,13 @@ from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import addresses
 from clusterkit.ops.health import checks
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.operations import broker_full_stop, brokers, drain, extra_vars, prepare, up
+from clusterkit.ops.operations.broker import broker_full_stop, brokers
+from clusterkit.ops.operations.deploy import extra_vars, prepare, up
+from clusterkit.ops.operations.scaling import drain
 from clusterkit.ops.remote import playbook, session
-from clusterkit.ops.state import broker_upgrade, drain_marks
 from clusterkit.ops.state.clone import Clone
 from clusterkit.ops.state.lock import cluster_lock, locked_progress
+from clusterkit.ops.state.records import broker_upgrade, drain_marks
 from clusterkit.runtime.errors import InterruptedByUserError
 
 if TYPE_CHECKING:
@@ -30,7 +32,7 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.config.host_requirements import HostFacts
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.broker_upgrade import BrokerUpgrade
+    from clusterkit.ops.state.records.broker_upgrade import BrokerUpgrade
 
 _AWAIT, _OFFERS, _UPGRADE = "host_await", "host_offers", "host_upgrade"
 #: The drain reason by which a rerun recognises a partly upgraded host.

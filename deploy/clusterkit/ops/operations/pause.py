@@ -13,7 +13,8 @@ from redis.exceptions import RedisError
 from clusterkit.ops.common.errors import ClusterUnhealthyError, PreflightError
 from clusterkit.ops.remote import session
 from clusterkit.ops.remote.replies import listeners
-from clusterkit.ops.state import audit, existing
+from clusterkit.ops.state import audit
+from clusterkit.ops.state.credentials import existing
 from clusterkit.runtime._queues.pausing import obstacle, save, sync_pauses
 from clusterkit.runtime._store.replication import wait_for_replica
 from clusterkit.runtime._util.suggest import did_you_mean

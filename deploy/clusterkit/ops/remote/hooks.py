@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.common.output import end_of
 from clusterkit.ops.state import audit, lock
-from clusterkit.ops.state.app_environment import COMMON
+from clusterkit.ops.state.credentials.app_environment import COMMON
 from clusterkit.runtime._deploy.hook import CommandResult, HookOrder
 from clusterkit.runtime.errors import ClusterkitError, InterruptedByUserError
 
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from clusterkit.ops.common.progress import Progress
     from clusterkit.ops.inventory.hooks import AppHook
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.app_environment import AppEnvironment
-    from clusterkit.ops.state.releases import How, Record
+    from clusterkit.ops.state.credentials.app_environment import AppEnvironment
+    from clusterkit.ops.state.records.releases import How, Record
 
 #: Lines of a failed command's output that are shown.
 _TAIL: Final = 40

@@ -26,7 +26,9 @@ from clusterkit.ops.common.output import end_of
 from clusterkit.ops.config import routes
 from clusterkit.ops.remote import orphans, stopping
 from clusterkit.ops.remote.timings import TaskRun
-from clusterkit.ops.state import existing, identity, lock, shared
+from clusterkit.ops.state import identity, lock
+from clusterkit.ops.state.credentials import existing
+from clusterkit.ops.state.sharing import shared
 from clusterkit.runtime._deploy.environment import text_of, unpacked
 from clusterkit.runtime._util.redaction import redacted
 from clusterkit.runtime.errors import InterruptedByUserError

@@ -16,7 +16,9 @@ from typing import TYPE_CHECKING, Any, Final
 from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.remote import playbook
 from clusterkit.ops.remote.management import Broker
-from clusterkit.ops.state import audit, secrets, shared
+from clusterkit.ops.state import audit
+from clusterkit.ops.state.credentials import secrets
+from clusterkit.ops.state.sharing import shared
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.store_keys import AUDIT, AUDIT_PREFIX
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError, NoClusterError
@@ -29,7 +31,7 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.remote.management import Access
-    from clusterkit.ops.state.secrets import Role
+    from clusterkit.ops.state.credentials.secrets import Role
 
 #: The number of actions on Flower's pages that stay in the result store once they are in the audit log.
 _ACTIONS_KEPT: Final = 1_000

@@ -2,7 +2,7 @@
 
 The log is stored outside the cluster's state directory, so that it survives ``cluster destroy`` and shows who
 ran that command. The log is append-only, and is written through ``clusterkit.ops.state.lock``. For a cluster
-on hosts, the local log is synchronized with copies on the hosts (``clusterkit.ops.state.shared``).
+on hosts, the local log is synchronized with copies on the hosts (``clusterkit.ops.state.sharing.shared``).
 """
 
 from __future__ import annotations

@@ -16,18 +16,18 @@ from typing import TYPE_CHECKING, Any, Final
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model.existing import URL_KEYS
-from clusterkit.ops.state import deployed
-from clusterkit.ops.state.deployed import Version
-from clusterkit.ops.state.releases import Record
-from clusterkit.ops.state.revisions import Repository
-from clusterkit.ops.state.vault import write_private
+from clusterkit.ops.state.credentials.vault import write_private
+from clusterkit.ops.state.records import deployed
+from clusterkit.ops.state.records.deployed import Version
+from clusterkit.ops.state.records.releases import Record
+from clusterkit.ops.state.records.revisions import Repository
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.deployed import Part
-    from clusterkit.ops.state.revisions import Revision
+    from clusterkit.ops.state.records.deployed import Part
+    from clusterkit.ops.state.records.revisions import Revision
 
 #: Files of an inventory that are checked by other means, or differ between clones.
 _OWN_FILES: Final = (loader.VAULT_FILE, loader.SECRETS_FILE, loader.SCALED_FILE)

@@ -17,8 +17,10 @@ from shlex import quote
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.state import keystore, old_cluster, secrets, takeover
-from clusterkit.ops.state.vault import write_private
+from clusterkit.ops.state.credentials import keystore, secrets
+from clusterkit.ops.state.credentials.vault import write_private
+from clusterkit.ops.state.records import takeover
+from clusterkit.ops.state.sharing import old_cluster
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

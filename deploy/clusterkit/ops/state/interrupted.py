@@ -7,7 +7,8 @@ from datetime import datetime
 from typing import TYPE_CHECKING
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.state import broker_upgrade, drain_marks, releases, scaled_hosts, takeover
+from clusterkit.ops.state import scaled_hosts
+from clusterkit.ops.state.records import broker_upgrade, drain_marks, releases, takeover
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

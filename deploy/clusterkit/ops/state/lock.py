@@ -25,9 +25,11 @@ from typing import IO, TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.common.progress import Progress
-from clusterkit.ops.state import audit, identity, interrupted, keystore, shared
+from clusterkit.ops.state import audit, identity, interrupted
 from clusterkit.ops.state.audit import AuditEntry
-from clusterkit.ops.state.host_link import LEASE
+from clusterkit.ops.state.credentials import keystore
+from clusterkit.ops.state.sharing import shared
+from clusterkit.ops.state.sharing.host_link import LEASE
 from clusterkit.runtime.errors import ClusterkitError
 
 if TYPE_CHECKING:

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Final
 import yaml
 
 from clusterkit.ops.inventory.loader import SCALED_FILE
-from clusterkit.ops.state import shared
-from clusterkit.ops.state.vault import write_private
+from clusterkit.ops.state.credentials.vault import write_private
+from clusterkit.ops.state.sharing import shared
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 from celery.exceptions import Reject
 
 from clusterkit.runtime import checkpoint
-from clusterkit.runtime._compat import event_loop
+from clusterkit.runtime._asyncio import event_loop
 from clusterkit.runtime._store.backend import BUILT_IN
 from clusterkit.runtime._store.connection import NotConfirmedError, RetryPolicy, store_client
 from clusterkit.runtime.contract.store_keys import EXECUTIONS

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from celery import Celery
 from celery.app.defaults import DEFAULTS
 
-from clusterkit.runtime._compat import apps
+from clusterkit.runtime._compat.app import apps
 from clusterkit.runtime._store.connection import store_addresses
 
 if TYPE_CHECKING:

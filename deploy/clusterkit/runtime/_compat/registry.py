@@ -69,7 +69,7 @@ class Patch:
 
 PATCHES: Final = (
     Patch(
-        "dead_peers:patch_dead_connections",
+        "amqp.dead_peers:patch_dead_connections",
         fixes="A connection that the kernel has timed out is treated as merely slow, so a gevent worker loops"
         " forever. Closing a TLS connection blocks if the broker hangs. Every reconnect tries the same"
         " address first, even if the broker at that address is unresponsive.",
@@ -85,7 +85,7 @@ PATCHES: Final = (
         test="test_kernel_timeout_is_a_lost_connection",
     ),
     Patch(
-        "ssl_errors:patch_ssl_error_queue",
+        "amqp.ssl_errors:patch_ssl_error_queue",
         fixes="After one TLS connection breaks, the thread's other TLS connections fail with the same error.",
         versions="CPython 3.13.5 and 3.14.8 with OpenSSL 3.5 and 3.6",
         roles=Role.PRODUCER,
@@ -94,7 +94,7 @@ PATCHES: Final = (
         issue="cpython #148594",
     ),
     Patch(
-        "refusals:patch_access_refused",
+        "app.refusals:patch_access_refused",
         fixes="If the app uses a queue of its own through kombu, `AccessRefused` does not say which inventory"
         " key grants it.",
         versions="py-amqp 5.4",
@@ -103,7 +103,7 @@ PATCHES: Final = (
         test="test_a_refusal_names_the_inventory_key",
     ),
     Patch(
-        "delays:patch_delay_limits",
+        "amqp.delays:patch_delay_limits",
         fixes="A delay below one second raises an error, and a task delayed by over 8.5 years runs early.",
         versions="Celery 5.7, kombu 5.7",
         roles=Role.PRODUCER,
@@ -111,7 +111,7 @@ PATCHES: Final = (
         test="test_delay_is_rounded_up_or_rejected_if_too_long",
     ),
     Patch(
-        "ignored_results:patch_ignored_results",
+        "results.ignored_results:patch_ignored_results",
         fixes="Waiting for a group, chain or chord blocks forever if one of its tasks has `ignore_result`."
         " Also, a group waits for the confirm of each member before it sends the next.",
         versions="Celery 5.7",
@@ -123,7 +123,7 @@ PATCHES: Final = (
         test="test_waiting_for_an_ignored_result_returns_at_once",
     ),
     Patch(
-        "result_consumer:patch_group_waits",
+        "results.result_consumer:patch_group_waits",
         fixes="A wait for a chord reads the state of each unfinished header task with a command of its own,"
         " again and again. A wait for a group sleeps after each result.",
         versions="Celery 5.7",
@@ -136,7 +136,7 @@ PATCHES: Final = (
         test="test_a_wait_for_a_chord_reads_the_header_in_bulk",
     ),
     Patch(
-        "parent_checks:patch_parent_checks",
+        "results.parent_checks:patch_parent_checks",
         fixes="`get()` checks the earlier tasks of a chain or chord without its timeout, so it blocks for as"
         " long as the result store's client retries. The backend cannot tell that check from other reads.",
         versions="Celery 5.7",
@@ -145,7 +145,7 @@ PATCHES: Final = (
         test="test_a_timeout_ends_a_wait_while_the_store_is_down",
     ),
     Patch(
-        "ignored_results:patch_ignore_exception",
+        "results.ignored_results:patch_ignore_exception",
         fixes="A chord or chain never finishes if one of its tasks raises `Ignore`.",
         versions="Celery 5.7",
         roles=Role.WORKER,
@@ -153,7 +153,7 @@ PATCHES: Final = (
         test="test_ignore_in_the_header_fails_the_chord",
     ),
     Patch(
-        "django_results:patch_chord_counter",
+        "results.django_results:patch_chord_counter",
         fixes="With django-celery-results, a chord never finishes if a header task is delivered twice.",
         versions="django-celery-results 2.6",
         roles=Role.WORKER,
@@ -161,7 +161,7 @@ PATCHES: Final = (
         test="test_a_chord_in_the_database_finishes_although_a_header_task_ran_twice",
     ),
     Patch(
-        "django_connections:patch_connection_reuse",
+        "worker.django_connections:patch_connection_reuse",
         fixes="Celery closes Django's database connections around every task, whatever `CONN_MAX_AGE` says."
         " Django's own reuse does not reset a session. After a database restart, psycopg's pool"
         " can time out before it has replaced its connections.",
@@ -171,7 +171,7 @@ PATCHES: Final = (
         test="test_tasks_keep_their_connection_but_no_transaction_and_survive_a_restart",
     ),
     Patch(
-        "crontabs:patch_crontab_dst",
+        "scheduler.crontabs:patch_crontab_dst",
         fixes="Crontab schedules skip runs when daylight saving time ends.",
         versions="Celery 5.7",
         roles=Role.SCHEDULER | Role.WORKER,  # a worker can embed beat, and its tasks can edit the schedule
@@ -180,7 +180,7 @@ PATCHES: Final = (
         issue="celery #10107",
     ),
     Patch(
-        "wire:patch_property_decoding",
+        "amqp.wire:patch_property_decoding",
         fixes="A message with undecodable properties crashes every worker that receives it. Also, decoding"
         " headers takes a third of the time that the worker's main process spends on a short task.",
         versions="py-amqp 5.4",
@@ -194,7 +194,7 @@ PATCHES: Final = (
         test="test_invalid_utf8_is_escaped_and_other_properties_are_kept",
     ),
     Patch(
-        "flower_events:patch_event_backlog",
+        "monitoring.flower_events:patch_event_backlog",
         fixes="While task events arrive faster than Flower applies them, each page waits for the whole"
         " backlog of events, several times over, and the backlog's memory grows without a limit. Each event"
         " also rebuilds its task's entry in the search index.",
@@ -207,7 +207,7 @@ PATCHES: Final = (
         test="test_flower_serves_a_request_during_a_backlog_of_events",
     ),
     Patch(
-        "event_times:patch_event_times",
+        "monitoring.event_times:patch_event_times",
         fixes="Flower and other receivers shift the times of events by hours if the sender's time zone"
         " differs from their own.",
         versions="Celery 5.7",
@@ -216,7 +216,7 @@ PATCHES: Final = (
         test="test_an_event_keeps_its_time_in_any_two_zones",
     ),
     Patch(
-        "tracer:patch_tracer_builder",
+        "worker.tracer:patch_tracer_builder",
         fixes="A task that raises `SystemExit` or another `BaseException` kills its process, thread or"
         " greenlet. clusterkit needs this patch only for tasks that define `__call__`.",
         versions="Celery 5.7",
@@ -229,7 +229,7 @@ PATCHES: Final = (
         test="test_a_base_exception_becomes_a_task_failure",
     ),
     Patch(
-        "task_log:patch_task_log",
+        "worker.task_log:patch_task_log",
         fixes="Logging that a task was received and succeeded takes a third of a short task's time. The log"
         " lines omit the sender and include up to 1,024 characters of the result.",
         versions="Celery 5.7",
@@ -243,7 +243,7 @@ PATCHES: Final = (
         test="test_fast_log_lines_equal_those_of_the_logging_module",
     ),
     Patch(
-        "green_pools:patch_subprocess_fork",
+        "worker.green_pools:patch_subprocess_fork",
         fixes="With OpenTelemetry, greenlets keep running in the child process of a `subprocess` call, so"
         " tasks run twice and the child process reads the worker's messages.",
         versions="gevent 26.9, OpenTelemetry 1.46",
@@ -252,7 +252,7 @@ PATCHES: Final = (
         test="test_no_greenlet_runs_between_fork_and_exec",
     ),
     Patch(
-        "async_tasks:patch_task_stack",
+        "worker.async_tasks:patch_task_stack",
         fixes="`current_task` and `self.request` belong to a thread, so the coroutine of an `async def` task"
         " would not see them.",
         versions="Celery 5.7",
@@ -261,7 +261,7 @@ PATCHES: Final = (
         test="test_the_request_follows_the_coroutine_into_child_tasks_and_threads",
     ),
     Patch(
-        "async_tasks:patch_errback_calls",
+        "worker.async_tasks:patch_errback_calls",
         fixes="Celery calls an error callback that takes the request and the exception as a plain function,"
         " so the body of an `async def` callback would never run.",
         versions="Celery 5.7",
@@ -270,7 +270,7 @@ PATCHES: Final = (
         test="test_an_async_error_callback_runs",
     ),
     Patch(
-        "async_tasks:patch_pydantic_wrapper",
+        "worker.async_tasks:patch_pydantic_wrapper",
         fixes="With `pydantic=True`, the model that an `async def` task returns would not be serialized.",
         versions="Celery 5.7",
         roles=Role.PRODUCER | Role.APP_LAUNCHER,
@@ -279,7 +279,7 @@ PATCHES: Final = (
         needed=not DEGRADED,
     ),
     Patch(
-        "apps:patch_creation",
+        "app.apps:patch_creation",
         fixes="Celery has no signal for a new app, so one that a hook or a task creates would send tasks to"
         " the broker in the app's own settings.",
         versions="Celery 5.7",
@@ -288,7 +288,7 @@ PATCHES: Final = (
         test="test_apps_in_a_hook_use_the_cluster",
     ),
     Patch(
-        "backport_patches:patch_retry_options",
+        "backports.backport_patches:patch_retry_options",
         fixes="A retry forgets the call's `ignore_result`. In Celery 5.5 it also copies the `x-death` headers"
         " of earlier delays, which RabbitMQ can mistake for a dead-letter cycle.",
         versions="Celery 5.5 and 5.6 only",
@@ -298,7 +298,7 @@ PATCHES: Final = (
         needed=NEEDS_BACKPORTS,
     ),
     Patch(
-        "backport_patches:patch_error_storage",
+        "backports.backport_patches:patch_error_storage",
         fixes="A caller that passes `ignore_result=False` waits forever if an `ignore_result` task fails.",
         versions="Celery 5.5 only",
         roles=Role.WORKER,
@@ -307,7 +307,7 @@ PATCHES: Final = (
         needed=NEEDS_BACKPORTS,
     ),
     Patch(
-        "backport_patches:patch_stats_passwords",
+        "backports.backport_patches:patch_stats_passwords",
         fixes="With several brokers, `inspect stats` and Flower show the broker URLs without masking them.",
         versions="Celery 5.5 and 5.6 only",
         roles=Role.WORKER,
@@ -316,7 +316,7 @@ PATCHES: Final = (
         needed=NEEDS_BACKPORTS,
     ),
     Patch(
-        "backport_patches:patch_interval_dst",
+        "backports.backport_patches:patch_interval_dst",
         fixes="An interval schedule pauses for an hour, or runs early, when daylight saving time changes.",
         versions="Celery 5.5 and 5.6 only",
         roles=Role.SCHEDULER | Role.WORKER,

@@ -9,8 +9,9 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from clusterkit.runtime._deploy import manifest, review, signatures
-from clusterkit.runtime._deploy.report import REFERENCE, Report
+from clusterkit.runtime._checks import review, signatures
+from clusterkit.runtime._checks.report import REFERENCE, Report
+from clusterkit.runtime._deploy import manifest
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
 from clusterkit.runtime.contract.node_file import NodeFile
 from clusterkit.runtime.errors import ClusterkitError, report

@@ -27,15 +27,20 @@ from celery.utils.dispatch import Signal
 from celery.worker.control import Panel
 from kombu.utils.imports import symbol_by_name
 
+from clusterkit.runtime._asyncio import django_threads
 from clusterkit.runtime._builtin.drill import DRILL
-from clusterkit.runtime._compat import apps, async_tasks, django_threads, versions
-from clusterkit.runtime._compat.bindings import DESTINATION, Bindings, UnboundKeyError, UnroutableError
+from clusterkit.runtime._checks import signatures
+from clusterkit.runtime._checks.collect import access, choices, facts, settings, source
+from clusterkit.runtime._checks.collect.schedule import check as check_schedule
+from clusterkit.runtime._checks.collect.schedule import describe as describe_schedulers
+from clusterkit.runtime._compat import versions
+from clusterkit.runtime._compat.app import apps
+from clusterkit.runtime._compat.app.bindings import DESTINATION, Bindings, UnboundKeyError, UnroutableError
+from clusterkit.runtime._compat.worker import async_tasks
 from clusterkit.runtime._config import task_keys
 from clusterkit.runtime._config.app_choices import SCHEDULER_VARIABLE
 from clusterkit.runtime._config.celery_settings import NO_LOSS
-from clusterkit.runtime._deploy import access, choices, facts, import_error, settings, signatures, source
-from clusterkit.runtime._deploy.schedule import check as check_schedule
-from clusterkit.runtime._deploy.schedule import describe as describe_schedulers
+from clusterkit.runtime._deploy import import_error
 from clusterkit.runtime._deploy.user_app import load
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime._util.memory import resident

@@ -13,7 +13,8 @@ from kombu.utils.encoding import bytes_to_str
 
 import clusterkit.runtime
 from clusterkit.runtime import contract
-from clusterkit.runtime._compat import apps, registry, versions
+from clusterkit.runtime._compat import registry, versions
+from clusterkit.runtime._compat.app import apps
 from clusterkit.runtime._config.app_setup import set_up
 from clusterkit.runtime._deploy.launch import EXPORT_AGAIN
 from clusterkit.runtime.contract import store_keys
@@ -54,7 +55,8 @@ def warn_of_overrides(app: Celery, node: str) -> None:
 
     For nodes on hosts, the deployment shows them.
     """
-    from clusterkit.runtime._deploy import review, rules, settings  # noqa: PLC0415 - as in `load`
+    from clusterkit.runtime._checks import review, rules  # noqa: PLC0415 - as in `load`
+    from clusterkit.runtime._checks.collect import settings  # noqa: PLC0415 - as in `load`
 
     cluster = review.exported(app.conf.clusterkit_cluster_file, **json.loads(node))
     for one in rules.of_settings(cluster, settings.of(app, {})):

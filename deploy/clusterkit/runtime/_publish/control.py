@@ -20,7 +20,7 @@ from celery.utils.functional import maybe_list
 from kombu import Exchange, binding
 from kombu.utils.imports import symbol_by_name
 
-from clusterkit.runtime._compat.publishing import durable
+from clusterkit.runtime._compat.amqp.publishing import durable
 from clusterkit.runtime._store import revokes
 from clusterkit.runtime._store.backend import store_of
 from clusterkit.runtime.contract import inspection, size_limits

@@ -25,8 +25,9 @@ from kombu.transport.pyamqp import Channel
 from kombu.utils.encoding import str_to_bytes
 from kombu.utils.functional import maybe_evaluate
 
-from clusterkit.runtime._compat import confirms, internals
-from clusterkit.runtime._compat.publishing import BaseProducer
+from clusterkit.runtime._compat import internals
+from clusterkit.runtime._compat.amqp import confirms
+from clusterkit.runtime._compat.amqp.publishing import BaseProducer
 from clusterkit.runtime._publish import argsrepr
 from clusterkit.runtime._publish.pipeline import Message, target
 from clusterkit.runtime._publish.producer import CapturableAMQP, other_pool

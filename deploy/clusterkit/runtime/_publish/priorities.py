@@ -6,7 +6,8 @@ import functools
 import warnings
 from typing import Any
 
-from clusterkit.runtime._compat import confirms, internals
+from clusterkit.runtime._compat import internals
+from clusterkit.runtime._compat.amqp import confirms
 from clusterkit.runtime._config import capabilities
 from clusterkit.runtime.contract.queues import DELAY
 

@@ -20,9 +20,10 @@ from celery.app.routes import MapRoute
 from celery.utils.log import get_logger
 from kombu.exceptions import EncodeError
 
-from clusterkit.runtime._compat import apps, delays
-from clusterkit.runtime._compat.prefetch import TaskConsumer
-from clusterkit.runtime._compat.publishing import BaseAMQP, BaseProducer
+from clusterkit.runtime._compat.amqp import delays
+from clusterkit.runtime._compat.amqp.prefetch import TaskConsumer
+from clusterkit.runtime._compat.amqp.publishing import BaseAMQP, BaseProducer
+from clusterkit.runtime._compat.app import apps
 from clusterkit.runtime._config import hidden_arguments, task_keys
 from clusterkit.runtime._publish import argsrepr, connecting, priorities, refusals, sender, tracing
 from clusterkit.runtime._publish.routes import Router

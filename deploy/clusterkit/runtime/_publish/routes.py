@@ -16,8 +16,8 @@ from celery.exceptions import QueueNotFound
 from celery.utils.collections import lpmerge
 from kombu import Queue
 
-from clusterkit.runtime._compat import apps
-from clusterkit.runtime._compat.bindings import DESTINATION, Bindings, UnroutableError
+from clusterkit.runtime._compat.app import apps
+from clusterkit.runtime._compat.app.bindings import DESTINATION, Bindings, UnroutableError
 from clusterkit.runtime.contract.queues import DELAY, EXCHANGE, queues
 from clusterkit.runtime.errors import BadInputError
 

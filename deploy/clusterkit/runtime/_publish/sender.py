@@ -6,7 +6,7 @@ import operator
 import os
 from typing import Any
 
-from clusterkit.runtime._compat import apps
+from clusterkit.runtime._compat.app import apps
 from clusterkit.runtime.contract import parameters
 from clusterkit.runtime.contract.headers import DEFERRED, RELEASE
 from clusterkit.runtime.contract.node_file import UNNAMED_RELEASE

@@ -18,7 +18,7 @@ import amqp
 from amqp import serialization
 from amqp.exceptions import AMQPError, MessageNacked, NotFound
 
-from clusterkit.runtime._compat.delays import delayed_key
+from clusterkit.runtime._compat.amqp.delays import delayed_key
 from clusterkit.runtime._publish import priorities
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.queues import DELAY_EXCHANGE, EXCHANGE

@@ -24,9 +24,9 @@ from celery.utils.log import get_logger
 from celery.utils.saferepr import saferepr
 from kombu.utils.encoding import bytes_to_str
 
-from clusterkit.runtime._compat import apps
-from clusterkit.runtime._compat.result_backend import backend_setting
-from clusterkit.runtime._compat.result_consumer import ResultConsumer, remember
+from clusterkit.runtime._compat.app import apps
+from clusterkit.runtime._compat.results.result_backend import backend_setting
+from clusterkit.runtime._compat.results.result_consumer import ResultConsumer, remember
 from clusterkit.runtime._config import hidden_arguments
 from clusterkit.runtime._store import revokes
 from clusterkit.runtime._store.connection import (

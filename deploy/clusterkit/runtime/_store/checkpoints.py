@@ -20,11 +20,10 @@ from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
 from celery.utils.log import get_logger
 from redis.exceptions import RedisError
 
-from clusterkit.runtime._compat import transactions
 from clusterkit.runtime._compat.internals import ignores_result, unwrap_proxy
-from clusterkit.runtime._compat.redis_client import CONNECTION_ERRORS
+from clusterkit.runtime._compat.results.redis_client import CONNECTION_ERRORS
 from clusterkit.runtime._config import stops
-from clusterkit.runtime._store import backend, history
+from clusterkit.runtime._store import backend, history, transactions
 from clusterkit.runtime._store.connection import RETRY_INTERVAL, store_client
 from clusterkit.runtime._store.steps import FROM_START, CheckpointError, Interrupted, Position, Run
 from clusterkit.runtime._util.backoff import Backoff

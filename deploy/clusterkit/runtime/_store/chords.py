@@ -14,7 +14,7 @@ from celery.canvas import chord, group, maybe_signature
 from celery.exceptions import SoftTimeLimitExceeded
 
 from clusterkit.runtime._compat.internals import Chain, without_errbacks
-from clusterkit.runtime._compat.result_backend import COUNT_CHORD_PART
+from clusterkit.runtime._compat.results.result_backend import COUNT_CHORD_PART
 from clusterkit.runtime._store.connection import RETRY_INTERVAL
 from clusterkit.runtime._store.replication import SMALL_VALUE, ReplicatedBackend
 from clusterkit.runtime._util import server_waits

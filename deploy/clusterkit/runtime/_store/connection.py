@@ -21,7 +21,7 @@ from redis.connection import ConnectionPool
 from redis.retry import Retry
 from redis.sentinel import MasterNotFoundError, Sentinel, SentinelConnectionPool
 
-from clusterkit.runtime._compat.redis_client import (
+from clusterkit.runtime._compat.results.redis_client import (
     CONNECTION_ERRORS,
     NO_CLIENT_INFO,
     Client,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
-from clusterkit.runtime._compat.result_backend import BaseBackend
+from clusterkit.runtime._compat.results.result_backend import BaseBackend
 from clusterkit.runtime._store.connection import (
     NotConfirmedError,
     RetryPolicy,

@@ -18,14 +18,17 @@ from celery.utils.log import get_logger
 from celery.worker import state
 
 import clusterkit.runtime._worker.node.commands  # noqa: F401 - registers control commands
-from clusterkit.runtime._compat import pool_probes, prefork, registry, wire
-from clusterkit.runtime._compat.consumer import drop_cancelled_timers, on_connection_retry
-from clusterkit.runtime._compat.events import BufferedDispatcher, GreenDispatcher, without_confirms
-from clusterkit.runtime._compat.green_pools import Greenlets
+from clusterkit.runtime._compat import registry
+from clusterkit.runtime._compat.amqp import wire
 from clusterkit.runtime._compat.internals import cancel_task, set_socket_timeout, snapshot
+from clusterkit.runtime._compat.monitoring.events import BufferedDispatcher, GreenDispatcher, without_confirms
+from clusterkit.runtime._compat.worker import prefork
+from clusterkit.runtime._compat.worker.consumer import drop_cancelled_timers, on_connection_retry
+from clusterkit.runtime._compat.worker.green_pools import Greenlets
 from clusterkit.runtime._config import profiles, stops
 from clusterkit.runtime._config.app_choices import KEPT
 from clusterkit.runtime._config.celery_settings import weakened
+from clusterkit.runtime._profiling import pool_probes
 from clusterkit.runtime._store import backend, rejections
 from clusterkit.runtime._util import probes, safeguards
 from clusterkit.runtime._util.watchdog import INTERVAL as WATCHDOG_INTERVAL

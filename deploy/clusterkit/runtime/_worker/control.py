@@ -15,7 +15,7 @@ from celery.utils.log import get_logger
 from celery.worker.control import Panel
 
 from clusterkit.runtime._compat import versions
-from clusterkit.runtime._compat.consumer import GreenPidbox
+from clusterkit.runtime._compat.worker.consumer import GreenPidbox
 from clusterkit.runtime._util import safeguards
 from clusterkit.runtime._worker.execute import revokes
 from clusterkit.runtime._worker.node import inspection

@@ -21,7 +21,7 @@ from celery.worker import state
 
 import clusterkit.runtime._worker.node.commands  # noqa: F401 - registers control commands
 from clusterkit.runtime._compat import versions
-from clusterkit.runtime._compat.events import without_confirms
+from clusterkit.runtime._compat.monitoring.events import without_confirms
 from clusterkit.runtime._store.backend import expiry_settings
 from clusterkit.runtime._util import probes
 from clusterkit.runtime._util.watchdog import INTERVAL, watchdog

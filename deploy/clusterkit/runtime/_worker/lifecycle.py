@@ -34,14 +34,16 @@ from celery.worker import state
 from kombu.utils.encoding import safe_repr
 from redis.exceptions import RedisError
 
-from clusterkit.runtime._compat import apps, pool_probes, stacks, task_log, tracer, transactions, wire
-from clusterkit.runtime._compat.consumer import BaseConsumer
-from clusterkit.runtime._compat.events import FLUSH_DELAY
-from clusterkit.runtime._compat.ignored_results import Handover
+from clusterkit.runtime._compat.app import apps
 from clusterkit.runtime._compat.internals import exception_of
-from clusterkit.runtime._compat.request import clear_expiry, decoded_body, was_cancelled, was_revoked
+from clusterkit.runtime._compat.monitoring.events import FLUSH_DELAY
+from clusterkit.runtime._compat.results.ignored_results import Handover
+from clusterkit.runtime._compat.worker import task_log, tracer
+from clusterkit.runtime._compat.worker.consumer import BaseConsumer
+from clusterkit.runtime._compat.worker.request import clear_expiry, decoded_body, was_cancelled, was_revoked
 from clusterkit.runtime._config import task_keys
-from clusterkit.runtime._store import checkpoints, history, rejections
+from clusterkit.runtime._profiling import pool_probes, stacks
+from clusterkit.runtime._store import checkpoints, history, rejections, transactions
 from clusterkit.runtime._store.steps import Interrupted
 from clusterkit.runtime._util import server_waits
 from clusterkit.runtime._worker.admit import unique
@@ -64,6 +66,7 @@ if TYPE_CHECKING:
     from celery import Celery
     from kombu import Message
 
+    from clusterkit.runtime._compat.amqp import wire
     from clusterkit.runtime._worker.admit.keys import Keys
     from clusterkit.runtime._worker.admit.pause import Pauses
     from clusterkit.runtime._worker.admit.step import Admission
@@ -115,7 +118,7 @@ class Lifecycle(BaseConsumer):
         """Return whether the app's consumer class overrides how messages are received."""
         return cls.create_task_handler is not Lifecycle.create_task_handler
 
-    # 1. Receive. `_compat.wire` has read the frames and decoded the headers.
+    # 1. Receive. `_compat.amqp.wire` has read the frames and decoded the headers.
 
     def create_task_handler(self, *args: Any, **kwargs: Any) -> Callable[[Message], Any]:
         """Return the callback for each delivered message."""

@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from kombu.asynchronous.timer import Timer
     from kombu.common import QoS
 
-    from clusterkit.runtime._compat.prefetch import TaskConsumer
-    from clusterkit.runtime._compat.wire import Delivery
+    from clusterkit.runtime._compat.amqp.prefetch import TaskConsumer
+    from clusterkit.runtime._compat.amqp.wire import Delivery
 
 _View = TypeVar("_View")
 

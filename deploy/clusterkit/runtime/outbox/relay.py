@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from amqp.exceptions import ChannelError
 from celery import uuid
 
-from clusterkit.runtime._compat.delays import delayed_key
+from clusterkit.runtime._compat.amqp.delays import delayed_key
 from clusterkit.runtime._publish import connecting
 from clusterkit.runtime._publish.pipeline import Message, Pipeline, target
 from clusterkit.runtime.contract.queues import DELAY

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Any
 from celery.utils.log import get_logger
 from redbeat import RedBeatScheduler
 
-from clusterkit.runtime._compat import apps, beat
+from clusterkit.runtime._compat.app import apps
+from clusterkit.runtime._compat.scheduler import beat
 from clusterkit.runtime.contract.schedule_keys import LOCK
 from clusterkit.runtime.services import confirmed_runs, schedule_changes
 
@@ -22,7 +23,7 @@ _log = get_logger("celery.beat")
 def require_entries(scheduler: Any) -> None:
     """Raise the error of an entry of `beat_schedule` that django-celery-beat's ``scheduler`` could not store.
 
-    django-celery-beat only logs the error. `_deploy.schedule` finds most errors earlier, but has no database.
+    django-celery-beat only logs the error. `_checks.collect.schedule` finds most errors earlier, but has no database.
     A subclass with its own ``update_from_dict`` is left alone, because it may convert or skip entries. So is
     an entry with a row: an administrator's edit of that row must not stop every periodic task.
     """

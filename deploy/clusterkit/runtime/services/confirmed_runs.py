@@ -15,7 +15,7 @@ from celery.beat import Scheduler
 from celery.utils.log import get_logger
 from redis.exceptions import RedisError
 
-from clusterkit.runtime._compat import beat
+from clusterkit.runtime._compat.scheduler import beat
 from clusterkit.runtime._config import stops
 from clusterkit.runtime.errors import RefusedError
 

@@ -12,7 +12,8 @@ from django.utils import timezone
 from django_celery_beat.schedulers import DatabaseScheduler as Unlocked
 from redbeat.schedulers import ensure_conf
 
-from clusterkit.runtime._compat import beat, registry
+from clusterkit.runtime._compat import registry
+from clusterkit.runtime._compat.scheduler import beat
 from clusterkit.runtime.contract.schedule_keys import CLOCK_TOLERANCE, ClockCheck
 from clusterkit.runtime.services import schedule_changes
 from clusterkit.runtime.services.app_scheduler import require_entries

@@ -32,7 +32,7 @@ from redis.exceptions import DataError, RedisError
 
 from clusterkit.runtime._builtin.calls import CALL
 from clusterkit.runtime._compat import internals, registry
-from clusterkit.runtime._compat.events import without_confirms
+from clusterkit.runtime._compat.monitoring.events import without_confirms
 from clusterkit.runtime._queues import messages, replay
 from clusterkit.runtime._queues.dead_message import DeadLetter
 from clusterkit.runtime._store import backend as results

@@ -21,7 +21,7 @@ from celery.utils.time import maybe_make_aware
 from redbeat import RedBeatScheduler
 from redis.exceptions import RedisError
 
-from clusterkit.runtime._compat import beat
+from clusterkit.runtime._compat.scheduler import beat
 from clusterkit.runtime._store import history
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.contract.node_file import DIGEST_VARIABLE

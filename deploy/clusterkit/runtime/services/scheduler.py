@@ -29,7 +29,7 @@ from redbeat.schedules import rrule
 from redis.exceptions import RedisError
 
 from clusterkit.runtime._compat import registry
-from clusterkit.runtime._compat.beat import EntryClock, entry_of, has_django_tables
+from clusterkit.runtime._compat.scheduler.beat import EntryClock, entry_of, has_django_tables
 from clusterkit.runtime._config import stops
 from clusterkit.runtime._config.app_choices import schedulers
 from clusterkit.runtime._config.app_setup import STATE_VARIABLE, enter_flask_context

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from clusterkit.runtime import _setup
-from clusterkit.runtime._compat import redirect
+from clusterkit.runtime._compat.app import redirect
 from clusterkit.runtime._config.celery_settings import NO_LOSS
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
 from clusterkit.runtime.testing import _command

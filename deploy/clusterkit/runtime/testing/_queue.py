@@ -13,8 +13,9 @@ from celery import Signature, states
 from celery.app import trace
 from celery.result import denied_join_result
 
-from clusterkit.runtime._compat import apps, event_loop, redirect, transactions
-from clusterkit.runtime._store import checkpoints
+from clusterkit.runtime._asyncio import event_loop
+from clusterkit.runtime._compat.app import apps, redirect
+from clusterkit.runtime._store import checkpoints, transactions
 from clusterkit.runtime._store.steps import Interrupted
 from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime._worker.execute import coroutines

@@ -1,7 +1,7 @@
 # The cluster for `clusterkit compare`: one worker node and queue per Celery pool. It runs only during a comparison,
 # and its app runs only the functions that clusterkit compare allows.
-celery_app: clusterkit.comparison.app:app
-app_source: deploy/clusterkit/comparison
+celery_app: clusterkit.extras.comparison.app:app
+app_source: deploy/clusterkit/extras/comparison
 
 service_backend: supervisor
 port_base: 23000

@@ -29,8 +29,8 @@ from clusterkit.ops.cli import options
 from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config import host_requirements
-from clusterkit.ops.operations import brokers
-from clusterkit.ops.state.servers import SYSTEM_PATHS
+from clusterkit.ops.operations.broker import brokers
+from clusterkit.ops.state.records.servers import SYSTEM_PATHS
 from tests.unit.ops.inventory.test_inventory import ONE_HOST, PRIVATE
 
 if TYPE_CHECKING:

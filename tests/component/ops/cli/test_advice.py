@@ -11,14 +11,14 @@ from pathlib import Path
 import pytest
 from harness import ENVIRONMENT, ROOT
 
-from clusterkit.ops.cli import make, options
-from clusterkit.ops.cli.main import parser
+from clusterkit.entry import make
+from clusterkit.entry.main import parser
+from clusterkit.ops.cli import options
 from clusterkit.ops.inventory.loader import load
 
 #: These files explain the make aliases.
 ALIASES = {
-    "deploy/clusterkit/ops/cli/make.py",
-    "deploy/clusterkit/ops/cli/reference.py",
+    "deploy/clusterkit/entry/make.py",
     "docs/howto/install.md",
     "README.md",
 }

@@ -12,7 +12,7 @@ import pytest
 from harness import BIN, ENVIRONMENT, ROOT
 from typer.testing import CliRunner
 
-from clusterkit.ops.cli.main import app, parser
+from clusterkit.entry.main import app, parser
 
 
 def clusterkit(*arguments: str) -> subprocess.CompletedProcess[str]:
@@ -84,7 +84,7 @@ def test_keeps_working_when_stderr_is_closed() -> None:
 
 def test_startup_does_not_import_heavy_packages() -> None:
     code = (
-        "import sys, clusterkit.ops.cli.make;"
+        "import sys, clusterkit.entry.make;"
         " print({'ansible', 'celery', 'cryptography', 'httpx', 'redis'} & set(sys.modules))"
     )
     done = subprocess.run([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True, check=True)
@@ -92,7 +92,9 @@ def test_startup_does_not_import_heavy_packages() -> None:
 
 
 def test_a_release_starts_without_importing_celery_or_redis() -> None:
-    code = "import sys, clusterkit.ops.operations.rollout; print({'celery', 'redis'} & set(sys.modules))"
+    code = (
+        "import sys, clusterkit.ops.operations.release.rollout; print({'celery', 'redis'} & set(sys.modules))"
+    )
     done = subprocess.run([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True, check=True)
     assert done.stdout == "set()\n"
 

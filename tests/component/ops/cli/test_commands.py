@@ -13,16 +13,19 @@ import pytest
 import vaults
 from typer.testing import CliRunner, Result
 
-from clusterkit.ops.cli import backup, console, failed, importing, options, release
-from clusterkit.ops.cli.main import app
+from clusterkit.entry.main import app
+from clusterkit.ops.cli import console, options
+from clusterkit.ops.cli.cluster import backup, importing, release
+from clusterkit.ops.cli.tasks import failed
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.health.models import NodeStatus
-from clusterkit.ops.operations import backup as backups
-from clusterkit.ops.operations.rollout import RolloutResult
+from clusterkit.ops.operations.recovery import backup as backups
+from clusterkit.ops.operations.release.rollout import RolloutResult
 from clusterkit.ops.queues.dead_letters import Survey
 from clusterkit.ops.queues.transport import Message
-from clusterkit.ops.state import lock, secrets
-from clusterkit.ops.state.vault import VAULT_VARIABLE, Vault
+from clusterkit.ops.state import lock
+from clusterkit.ops.state.credentials import secrets
+from clusterkit.ops.state.credentials.vault import VAULT_VARIABLE, Vault
 from clusterkit.runtime._queues.dead_message import DEAD, DeadLetter
 from clusterkit.runtime._queues.replay import Replayed
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, NoClusterError

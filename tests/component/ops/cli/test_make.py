@@ -13,9 +13,9 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
+from reference import ROOT
 
-from clusterkit.ops.cli import make
-from clusterkit.ops.cli.reference import ROOT
+from clusterkit.entry import make
 from clusterkit.runtime.errors import BadInputError
 
 #: Replaces .venv/bin/python and prints its arguments and environment. The tests then call `make.run` in

@@ -15,7 +15,7 @@ from resultstore import ADDRESSES, Store, cluster_file, wait_until
 
 from clusterkit.ops.config import cluster_files, plain_celery
 from clusterkit.ops.inventory.model import Producer
-from clusterkit.ops.state import pki
+from clusterkit.ops.state.credentials import pki
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.headers import SENT
 

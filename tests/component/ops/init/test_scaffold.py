@@ -14,14 +14,15 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
+from clusterkit.entry import make
+from clusterkit.entry.main import app
+from clusterkit.extras.lab import lab as labs
+from clusterkit.extras.lab.machines import Lab
 from clusterkit.ops.build.tools import run
-from clusterkit.ops.cli import make, options
-from clusterkit.ops.cli.main import app
+from clusterkit.ops.cli import options
 from clusterkit.ops.init import scaffold
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import PORT_OFFSETS
-from clusterkit.ops.lab import lab as labs
-from clusterkit.ops.lab.machines import Lab
 from clusterkit.runtime.errors import BadInputError
 from tests.unit.ops.build.test_app_wheel import git, write
 from tests.unit.ops.init.test_detect import APP, QUEUES

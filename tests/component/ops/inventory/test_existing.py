@@ -17,19 +17,21 @@ from celery import Celery
 from harness import WAIT_TIMEOUT
 from typer.testing import CliRunner
 
+from clusterkit.entry.main import app
+from clusterkit.extras.drills import runs
+from clusterkit.extras.drills.faults import Fault
 from clusterkit.ops.cli import options
-from clusterkit.ops.cli.main import app
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config import addresses, cluster_files
-from clusterkit.ops.drills import runs
-from clusterkit.ops.drills.faults import Fault
 from clusterkit.ops.inventory.model.existing import Existing, Url, parse
-from clusterkit.ops.operations import extra_vars, producers
-from clusterkit.ops.operations.credentials import Credentials
-from clusterkit.ops.state import existing, pki, quorum
+from clusterkit.ops.operations.access import producers
+from clusterkit.ops.operations.deploy import extra_vars
+from clusterkit.ops.operations.deploy.credentials import Credentials
 from clusterkit.ops.state.clone import Clone
+from clusterkit.ops.state.credentials import existing, pki
+from clusterkit.ops.state.credentials.vault import PASSWORD_VARIABLE
 from clusterkit.ops.state.lock import cluster_lock
-from clusterkit.ops.state.vault import PASSWORD_VARIABLE
+from clusterkit.ops.state.sharing import quorum
 from clusterkit.runtime._setup import configure, join
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.errors import BadInputError

@@ -11,18 +11,18 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import vaults
 
+from clusterkit.extras.lab import plan
 from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import addresses, footprint
 from clusterkit.ops.config.host_requirements import HostFacts
 from clusterkit.ops.health.models import RETIRING, Hosts, ServiceStatus
-from clusterkit.ops.lab import plan
-from clusterkit.ops.operations import baseline, prepare
-from clusterkit.ops.operations.baseline import Baseline
+from clusterkit.ops.operations.deploy import baseline, prepare
+from clusterkit.ops.operations.deploy.baseline import Baseline
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.remote.playbook import Outcome, Task
-from clusterkit.ops.state import keystore, pki, secrets
+from clusterkit.ops.state.credentials import keystore, pki, secrets
 from tests.unit.ops.inventory.test_inventory import ONE_HOST, PRIVATE
 from tests.unit.ops.operations.test_playbook_variables import FACTS, QUIET, for_release
 

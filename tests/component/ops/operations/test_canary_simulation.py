@@ -12,7 +12,7 @@ import pytest
 from canarysim import BAD, GOOD, Behaviour, Host
 
 from clusterkit.ops.inventory.model.canary import Canary
-from clusterkit.ops.operations.canary_rule import FALSE_ALARM
+from clusterkit.ops.operations.release.canary_rule import FALSE_ALARM
 
 #: The median run times in seconds, and the tasks per second.
 TIMES = (0.01, 0.1, 1, 10, 60, 600)

@@ -12,14 +12,16 @@ from rich.console import Console
 from clusterkit.ops.build.release import Release, Target
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config.host_requirements import HostFacts
-from clusterkit.ops.operations import prepare
-from clusterkit.ops.operations import takeover as operation
-from clusterkit.ops.operations.credentials import Credentials
+from clusterkit.ops.operations.deploy import prepare
+from clusterkit.ops.operations.deploy.credentials import Credentials
+from clusterkit.ops.operations.recovery import takeover as operation
 from clusterkit.ops.remote import playbook
-from clusterkit.ops.state import identity, keystore, pki, takeover
+from clusterkit.ops.state import identity
+from clusterkit.ops.state.credentials import keystore, pki
+from clusterkit.ops.state.credentials.vault import COMMAND_VARIABLE, PASSWORD_VARIABLE
 from clusterkit.ops.state.lock import cluster_lock
-from clusterkit.ops.state.releases import Record
-from clusterkit.ops.state.vault import COMMAND_VARIABLE, PASSWORD_VARIABLE
+from clusterkit.ops.state.records import takeover
+from clusterkit.ops.state.records.releases import Record
 from clusterkit.runtime.errors import InterruptedByUserError
 from tests.unit.ops.operations.playbook_references import complaints
 from tests.unit.ops.operations.test_playbook_variables import FACTS, for_release

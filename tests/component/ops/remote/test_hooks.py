@@ -14,11 +14,13 @@ from rich.console import Console
 from clusterkit.ops.common.errors import DeployError, ReleaseError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.remote.hooks import ReleaseHooks
-from clusterkit.ops.state import app_environment, audit, lock, releases
-from clusterkit.ops.state.releases import Record
+from clusterkit.ops.state import audit, lock
+from clusterkit.ops.state.credentials import app_environment
+from clusterkit.ops.state.records import releases
+from clusterkit.ops.state.records.releases import Record
 
 if TYPE_CHECKING:
-    from clusterkit.ops.state.releases import How
+    from clusterkit.ops.state.records.releases import How
     from tests.unit.ops.conftest import Inventory
 
 HOOKS = """\

@@ -17,12 +17,14 @@ import yaml
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config import addresses
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.operations import backup
-from clusterkit.ops.operations.credentials import Credentials
-from clusterkit.ops.state import identity, keystore, pki, secrets, shared
+from clusterkit.ops.operations.deploy.credentials import Credentials
+from clusterkit.ops.operations.recovery import backup
+from clusterkit.ops.state import identity
+from clusterkit.ops.state.credentials import keystore, pki, secrets
+from clusterkit.ops.state.credentials.vault import COMMAND_VARIABLE, PASSWORD_VARIABLE, VAULT_VARIABLE, Vault
 from clusterkit.ops.state.lock import cluster_lock
-from clusterkit.ops.state.releases import Record
-from clusterkit.ops.state.vault import COMMAND_VARIABLE, PASSWORD_VARIABLE, VAULT_VARIABLE, Vault
+from clusterkit.ops.state.records.releases import Record
+from clusterkit.ops.state.sharing import shared
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from tests.unit.ops.conftest import HOSTS
 from tests.unit.ops.inventory.test_inventory import ONE_HOST, PRIVATE

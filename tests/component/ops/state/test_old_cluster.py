@@ -10,8 +10,10 @@ from pathlib import Path
 import pytest
 
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.state import lock, releases, shared
-from clusterkit.ops.state.old_cluster import OldClusterError
+from clusterkit.ops.state import lock
+from clusterkit.ops.state.records import releases
+from clusterkit.ops.state.sharing import shared
+from clusterkit.ops.state.sharing.old_cluster import OldClusterError
 from tests.unit.ops.conftest import Inventory
 
 ROOT = Path(__file__).parents[4]

@@ -22,8 +22,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory.model import Cluster
-from clusterkit.ops.state import keystore
-from clusterkit.ops.state.pki import (
+from clusterkit.ops.state.credentials import keystore
+from clusterkit.ops.state.credentials.pki import (
     CA_LIFETIME,
     CERTIFICATE_LIFETIME,
     RENEW_BEFORE,
@@ -451,7 +451,7 @@ KILLED: Final = """
 import sys
 from pathlib import Path
 import vaults
-from clusterkit.ops.state.pki import Identity, advance, ensure, rotate
+from clusterkit.ops.state.credentials.pki import Identity, advance, ensure, rotate
 
 identities = {"h1": Identity(("h1.lab.internal",)), "h2": Identity(("h2",))}
 cluster = vaults.cluster_in(Path(sys.argv[1])), identities
@@ -489,7 +489,7 @@ def test_concurrent_threads_get_the_same_certificates(cluster: Cluster) -> None:
 
 def test_concurrent_processes_get_the_same_certificates(cluster: Cluster) -> None:
     program = (
-        "import sys, vaults; from pathlib import Path; from clusterkit.ops.state.pki import Identity\n"
+        "import sys, vaults; from pathlib import Path; from clusterkit.ops.state.credentials.pki import Identity\n"
         "found = vaults.certificates(Path(sys.argv[1]), {'h1': Identity(('h1.lab.internal',))})\n"
         "print(found.ca, found.hosts['h1'].certificate, found.hosts['h1'].key)"
     )

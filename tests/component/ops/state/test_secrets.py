@@ -18,9 +18,18 @@ import vaults
 import yaml
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.state.releases import Record
-from clusterkit.ops.state.secrets import FLOWER_ROLES, RESULT_ROLES, ROLES, Secrets, forget, of, renew, retire
-from clusterkit.ops.state.vault import VAULT_VARIABLE, Vault, read_only
+from clusterkit.ops.state.credentials.secrets import (
+    FLOWER_ROLES,
+    RESULT_ROLES,
+    ROLES,
+    Secrets,
+    forget,
+    of,
+    renew,
+    retire,
+)
+from clusterkit.ops.state.credentials.vault import VAULT_VARIABLE, Vault, read_only
+from clusterkit.ops.state.records.releases import Record
 from tests.unit.ops.inventory.test_inventory import ONE_HOST, PRIVATE
 
 if TYPE_CHECKING:
@@ -212,7 +221,7 @@ def test_concurrent_threads_get_the_same_secrets(cluster: Cluster) -> None:
 def test_concurrent_processes_get_the_same_secrets() -> None:
     program = (
         "from pathlib import Path; from clusterkit.ops.inventory.loader import load\n"
-        "from clusterkit.ops.state.secrets import of; print(vars(of(load('test', Path.cwd()))))"
+        "from clusterkit.ops.state.credentials.secrets import of; print(vars(of(load('test', Path.cwd()))))"
     )
     command = [sys.executable, "-c", program]
     running = [subprocess.Popen(command, stdout=subprocess.PIPE, text=True) for _ in range(2)]

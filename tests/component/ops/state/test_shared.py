@@ -21,8 +21,10 @@ from statehosts import PREAMBLE, StateHosts
 from clusterkit.ops.build import release
 from clusterkit.ops.common.errors import DeployError, InventoryError, PreflightError, ReleaseError
 from clusterkit.ops.inventory.model import Cluster
-from clusterkit.ops.state import audit, drain_marks, lock, quorum, releases, scale_marks, scaled_hosts, shared
-from clusterkit.ops.state.host_ssh import commands as ssh_commands
+from clusterkit.ops.state import audit, lock, scaled_hosts
+from clusterkit.ops.state.records import drain_marks, releases, scale_marks
+from clusterkit.ops.state.sharing import quorum, shared
+from clusterkit.ops.state.sharing.host_ssh import commands as ssh_commands
 from tests.unit.ops.conftest import HOSTS, Inventory
 
 BROKERS = ("h1", "h3", "h4")
@@ -31,7 +33,9 @@ TARGET = release.Target("3.13", "x86_64")
 #: Ben's command, which executes each line of its input while it has the lock.
 COMMAND = """
 from clusterkit.ops.cli import options, waiting
-from clusterkit.ops.state import drain_marks, host_link, lock, quorum
+from clusterkit.ops.state.records import drain_marks
+from clusterkit.ops.state.sharing import host_link, quorum
+from clusterkit.ops.state import lock
 os.environ["CLUSTERKIT_OPERATOR"] = "ben"
 sys.argv = ["clusterkit", "host", "drain"]
 quorum._HEARTBEAT = 0.1
@@ -238,7 +242,8 @@ def test_the_next_holder_learns_what_a_killed_command_left(
 ) -> None:
     with started(ben) as process:
         assert line_of(process) == "held h1 h2"
-        run_in(process, "from clusterkit.ops.state import releases, scaled_hosts")
+        run_in(process, "from clusterkit.ops.state.records import releases")
+        run_in(process, "from clusterkit.ops.state import scaled_hosts")
         run_in(process, "releases.Record.load(cluster).start(releases.new_entry('r2', 'up', '.', {}))")
         run_in(process, "scaled_hosts.start(cluster, ['auto1']); drain_marks.mark(cluster, 'h2', '')")
     eventually(lambda: not lock.holder(ann.load()), what="the lock ends")

@@ -24,10 +24,10 @@ from kombu.common import Broadcast
 
 from clusterkit.ops.inventory import loader
 from clusterkit.runtime import configure
+from clusterkit.runtime._checks.report import Report
 from clusterkit.runtime._config import task_keys
 from clusterkit.runtime._config.celery_settings import NO_LOSS
 from clusterkit.runtime._deploy.manifest import DEFAULT, manifest
-from clusterkit.runtime._deploy.report import Report
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 

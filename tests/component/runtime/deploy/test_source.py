@@ -15,7 +15,7 @@ from harness import ROOT, eventually
 from livecluster import LiveCluster
 
 from clusterkit.ops.inventory import loader
-from clusterkit.runtime._deploy.findings import RULES
+from clusterkit.runtime._checks.findings import RULES
 
 TASKS = """\
 import enum

@@ -13,7 +13,7 @@ import pytest
 from celery import Celery
 
 from clusterkit.runtime import configure
-from clusterkit.runtime._compat import apps
+from clusterkit.runtime._compat.app import apps
 from clusterkit.runtime._config.celery_settings import weakened
 from clusterkit.runtime._deploy import hook, user_app
 from clusterkit.runtime._store.backend import Backend

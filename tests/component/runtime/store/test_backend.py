@@ -42,9 +42,10 @@ from resultstore import (
 )
 from sqlalchemy import MetaData, StaticPool, create_engine
 
-from clusterkit.ops.state import pki
+from clusterkit.ops.state.credentials import pki
 from clusterkit.runtime import client
-from clusterkit.runtime._compat import parent_checks, result_consumer, versions
+from clusterkit.runtime._compat import versions
+from clusterkit.runtime._compat.results import parent_checks, result_consumer
 from clusterkit.runtime._store import backend as results
 from clusterkit.runtime._store import chords, connection, revokes, settled
 from clusterkit.runtime._store.connection import (

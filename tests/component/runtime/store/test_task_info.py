@@ -19,8 +19,8 @@ from celery.contrib.testing.worker import start_worker
 from harness import WAIT_TIMEOUT
 from resultstore import Store, running, unwritable, wait_until
 
-from clusterkit.ops.cli import task as command
-from clusterkit.runtime._compat.delays import delayed_key
+from clusterkit.ops.cli.tasks import task as command
+from clusterkit.runtime._compat.amqp.delays import delayed_key
 from clusterkit.runtime._queues.dead_message import DeadLetter
 from clusterkit.runtime._queues.messages import Message
 from clusterkit.runtime._queues.replay import Results

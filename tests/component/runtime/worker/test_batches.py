@@ -17,7 +17,7 @@ from celery.worker import state
 from harness import eventually
 from steppedworker import TASKS, Start, Worker
 
-from clusterkit.runtime._compat import prefork
+from clusterkit.runtime._compat.worker import prefork
 from clusterkit.runtime._config.profiles import WAIT_VARIABLE
 from clusterkit.runtime._store import history, rejections
 from clusterkit.runtime._worker.execute import batches, revokes

@@ -11,7 +11,7 @@ import pytest
 from celery.app.trace import trace_ok_t
 from steppedworker import Start
 
-from clusterkit.runtime._compat import heap
+from clusterkit.runtime._profiling import heap
 from clusterkit.runtime._queues.costs import shown, table
 from clusterkit.runtime._worker.execute import batches
 from clusterkit.runtime._worker.node import costs

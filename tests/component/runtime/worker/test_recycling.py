@@ -13,7 +13,7 @@ import pytest
 from kombu.asynchronous import Hub
 from kombu.asynchronous.timer import Timer
 
-from clusterkit.runtime._compat.prefork import Pool
+from clusterkit.runtime._compat.worker.prefork import Pool
 from clusterkit.runtime._util.memory import resident
 
 TIMEOUT = 120

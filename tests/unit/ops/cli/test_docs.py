@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 from packaging.version import Version
+from reference import ROOT
 
-from clusterkit.ops.cli.reference import ROOT
 from clusterkit.runtime import __version__
 
 DOCS = ROOT / "docs"
@@ -32,7 +32,7 @@ HEADING = re.compile(r"^#+ +(.+)$", re.MULTILINE)
 #: A path of this repository in backticks, maybe with a line or a name behind it; not one with a placeholder.
 FOLDERS = "ansible|clients|compose|deploy|docs|requirements|tasks|tests"
 REPOSITORY_PATH = re.compile(rf"((?:{FOLDERS})/[\w./-]*)(?:::?[\w:]+)?")
-#: clusterkit.ops.operations.up:up, or without the first word, as in the architecture page.
+#: clusterkit.ops.operations.deploy.up:up, or without the first word, as in the architecture page.
 MODULE = re.compile(r"(?<![\w./-])(?:clusterkit\.)?((?:ops|runtime)(?:\.\w+)+(?::\w+(?:\.\w+)*)?)(?![\w/])")
 #: A line of a package diagram: a package that imports another, or a package alone.
 ARROW = re.compile(r"^ *(\w+)(?: --> (\w+))?$", re.MULTILINE)

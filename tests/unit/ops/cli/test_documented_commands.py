@@ -12,8 +12,8 @@ import pytest
 import typer
 from harness import ROOT
 
-from clusterkit.ops.cli import make
-from clusterkit.ops.cli.main import parser
+from clusterkit.entry import make
+from clusterkit.entry.main import parser
 from clusterkit.runtime.errors import BadInputError
 
 BLOCK = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)

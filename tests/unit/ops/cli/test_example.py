@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from clusterkit.extras.lab import plan
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.lab import plan
 
 ROOT = Path(__file__).resolve().parents[4]
 

@@ -7,7 +7,7 @@ import io
 from prometheus_client.samples import Sample
 from rich.console import Console
 
-from clusterkit.ops.cli import metrics
+from clusterkit.ops.cli.cluster import metrics
 
 
 def test_task_row_fits_80_columns() -> None:

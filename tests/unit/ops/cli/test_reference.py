@@ -5,8 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-
-from clusterkit.ops.cli.reference import ROOT, documents
+from reference import ROOT, documents
 
 
 @pytest.mark.parametrize("path", documents(), ids=str)

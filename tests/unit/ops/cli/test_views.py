@@ -15,9 +15,9 @@ from clusterkit.ops.config import cluster_files
 from clusterkit.ops.health.findings import Finding
 from clusterkit.ops.health.models import NodeStatus
 from clusterkit.ops.health.status import Status
-from clusterkit.ops.operations.rollout import KnownRelease
-from clusterkit.ops.state import drain_marks, releases
-from clusterkit.ops.state.secrets import generate
+from clusterkit.ops.operations.release.rollout import KnownRelease
+from clusterkit.ops.state.credentials.secrets import generate
+from clusterkit.ops.state.records import drain_marks, releases
 from clusterkit.runtime.contract.replies import Leaks, Sizing
 
 if TYPE_CHECKING:

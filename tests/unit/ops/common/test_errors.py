@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import re
 
+import reference
+
 import clusterkit.runtime.errors as runtime
-from clusterkit.ops.cli import reference
 from clusterkit.ops.cli.main import EXIT_CODES
 from clusterkit.ops.common import errors as ops
 from clusterkit.runtime.errors import ClusterkitError

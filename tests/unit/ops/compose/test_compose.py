@@ -22,8 +22,8 @@ from clusterkit.ops.compose import plan as composeplan
 from clusterkit.ops.compose.plan import Project, Service
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import Cluster
-from clusterkit.ops.state import app_environment, secrets
-from clusterkit.ops.state.secrets import Secrets
+from clusterkit.ops.state.credentials import app_environment, secrets
+from clusterkit.ops.state.credentials.secrets import Secrets
 from clusterkit.runtime._deploy.environment import VARIABLE, packed
 from clusterkit.runtime.errors import BadInputError, NoClusterError
 

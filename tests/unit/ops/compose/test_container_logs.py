@@ -13,13 +13,13 @@ import pytest
 from harness import ROOT
 from typer.testing import CliRunner, Result
 
+from clusterkit.entry.main import app
 from clusterkit.ops.cli import options
-from clusterkit.ops.cli.main import app
 from clusterkit.ops.compose import compose, plan
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import Cluster
 from clusterkit.ops.remote.playbook import Task
-from clusterkit.ops.state import keystore
+from clusterkit.ops.state.credentials import keystore
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 
 CONTAINERS = [

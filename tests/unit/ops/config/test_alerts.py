@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 import prometheus
 import pytest
 import yaml
+from reference import ROOT
 
-from clusterkit.ops.cli.reference import ROOT
 from clusterkit.ops.config import alerts
 from clusterkit.runtime.services.metrics import METRICS
 

@@ -11,13 +11,13 @@ from findingsof import fix, subjects
 from harness import ROOT
 from typer.testing import CliRunner
 
+from clusterkit.entry.main import app
 from clusterkit.ops.cli import options
-from clusterkit.ops.cli.main import app
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.config import app_report, app_settings
-from clusterkit.ops.operations import check
-from clusterkit.runtime._deploy import review, rules
-from clusterkit.runtime._deploy.report import Report
+from clusterkit.ops.operations.deploy import check
+from clusterkit.runtime._checks import review, rules
+from clusterkit.runtime._checks.report import Report
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ import pytest
 from clusterkit.ops.config import advisories, apps, host_requirements, network
 from clusterkit.ops.config.roles import rabbitmq, valkey
 from clusterkit.ops.health import rotation
-from clusterkit.ops.operations.credentials import Credentials
+from clusterkit.ops.operations.deploy.credentials import Credentials
 from tests.unit.ops.config.test_network import HOSTS
 
 if TYPE_CHECKING:

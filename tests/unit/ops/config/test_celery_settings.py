@@ -12,10 +12,10 @@ from celery.app.defaults import DEFAULTS
 
 from clusterkit.ops.compose import plan
 from clusterkit.ops.config import app_report, app_settings, topology
-from clusterkit.ops.state import snapshot
+from clusterkit.ops.state.sharing import snapshot
+from clusterkit.runtime._checks.collect import settings
+from clusterkit.runtime._checks.rules import of_settings
 from clusterkit.runtime._config import celery_settings as rules
-from clusterkit.runtime._deploy import settings
-from clusterkit.runtime._deploy.rules import of_settings
 from clusterkit.runtime._setup import configure, join
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 

@@ -12,8 +12,8 @@ import pytest
 from clusterkit.ops.config import cluster_files
 from clusterkit.ops.config.servers import ROLES_ON_HOSTS
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.state import secrets
-from clusterkit.ops.state.secrets import FLOWER_ROLES, RESULT_ROLES, ROLES, Secrets
+from clusterkit.ops.state.credentials import secrets
+from clusterkit.ops.state.credentials.secrets import FLOWER_ROLES, RESULT_ROLES, ROLES, Secrets
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.errors import BadInputError
 

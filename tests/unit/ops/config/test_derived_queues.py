@@ -10,7 +10,7 @@ from findingsof import fix, subjects
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.config import cluster_files, routes
 from clusterkit.ops.inventory.model import Cluster
-from clusterkit.ops.state import secrets
+from clusterkit.ops.state.credentials import secrets
 
 if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory

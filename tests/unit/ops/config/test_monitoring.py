@@ -14,7 +14,7 @@ from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config import monitoring, network, urls
 from clusterkit.ops.config.roles import prometheus as role
 from clusterkit.ops.inventory.loader import load
-from clusterkit.ops.state import app_environment, secrets
+from clusterkit.ops.state.credentials import app_environment, secrets
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster

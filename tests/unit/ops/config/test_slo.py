@@ -8,8 +8,7 @@ from typing import TYPE_CHECKING
 import prometheus
 import pytest
 import yaml
-
-from clusterkit.ops.cli.reference import ROOT
+from reference import ROOT
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -21,7 +21,7 @@ from kombu.transport.native_delayed_delivery import (
 
 from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.config.topology import consumer_timeout_ms, definitions, matrix, password_hash
-from clusterkit.ops.state.secrets import ROLES, Scope, Secrets
+from clusterkit.ops.state.credentials.secrets import ROLES, Scope, Secrets
 from clusterkit.runtime.contract.queues import EXCHANGE, REVOKES, queues
 
 if TYPE_CHECKING:

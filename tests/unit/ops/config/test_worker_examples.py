@@ -12,7 +12,7 @@ from ansible.module_utils import clusterkit_unit_options as on_hosts
 from clusterkit.ops.config import worker_examples
 from clusterkit.ops.config.roles import scheduler, worker
 from clusterkit.ops.config.servers import Servers
-from clusterkit.ops.state.secrets import Scope, Secrets
+from clusterkit.ops.state.credentials.secrets import Scope, Secrets
 
 if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory

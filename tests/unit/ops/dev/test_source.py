@@ -16,7 +16,7 @@ from rich.console import Console
 
 from clusterkit.ops.dev import session
 from clusterkit.ops.dev.source import Source, changes, remove_bytecode
-from clusterkit.ops.state.releases import Record
+from clusterkit.ops.state.records.releases import Record
 from clusterkit.runtime.errors import BadInputError
 from tests.unit.ops.conftest import Inventory
 

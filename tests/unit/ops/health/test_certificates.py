@@ -18,9 +18,9 @@ from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.health import certificates
 from clusterkit.ops.health.certificates import Certificates, ServedCertificate, due
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.state import pki
-from clusterkit.ops.state.pki import DUE_BEFORE, RENEW_BEFORE, Identity, Pki
-from clusterkit.ops.state.vault import VAULT_VARIABLE
+from clusterkit.ops.state.credentials import pki
+from clusterkit.ops.state.credentials.pki import DUE_BEFORE, RENEW_BEFORE, Identity, Pki
+from clusterkit.ops.state.credentials.vault import VAULT_VARIABLE
 
 ROOT: Final = Path(__file__).resolve().parents[4]
 NOW: Final = datetime(2026, 5, 1, 12, tzinfo=UTC)

@@ -11,7 +11,8 @@ from clusterkit.ops.health import problems
 from clusterkit.ops.health.models import NodeStatus, ServiceStatus
 from clusterkit.ops.health.probes import Probes
 from clusterkit.ops.remote.management import Node
-from clusterkit.ops.state import audit, snapshot
+from clusterkit.ops.state import audit
+from clusterkit.ops.state.sharing import snapshot
 from clusterkit.runtime.errors import ClusterUnreachableError
 from clusterkit.runtime.outbox.backlog import Backlog
 

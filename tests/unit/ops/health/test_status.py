@@ -25,7 +25,8 @@ from clusterkit.ops.health.certificates import Certificates, ServedCertificate
 from clusterkit.ops.health.models import Hosts, ServiceStatus
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.remote.management import Node, Queue
-from clusterkit.ops.state import audit, drain_marks, lock, releases
+from clusterkit.ops.state import audit, lock
+from clusterkit.ops.state.records import drain_marks, releases
 from clusterkit.runtime._config.capabilities import fitted
 from clusterkit.runtime._store import timetable
 from clusterkit.runtime._util import quorum_members

@@ -10,14 +10,16 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from rich.console import Console
 
+from clusterkit.extras.drills.context import loaded_queues, pool_queues
 from clusterkit.ops.config import alerts, cluster_files, network, result_acl, topology
-from clusterkit.ops.drills.context import loaded_queues, pool_queues
 from clusterkit.ops.health import status
 from clusterkit.ops.health.facts import Facts
 from clusterkit.ops.health.models import Hosts
-from clusterkit.ops.operations import external, rollout, scale
+from clusterkit.ops.operations.access import external
+from clusterkit.ops.operations.release import rollout
+from clusterkit.ops.operations.scaling import scale
 from clusterkit.ops.remote.management import Node, Queue
-from clusterkit.ops.state import secrets
+from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime._config.capabilities import fitted
 from clusterkit.runtime.errors import BadInputError
 

@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from clusterkit.ops.common.errors import InventoryError
-from clusterkit.ops.operations import backup
-from clusterkit.ops.state import inventory_edit
+from clusterkit.ops.operations.recovery import backup
+from clusterkit.ops.state.records import inventory_edit
 from clusterkit.runtime import __version__
 from tests.unit.ops.conftest import SETTINGS, Inventory
 from tests.unit.ops.operations.test_backup import BACKUP

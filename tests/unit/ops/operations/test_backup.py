@@ -15,14 +15,14 @@ from pathlib import Path
 import pytest
 
 from clusterkit.ops.common.errors import PreflightError, ReleaseError
-from clusterkit.ops.operations import backup
+from clusterkit.ops.operations.deploy.up import Restoring
+from clusterkit.ops.operations.recovery import backup
 from clusterkit.ops.operations.schedule import ScheduleEntry
-from clusterkit.ops.operations.up import Restoring
-from clusterkit.ops.state import secrets
-from clusterkit.ops.state.drain_marks import DrainMark
+from clusterkit.ops.state.credentials import secrets
+from clusterkit.ops.state.credentials.vault import Vault
 from clusterkit.ops.state.lock import cluster_lock
-from clusterkit.ops.state.releases import new_entry
-from clusterkit.ops.state.vault import Vault
+from clusterkit.ops.state.records.drain_marks import DrainMark
+from clusterkit.ops.state.records.releases import new_entry
 from clusterkit.runtime.contract.pauses import Pause
 from clusterkit.runtime.errors import BadInputError
 from tests.unit.ops.conftest import Inventory
@@ -130,7 +130,7 @@ def test_validates_the_inventory_in_a_temporary_directory(inventory: Inventory) 
 #: Reads a backup from stdin and is killed while validating its inventory.
 KILLED_RESTORE = """
 import os, pathlib, signal, sys
-from clusterkit.ops.operations import backup
+from clusterkit.ops.operations.recovery import backup
 backup.loader.load = lambda *_: os.kill(os.getpid(), signal.SIGKILL)
 root = pathlib.Path(sys.argv[1])
 backup.load_cluster(backup.Backup.from_bytes(sys.stdin.buffer.read(), root), root)

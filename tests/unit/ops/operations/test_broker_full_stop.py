@@ -10,11 +10,11 @@ import pytest
 
 from clusterkit.ops.common.errors import ClusterUnhealthyError, DeployError, PreflightError
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.operations import broker_full_stop, broker_versions, brokers
+from clusterkit.ops.operations.broker import broker_full_stop, broker_versions, brokers
 from clusterkit.ops.remote import playbook
 from clusterkit.ops.state import audit
 from clusterkit.ops.state.audit import AuditEntry
-from clusterkit.ops.state.broker_upgrade import BrokerUpgrade, Holdings
+from clusterkit.ops.state.records.broker_upgrade import BrokerUpgrade, Holdings
 from tests.unit.ops.operations.test_broker_versions import offer
 from tests.unit.ops.operations.test_playbook_variables import QUIET, Handed, cluster, handed
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.operations.broker_versions import ERLANG, STEPS, Offer, problems, validate
+from clusterkit.ops.operations.broker.broker_versions import ERLANG, STEPS, Offer, problems, validate
 
 OFFER = Offer(
     host="h1",

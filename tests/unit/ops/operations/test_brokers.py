@@ -8,8 +8,8 @@ import pytest
 from rich.console import Console
 
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.operations import brokers
-from clusterkit.ops.operations.brokers import BrokerRestart
+from clusterkit.ops.operations.broker import brokers
+from clusterkit.ops.operations.broker.brokers import BrokerRestart
 from clusterkit.ops.remote.playbook import Outcome, Task
 from clusterkit.runtime.errors import BadInputError
 

@@ -13,10 +13,10 @@ from canarysim import APP, scripted
 
 from clusterkit.ops.inventory.model.canary import Canary
 from clusterkit.ops.inventory.model.workers import WorkerNode
-from clusterkit.ops.operations.canary import MIN_LOOKS, Watch
-from clusterkit.ops.operations.canary_runs import Releases, Replies
+from clusterkit.ops.operations.release.canary import MIN_LOOKS, Watch
+from clusterkit.ops.operations.release.canary_runs import Releases, Replies
 from clusterkit.ops.remote.handover import Pair
-from clusterkit.ops.state.releases import new_entry
+from clusterkit.ops.state.records.releases import new_entry
 from clusterkit.runtime.contract.counters import BAD_OUTCOMES, OTHER, Counters, Report
 from clusterkit.runtime.contract.replies import HURRY_COMMAND
 

@@ -7,8 +7,8 @@ import math
 import pytest
 
 from clusterkit.ops.inventory.model.canary import Canary
-from clusterkit.ops.operations import canary_rule
-from clusterkit.ops.operations.canary_rule import SLOW, Look, Runs, Sample, Timing, Trial
+from clusterkit.ops.operations.release import canary_rule
+from clusterkit.ops.operations.release.canary_rule import SLOW, Look, Runs, Sample, Timing, Trial
 from clusterkit.runtime.contract.counters import BAD_OUTCOMES
 
 KEY = ("cpu", "pay")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from clusterkit.ops.operations.definitions import additions
+from clusterkit.ops.operations.broker.definitions import additions
 
 OWN: dict[str, list[dict[str, Any]]] = {
     "users": [{"name": "worker"}],

@@ -9,8 +9,9 @@ import pytest
 from rich.console import Console
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.operations import drain, up
-from clusterkit.ops.state import drain_marks
+from clusterkit.ops.operations.deploy import up
+from clusterkit.ops.operations.scaling import drain
+from clusterkit.ops.state.records import drain_marks
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:

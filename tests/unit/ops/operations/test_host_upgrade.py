@@ -13,11 +13,14 @@ from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config.host_requirements import HostFacts
 from clusterkit.ops.health import checks
 from clusterkit.ops.health.models import ServiceStatus
-from clusterkit.ops.operations import brokers, drain, host_upgrade, prepare, up
+from clusterkit.ops.operations import host_upgrade
+from clusterkit.ops.operations.broker import brokers
+from clusterkit.ops.operations.deploy import prepare, up
 from clusterkit.ops.operations.host_upgrade import HostPlan, Plan
+from clusterkit.ops.operations.scaling import drain
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.remote.playbook import Outcome, Task
-from clusterkit.ops.state import drain_marks, releases
+from clusterkit.ops.state.records import drain_marks, releases
 from tests.unit.ops.conftest import Inventory
 from tests.unit.ops.operations.playbook_references import complaints
 from tests.unit.ops.operations.test_playbook_variables import (

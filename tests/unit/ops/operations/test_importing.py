@@ -17,11 +17,11 @@ from kombu import Exchange, Queue
 from resultstore import ADDRESSES, PASSWORD, Store, running
 
 from clusterkit.ops.config import cluster_files
-from clusterkit.ops.operations.importing import Import, Report, Request
-from clusterkit.ops.operations.store_migration import Copier
+from clusterkit.ops.operations.recovery.importing import Import, Report, Request
+from clusterkit.ops.operations.recovery.store_migration import Copier
 from clusterkit.ops.queues.server_url import ServerUrl
 from clusterkit.ops.queues.sources import RedisSource
-from clusterkit.ops.state import releases
+from clusterkit.ops.state.records import releases
 from clusterkit.runtime.contract import custom_properties
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 from tests.unit.ops.config.test_cluster_files import SECRETS

@@ -11,8 +11,10 @@ from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.health import checks
 from clusterkit.ops.health.models import UNREACHABLE, ServiceStatus
-from clusterkit.ops.operations import membership, rollout
-from clusterkit.ops.state import deployed, scaled_hosts
+from clusterkit.ops.operations.deploy import membership
+from clusterkit.ops.operations.release import rollout
+from clusterkit.ops.state import scaled_hosts
+from clusterkit.ops.state.records import deployed
 from tests.unit.ops.conftest import HOSTS
 
 if TYPE_CHECKING:

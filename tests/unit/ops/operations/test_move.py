@@ -15,12 +15,13 @@ from resultstore import Store, running
 
 from clusterkit.ops.common.errors import DeployError
 from clusterkit.ops.config import cluster_files
-from clusterkit.ops.operations import import_cluster, schedule
+from clusterkit.ops.operations import schedule
+from clusterkit.ops.operations.recovery import import_cluster
+from clusterkit.ops.operations.recovery.store_migration import Copier
 from clusterkit.ops.operations.schedule import ScheduleEntry
-from clusterkit.ops.operations.store_migration import Copier
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.remote.management import Queue
-from clusterkit.ops.state import secrets
+from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime._store import revokes
 from clusterkit.runtime._store.connection import NotConfirmedError
 from clusterkit.runtime.contract import counters, store_keys

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from clusterkit.ops.operations import plan_changes
-from clusterkit.ops.operations.plan_changes import Change
+from clusterkit.ops.operations.deploy import plan_changes
+from clusterkit.ops.operations.deploy.plan_changes import Change
 
 if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory

@@ -20,12 +20,14 @@ from clusterkit.ops.config import cluster_files
 from clusterkit.ops.config.host_requirements import HostFacts
 from clusterkit.ops.health import checks, rotation
 from clusterkit.ops.health.models import ServiceStatus
-from clusterkit.ops.operations import down, extra_vars, prepare, restart, rotate
-from clusterkit.ops.operations.credentials import Credentials
+from clusterkit.ops.operations.access import rotate
+from clusterkit.ops.operations.deploy import down, extra_vars, prepare, restart
+from clusterkit.ops.operations.deploy.credentials import Credentials
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.remote.playbook import Outcome, Task
-from clusterkit.ops.state import app_environment, audit, pki, variable_changes
-from clusterkit.ops.state.releases import Record
+from clusterkit.ops.state import audit
+from clusterkit.ops.state.credentials import app_environment, pki, variable_changes
+from clusterkit.ops.state.records.releases import Record
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from tests.unit.ops.inventory.test_inventory import ONE_HOST, PRIVATE
 from tests.unit.ops.operations.playbook_references import ANSIBLE, complaints

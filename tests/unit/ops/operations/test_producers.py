@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 from amqp.exceptions import AccessRefused
 
-from clusterkit.ops.operations import producers
+from clusterkit.ops.operations.access import producers
 from clusterkit.runtime import client
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 

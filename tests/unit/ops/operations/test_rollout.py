@@ -26,16 +26,18 @@ from clusterkit.ops.health.probes import Probes
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import Cluster
 from clusterkit.ops.inventory.model.canary import Canary
-from clusterkit.ops.operations import compatibility, extra_vars, membership, rollout, scale, up
-from clusterkit.ops.operations.canary import Watch
-from clusterkit.ops.operations.rollout import Rollout, batches
+from clusterkit.ops.operations.deploy import extra_vars, membership, up
+from clusterkit.ops.operations.release import compatibility, rollout
+from clusterkit.ops.operations.release.canary import Watch
+from clusterkit.ops.operations.release.rollout import Rollout, batches
+from clusterkit.ops.operations.scaling import scale
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.remote.handover import Pair
 from clusterkit.ops.remote.handover_server import Checks
 from clusterkit.ops.remote.management import Queue
 from clusterkit.ops.remote.playbook import Outcome, Task
-from clusterkit.ops.state import releases
-from clusterkit.ops.state.releases import Record, ReleaseEntry
+from clusterkit.ops.state.records import releases
+from clusterkit.ops.state.records.releases import Record, ReleaseEntry
 from clusterkit.runtime.contract.counters import EXPECTED
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError
 

@@ -8,7 +8,7 @@ import pytest
 from rich.console import Console
 
 from clusterkit.ops.health.models import NodeStatus
-from clusterkit.ops.operations import scale
+from clusterkit.ops.operations.scaling import scale
 from clusterkit.runtime.errors import BadInputError
 
 

@@ -14,7 +14,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from clusterkit.ops.cli import failed
+from clusterkit.ops.cli.tasks import failed
 from clusterkit.ops.inventory.model import Cluster
 from clusterkit.ops.queues import dead_letters, files
 from clusterkit.ops.queues.dead_letters import Survey

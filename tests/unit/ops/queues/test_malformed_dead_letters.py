@@ -17,7 +17,7 @@ import fuzz
 import pytest
 from hypothesis import HealthCheck, given, settings
 
-from clusterkit.ops.cli import failed
+from clusterkit.ops.cli.tasks import failed
 from clusterkit.ops.queues import files
 from clusterkit.runtime._queues.dead_message import DEAD, DeadLetter, Groups, Selection
 from clusterkit.runtime._queues.messages import Message

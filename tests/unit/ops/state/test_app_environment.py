@@ -8,8 +8,8 @@ import pytest
 import vaults
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.state import app_environment, secrets, variable_changes
-from clusterkit.ops.state.vault import Vault
+from clusterkit.ops.state.credentials import app_environment, secrets, variable_changes
+from clusterkit.ops.state.credentials.vault import Vault
 from clusterkit.runtime._deploy.environment import file_value
 
 if TYPE_CHECKING:

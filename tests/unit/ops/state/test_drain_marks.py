@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.state import drain_marks
+from clusterkit.ops.state.records import drain_marks
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster

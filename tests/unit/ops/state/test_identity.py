@@ -10,7 +10,8 @@ import vaults
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.state import identity, pki, secrets
+from clusterkit.ops.state import identity
+from clusterkit.ops.state.credentials import pki, secrets
 from clusterkit.ops.state.lock import cluster_lock
 from tests.unit.ops.inventory.test_inventory import ONE_HOST, PRIVATE
 

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from clusterkit.ops.common.errors import InventoryError
-from clusterkit.ops.state import drain_marks
-from clusterkit.ops.state.inventory_edit import set_of_node
+from clusterkit.ops.state.records import drain_marks
+from clusterkit.ops.state.records.inventory_edit import set_of_node
 
 if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory

@@ -15,7 +15,7 @@ from fuzz import Fuzzed
 from workernode import Node
 
 from clusterkit.runtime._compat import registry
-from clusterkit.runtime._compat.delays import delayed_key
+from clusterkit.runtime._compat.amqp.delays import delayed_key
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime._worker.consumer import Consumer
 

@@ -24,7 +24,7 @@ from amqp.serialization import dumps
 from amqp.transport import TCPTransport
 from kombu.transport import pyamqp
 
-from clusterkit.runtime._compat.publishing import BaseProducer
+from clusterkit.runtime._compat.amqp.publishing import BaseProducer
 from clusterkit.runtime._publish import connecting
 
 

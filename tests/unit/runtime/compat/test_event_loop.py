@@ -7,7 +7,7 @@ import threading
 
 from harness import WAIT_TIMEOUT
 
-from clusterkit.runtime._compat import event_loop
+from clusterkit.runtime._asyncio import event_loop
 
 
 def test_a_stack_omits_another_run_with_the_same_name_and_id() -> None:

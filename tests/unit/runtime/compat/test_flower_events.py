@@ -12,7 +12,7 @@ import pytest
 from flower.events import Events
 from tornado.ioloop import IOLoop
 
-from clusterkit.runtime._compat import flower_events
+from clusterkit.runtime._compat.monitoring import flower_events
 
 
 def test_flower_serves_a_request_during_a_backlog_of_events(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 from billiard.exceptions import Terminated, WorkerLostError
 
-from clusterkit.runtime._compat import event_loop, pool_probes
+from clusterkit.runtime._asyncio import event_loop
+from clusterkit.runtime._profiling import pool_probes
 from clusterkit.runtime._worker.execute import coroutines
 
 

@@ -13,7 +13,7 @@ import pytest
 from amqp import serialization
 from amqp.serialization import loads
 
-from clusterkit.runtime._compat import wire
+from clusterkit.runtime._compat.amqp import wire
 
 
 def read(frame: bytes) -> dict[str, object]:

@@ -17,11 +17,11 @@ from resultstore import cluster_file
 
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.inventory.model import Producer
-from clusterkit.runtime._deploy import access, facts, schedule
+from clusterkit.runtime._checks.collect import access, facts, schedule
 from clusterkit.runtime._setup import join
 
 if TYPE_CHECKING:
-    from clusterkit.runtime._deploy.findings import Finding
+    from clusterkit.runtime._checks.findings import Finding
     from clusterkit.runtime.contract.manifest import Manifest
 
 CLUSTER = loader.load("local", ROOT)

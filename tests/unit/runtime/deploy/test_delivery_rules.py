@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from celery import Celery, Task
 
-from clusterkit.runtime._deploy import facts
-from clusterkit.runtime._deploy.findings import RULES
-from clusterkit.runtime._deploy.rules import delivery
+from clusterkit.runtime._checks.collect import facts
+from clusterkit.runtime._checks.findings import RULES
+from clusterkit.runtime._checks.rules import delivery
 from clusterkit.runtime._setup import configure, protect
 
 TEN_STEPS = {"priority_steps": list(range(10)), "queue_order_strategy": "priority"}

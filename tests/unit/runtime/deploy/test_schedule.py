@@ -15,7 +15,7 @@ from celery.beat import Scheduler
 from celery.schedules import BaseSchedule, crontab
 from resultstore import running
 
-from clusterkit.runtime._deploy.schedule import check
+from clusterkit.runtime._checks.collect.schedule import check
 from clusterkit.runtime.errors import BadInputError
 
 REDBEAT, CELERY = "redbeat:RedBeatScheduler", "celery.beat:PersistentScheduler"

@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 from pydantic import BaseModel
 
 from clusterkit.runtime import configure
-from clusterkit.runtime._deploy import signatures
-from clusterkit.runtime._deploy.signatures import Change
+from clusterkit.runtime._checks import signatures
+from clusterkit.runtime._checks.signatures import Change
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime.contract import calls
 from clusterkit.runtime.contract.calls import Call

@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from harness import WAIT_TIMEOUT
 
-from clusterkit.runtime._compat import dead_peers
+from clusterkit.runtime._compat.amqp import dead_peers
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.errors import PublishTimeoutError

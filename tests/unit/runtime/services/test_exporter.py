@@ -15,7 +15,7 @@ import pytest
 import vaults
 from ports import free_ports
 
-from clusterkit.ops.state import pki
+from clusterkit.ops.state.credentials import pki
 from clusterkit.runtime.services.exporter import Broker, expiry_of, with_basic_auth
 
 

@@ -12,8 +12,9 @@ from celery.app.task import Context
 from celery.utils.serialization import UnpickleableExceptionWrapper
 from resultstore import cluster_file
 
+from clusterkit.runtime._checks import rules
+from clusterkit.runtime._checks.collect import facts
 from clusterkit.runtime._config.celery_settings import weakened
-from clusterkit.runtime._deploy import facts, rules
 from clusterkit.runtime._setup import configure, join
 from clusterkit.runtime.client import ScriptApp
 from clusterkit.runtime.contract import stored_results

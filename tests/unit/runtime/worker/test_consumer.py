@@ -20,8 +20,8 @@ from kombu import Connection
 from steppedworker import Start, Worker
 from workernode import Node
 
-from clusterkit.runtime._compat.events import FLUSH_DELAY
-from clusterkit.runtime._compat.prefetch import TaskConsumer
+from clusterkit.runtime._compat.amqp.prefetch import TaskConsumer
+from clusterkit.runtime._compat.monitoring.events import FLUSH_DELAY
 from clusterkit.runtime._config import profiles
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime._util.watchdog import watchdog

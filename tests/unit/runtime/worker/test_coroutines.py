@@ -25,7 +25,7 @@ from kombu.transport import memory, virtual
 from pydantic import BaseModel
 from workernode import Node
 
-from clusterkit.runtime._compat import event_loop
+from clusterkit.runtime._asyncio import event_loop
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime._worker.consumer import Consumer
 from clusterkit.runtime._worker.execute import asyncio_pool, coroutines, custom_call

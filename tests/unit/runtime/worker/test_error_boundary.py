@@ -19,8 +19,8 @@ from hypothesis import HealthCheck, given, settings
 from redis.exceptions import ConnectionError as StoreAwayError
 from workernode import Node
 
-from clusterkit.runtime._compat.green_pools import mark_terminated_greenlets
-from clusterkit.runtime._compat.prefork import _LoggedHandler, _lower_limit_first
+from clusterkit.runtime._compat.worker.green_pools import mark_terminated_greenlets
+from clusterkit.runtime._compat.worker.prefork import _LoggedHandler, _lower_limit_first
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime._worker.consumer import Consumer
 from clusterkit.runtime._worker.execute.error_boundary import Run, capture_errors

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from celery.concurrency import get_implementation
 
-from clusterkit.runtime._compat import green_pools
-from clusterkit.runtime._compat.green_pools import Greenlets
+from clusterkit.runtime._compat.worker import green_pools
+from clusterkit.runtime._compat.worker.green_pools import Greenlets
 from clusterkit.runtime._worker.execute.slots import Slots
 
 pytestmark = pytest.mark.filterwarnings(r"ignore:\s*Eventlet is deprecated", "ignore:Celery module with")

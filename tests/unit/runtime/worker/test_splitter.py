@@ -14,7 +14,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from kombu.transport import pyamqp
 
-from clusterkit.runtime._compat import registry, wire
+from clusterkit.runtime._compat import registry
+from clusterkit.runtime._compat.amqp import wire
 from clusterkit.runtime._worker.execute import fast_path
 from clusterkit.runtime._worker.receive import validation
 from clusterkit.runtime.contract.headers import REDELIVERED

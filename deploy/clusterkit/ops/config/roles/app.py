@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.config import cluster_files
 from clusterkit.ops.config.roles.shapes import fingerprint
-from clusterkit.ops.state import app_environment
+from clusterkit.ops.state.credentials import app_environment
+from clusterkit.runtime._checks import review
 from clusterkit.runtime._config import app_setup
-from clusterkit.runtime._deploy import environment, review
+from clusterkit.runtime._deploy import environment
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
 from clusterkit.runtime.contract.node_file import UNNAMED_RELEASE, NodeFile
 
@@ -18,8 +19,8 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.config.roles.shapes import File, Service
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.app_environment import AppEnvironment
-    from clusterkit.ops.state.secrets import Secrets
+    from clusterkit.ops.state.credentials.app_environment import AppEnvironment
+    from clusterkit.ops.state.credentials.secrets import Secrets
 
 #: Starts a worker node or the scheduler. Celery's options follow.
 RUN: Final = "clusterkit-worker run"

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.config.roles.shapes import File, Service, ServiceSet
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.secrets import Secrets
+    from clusterkit.ops.state.credentials.secrets import Secrets
 
 #: URL prefix of the admin instance on the proxy.
 ADMIN_PREFIX: Final = "admin"

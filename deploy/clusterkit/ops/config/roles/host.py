@@ -9,7 +9,7 @@ from clusterkit.ops.config import network
 if TYPE_CHECKING:
     from clusterkit.ops.config.roles.shapes import Directory, File
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.pki import Pki
+    from clusterkit.ops.state.credentials.pki import Pki
 
 
 def entries(

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from clusterkit.ops.config.roles.shapes import fingerprint, service_set, static_file
-from clusterkit.ops.state.app_environment import SHIPPER_VARIABLES
+from clusterkit.ops.state.credentials.app_environment import SHIPPER_VARIABLES
 
 if TYPE_CHECKING:
     from clusterkit.ops.config.roles.shapes import Service, ServiceSet
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.app_environment import AppEnvironment
+    from clusterkit.ops.state.credentials.app_environment import AppEnvironment
 
 
 def entries(cluster: Cluster, environment: AppEnvironment) -> dict[str, dict[str, Any]]:

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.config.roles.shapes import Directory, File, Service
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.secrets import Secrets
+    from clusterkit.ops.state.credentials.secrets import Secrets
 
 _USER: Final = "clusterkit-prometheus"
 

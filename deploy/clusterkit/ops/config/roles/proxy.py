@@ -11,8 +11,8 @@ from clusterkit.ops.config.servers import Servers
 if TYPE_CHECKING:
     from clusterkit.ops.config.roles.shapes import Directory, File, Service
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.pki import Pki
-    from clusterkit.ops.state.secrets import Secrets
+    from clusterkit.ops.state.credentials.pki import Pki
+    from clusterkit.ops.state.credentials.secrets import Secrets
 
 USER: Final = "clusterkit-proxy"
 _NGINX: Final = "/usr/sbin/nginx -e stderr"

@@ -14,15 +14,15 @@ from typing import TYPE_CHECKING, Any, Final
 from clusterkit.ops.config import apps, client_certificates, topology
 from clusterkit.ops.config.roles import shapes
 from clusterkit.ops.config.servers import Servers
-from clusterkit.ops.state.servers import SYSTEM_PATHS
+from clusterkit.ops.state.records.servers import SYSTEM_PATHS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from clusterkit.ops.config.roles.shapes import Directory, File, Service, ServiceSet
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.pki import Pki
-    from clusterkit.ops.state.secrets import Secrets
+    from clusterkit.ops.state.credentials.pki import Pki
+    from clusterkit.ops.state.credentials.secrets import Secrets
 
 _COMMANDS: Final = ("rabbitmqctl", "rabbitmq-diagnostics", "rabbitmq-queues", "rabbitmq-upgrade")
 _PLUGINS: Final = "[rabbitmq_management].\n"

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     import jinja2
 
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.pki import Pki
+    from clusterkit.ops.state.credentials.pki import Pki
 
 
 class Directory(TypedDict, total=False):

@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.config import apps, result_acl
 from clusterkit.ops.config.roles import shapes
-from clusterkit.ops.state import servers
+from clusterkit.ops.state.records import servers
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from clusterkit.ops.config.roles.shapes import Directory, File, Service, ServiceSet
     from clusterkit.ops.inventory.model import Cluster, GuestApp
-    from clusterkit.ops.state.pki import Pki
-    from clusterkit.ops.state.secrets import Secrets
+    from clusterkit.ops.state.credentials.pki import Pki
+    from clusterkit.ops.state.credentials.secrets import Secrets
 
 #: The name under which the Sentinels monitor the master.
 _MASTER_NAME: Final = "results"

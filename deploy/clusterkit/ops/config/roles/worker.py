@@ -11,8 +11,8 @@ from clusterkit.ops.config.roles.app import RUN
 from clusterkit.ops.config.roles.app import node_file as common_file
 from clusterkit.ops.config.roles.shapes import service_set
 from clusterkit.ops.inventory.model.workers import RESIZED_POOLS, Sizes
+from clusterkit.runtime._checks.review import kibibytes
 from clusterkit.runtime._config import profiles
-from clusterkit.runtime._deploy.review import kibibytes
 from clusterkit.runtime._util import watchdog
 
 if TYPE_CHECKING:

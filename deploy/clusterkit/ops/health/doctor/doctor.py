@@ -12,7 +12,8 @@ from clusterkit.ops.health.doctor import broker, retention, rules, workers  # no
 from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.ops.health.models import Hosts
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.state import audit, keystore, secrets
+from clusterkit.ops.state import audit
+from clusterkit.ops.state.credentials import keystore, secrets
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ from pydantic import Field, NonNegativeInt, PositiveInt
 
 from clusterkit.ops.inventory.model.fields import Size
 from clusterkit.ops.inventory.strict import Model
-from clusterkit.runtime._deploy.review import PREFORK_KEYS, batch
+from clusterkit.runtime._checks.review import PREFORK_KEYS, batch
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model.workers import WorkerNode

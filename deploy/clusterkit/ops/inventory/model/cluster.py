@@ -16,7 +16,7 @@ from clusterkit.ops.inventory.model.existing import GUIDE, URL_KEYS, Existing, S
 from clusterkit.ops.inventory.model.producers import BUILTIN_PRODUCERS, Producer
 from clusterkit.ops.inventory.model.settings import Settings
 from clusterkit.ops.inventory.strict import Model
-from clusterkit.runtime._deploy.review import batch
+from clusterkit.runtime._checks.review import batch
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER, NODE, SCALER
 from clusterkit.runtime.contract.node_name import ANY_REPLICA, logical
 from clusterkit.runtime.errors import BadInputError

@@ -76,7 +76,7 @@ def overlap(name: str, others: Iterable[str]) -> str:
 
 
 def _finding(value: str) -> str:
-    from clusterkit.runtime._deploy import rules  # noqa: PLC0415 - most commands do not need them
+    from clusterkit.runtime._checks import rules  # noqa: PLC0415 - most commands do not need them
 
     known = {rule.id: rule for rule in rules.every()}
     if value not in known:

@@ -22,7 +22,7 @@ from celery.utils.log import get_logger
 from celery.worker.state import reserved_requests
 from redis.exceptions import RedisError
 
-from clusterkit.runtime._compat import prefork
+from clusterkit.runtime._compat.worker import prefork
 from clusterkit.runtime._config import task_keys
 from clusterkit.runtime._store import leases
 from clusterkit.runtime._store.connection import store_client

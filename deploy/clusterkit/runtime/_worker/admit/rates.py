@@ -25,7 +25,7 @@ from celery.utils.time import rate
 from celery.worker.state import task_reserved
 from kombu.utils.functional import LRUCache
 
-from clusterkit.runtime._compat.delays import broker_can_delay
+from clusterkit.runtime._compat.amqp.delays import broker_can_delay
 from clusterkit.runtime._config import task_keys
 from clusterkit.runtime._store import backend
 from clusterkit.runtime._store.connection import store_client

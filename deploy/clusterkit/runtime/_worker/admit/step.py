@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from celery.exceptions import TaskRevokedError
 from celery.worker.state import task_ready
 
-from clusterkit.runtime._compat.request import replace_execution, restore_execution
+from clusterkit.runtime._compat.worker.request import replace_execution, restore_execution
 from clusterkit.runtime._worker.settle.republish import Delay
 
 if TYPE_CHECKING:

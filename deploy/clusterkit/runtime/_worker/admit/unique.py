@@ -18,7 +18,7 @@ from clusterkit.runtime._store import backend, checkpoints, leases
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from clusterkit.runtime._compat.tracer import Wrapper
+    from clusterkit.runtime._compat.worker.tracer import Wrapper
 
 logger = get_logger(__name__)
 

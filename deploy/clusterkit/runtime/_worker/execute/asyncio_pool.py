@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 from celery.concurrency import thread
 
-from clusterkit.runtime._compat import event_loop, task_log
-from clusterkit.runtime._compat.django_threads import ClosingThreads
+from clusterkit.runtime._asyncio import event_loop
+from clusterkit.runtime._asyncio.django_threads import ClosingThreads
+from clusterkit.runtime._compat.worker import task_log
 from clusterkit.runtime._config.app_choices import KEPT
 
 if TYPE_CHECKING:

@@ -34,11 +34,16 @@ from celery.exceptions import Ignore, Reject, Retry
 from celery.utils.log import get_logger
 from kombu.utils.encoding import safe_repr
 
-from clusterkit.runtime._compat import prefork, task_log
+from clusterkit.runtime._compat.amqp.prefetch import TaskConsumer
+from clusterkit.runtime._compat.amqp.wire import Delivery
 from clusterkit.runtime._compat.internals import exception_of
-from clusterkit.runtime._compat.prefetch import TaskConsumer
-from clusterkit.runtime._compat.request import decoded_body, terminates_on_start, was_cancelled, was_revoked
-from clusterkit.runtime._compat.wire import Delivery
+from clusterkit.runtime._compat.worker import prefork, task_log
+from clusterkit.runtime._compat.worker.request import (
+    decoded_body,
+    terminates_on_start,
+    was_cancelled,
+    was_revoked,
+)
 from clusterkit.runtime._config import profiles
 from clusterkit.runtime._worker.execute import fast_path
 from clusterkit.runtime._worker.node import resize

@@ -28,8 +28,11 @@ from celery.exceptions import Reject, Retry, SoftTimeLimitExceeded, TaskPredicat
 from celery.utils.log import get_logger
 from kombu.utils.imports import symbol_by_name
 
-from clusterkit.runtime._compat import apps, async_tasks, django_threads, event_loop, registry, versions
+from clusterkit.runtime._asyncio import django_threads, event_loop
+from clusterkit.runtime._compat import registry, versions
+from clusterkit.runtime._compat.app import apps
 from clusterkit.runtime._compat.internals import exception_of
+from clusterkit.runtime._compat.worker import async_tasks
 from clusterkit.runtime._worker.execute import custom_call
 
 if TYPE_CHECKING:
@@ -39,7 +42,7 @@ if TYPE_CHECKING:
     from celery import Celery
     from celery.worker import WorkController
 
-    from clusterkit.runtime._compat.stacks import Line
+    from clusterkit.runtime._profiling.stacks import Line
 
 logger = get_logger(__name__)
 

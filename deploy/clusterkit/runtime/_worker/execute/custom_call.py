@@ -17,7 +17,8 @@ from typing import TYPE_CHECKING, Any, Final
 from celery.app.trace import task_has_custom
 from celery.utils.log import get_logger
 
-from clusterkit.runtime._compat import async_tasks, event_loop
+from clusterkit.runtime._asyncio import event_loop
+from clusterkit.runtime._compat.worker import async_tasks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator

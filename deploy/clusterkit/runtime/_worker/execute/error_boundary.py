@@ -21,10 +21,11 @@ from celery.worker.state import active_requests, reserved_requests, task_ready
 from kombu.exceptions import OperationalError
 from redis.exceptions import RedisError
 
-from clusterkit.runtime._compat import green_pools, prefork, stacks
-from clusterkit.runtime._compat.consumer import intercept_jobs
 from clusterkit.runtime._compat.internals import snapshot
-from clusterkit.runtime._compat.request import decoded_body
+from clusterkit.runtime._compat.worker import green_pools, prefork
+from clusterkit.runtime._compat.worker.consumer import intercept_jobs
+from clusterkit.runtime._compat.worker.request import decoded_body
+from clusterkit.runtime._profiling import stacks
 from clusterkit.runtime._worker.protocols import Connected, PoolOwner, Settling
 from clusterkit.runtime._worker.settle.failures import HardTimeLimit
 

@@ -23,8 +23,9 @@ from celery.utils.log import get_logger
 from celery.worker import state, strategy
 from kombu.serialization import loads
 
-from clusterkit.runtime._compat import prefork, task_log, tracer, wire
-from clusterkit.runtime._compat.events import BufferedDispatcher
+from clusterkit.runtime._compat.amqp import wire
+from clusterkit.runtime._compat.monitoring.events import BufferedDispatcher
+from clusterkit.runtime._compat.worker import prefork, task_log, tracer
 from clusterkit.runtime._store import history
 from clusterkit.runtime._worker.protocols import Connected, PoolOwner
 from clusterkit.runtime._worker.receive import validation

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from celery import signals
 
-from clusterkit.runtime._compat import green_pools
+from clusterkit.runtime._compat.worker import green_pools
 
 if TYPE_CHECKING:
     from clusterkit.runtime._worker.settle.requeue import Backlog

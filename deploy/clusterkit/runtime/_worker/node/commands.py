@@ -149,7 +149,7 @@ def task_outcomes(
 def held_calls(_state: object, **_: Any) -> HeldCalls:
     """Return the calls in this node that another release may have to run. A running task finishes here."""
     # Imported here, because that module extends private classes, which an untested Celery may lack.
-    from clusterkit.runtime._compat.request import decoded_body  # noqa: PLC0415
+    from clusterkit.runtime._compat.worker.request import decoded_body  # noqa: PLC0415
 
     running, found = snapshot(active_requests), Counter[calls.Call]()
     for request in snapshot(reserved_requests) | running:

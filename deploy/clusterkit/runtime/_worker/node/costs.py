@@ -20,7 +20,7 @@ from celery.concurrency import solo, thread
 from celery.exceptions import SoftTimeLimitExceeded
 from celery.utils.log import current_process_index
 
-from clusterkit.runtime._compat import heap
+from clusterkit.runtime._profiling import heap
 from clusterkit.runtime._util.memory import resident
 from clusterkit.runtime.contract.counters import Cost
 

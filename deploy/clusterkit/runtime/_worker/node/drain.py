@@ -20,9 +20,9 @@ from celery import signals
 from celery.utils.log import get_logger
 from celery.worker.state import active_requests, reserved_requests
 
-from clusterkit.runtime._compat import prefork
-from clusterkit.runtime._compat.consumer import delegate_timers, run_timers, slot_waiters
 from clusterkit.runtime._compat.internals import cancel_task, snapshot
+from clusterkit.runtime._compat.worker import prefork
+from clusterkit.runtime._compat.worker.consumer import delegate_timers, run_timers, slot_waiters
 from clusterkit.runtime._util.watchdog import STOP_VARIABLE
 from clusterkit.runtime._worker.settle import republish
 from clusterkit.runtime._worker.settle.requeue import Backlog

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from amqp import spec
 
-from clusterkit.runtime._compat.consumer import on_queue_declared
+from clusterkit.runtime._compat.worker.consumer import on_queue_declared
 from clusterkit.runtime._worker.settle.requeue import Backlog
 
 if TYPE_CHECKING:

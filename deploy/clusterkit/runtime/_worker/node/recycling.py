@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from celery import bootsteps
 
-from clusterkit.runtime._compat import prefork
+from clusterkit.runtime._compat.worker import prefork
 
 if TYPE_CHECKING:
     from clusterkit.runtime._worker.protocols import PoolOwner

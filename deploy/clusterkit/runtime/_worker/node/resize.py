@@ -17,9 +17,11 @@ from typing import TYPE_CHECKING, Any, Final
 from celery import bootsteps
 from celery.utils.log import get_logger
 
-from clusterkit.runtime._compat import apps, green_pools, prefork, wire
-from clusterkit.runtime._compat.consumer import slot_waiters
-from clusterkit.runtime._compat.prefetch import TaskConsumer
+from clusterkit.runtime._compat.amqp import wire
+from clusterkit.runtime._compat.amqp.prefetch import TaskConsumer
+from clusterkit.runtime._compat.app import apps
+from clusterkit.runtime._compat.worker import green_pools, prefork
+from clusterkit.runtime._compat.worker.consumer import slot_waiters
 from clusterkit.runtime._config.profiles import GPUS_VARIABLE
 from clusterkit.runtime._worker.node.autosize import Bounds, Sizer
 from clusterkit.runtime._worker.node.workload import Host, Observed, Process, measure

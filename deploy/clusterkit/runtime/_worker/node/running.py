@@ -17,8 +17,10 @@ from celery.worker.control import inspect_command
 from celery.worker.state import active_requests
 from redis.exceptions import RedisError
 
-from clusterkit.runtime._compat import green_pools, pool_probes, stacks, versions
+from clusterkit.runtime._compat import versions
 from clusterkit.runtime._compat.internals import snapshot
+from clusterkit.runtime._compat.worker import green_pools
+from clusterkit.runtime._profiling import pool_probes, stacks
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.queues import named
 from clusterkit.runtime.contract.replies import LONGEST_PROFILE, RUNNING_COMMAND, STACK_COMMAND

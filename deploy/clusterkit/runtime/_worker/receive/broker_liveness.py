@@ -14,7 +14,7 @@ from amqp.exceptions import RecoverableConnectionError
 from celery import bootsteps
 from celery.utils.log import get_logger
 
-from clusterkit.runtime._compat.consumer import hang_up, limit_reply_wait
+from clusterkit.runtime._compat.worker.consumer import hang_up, limit_reply_wait
 from clusterkit.runtime._worker.protocols import Connected, is_consuming
 
 if TYPE_CHECKING:

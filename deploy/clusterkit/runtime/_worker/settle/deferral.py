@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from celery.utils.log import get_logger
 
-from clusterkit.runtime._compat.delays import delayed_key
+from clusterkit.runtime._compat.amqp.delays import delayed_key
 from clusterkit.runtime._publish import sender
 from clusterkit.runtime._store import history
 from clusterkit.runtime._worker.settle import failed_tasks

@@ -34,7 +34,7 @@ from kombu.utils.encoding import safe_repr
 from clusterkit.runtime._builtin.calls import CALL
 from clusterkit.runtime._builtin.probe import PROBE
 from clusterkit.runtime._compat.internals import exception_of
-from clusterkit.runtime._compat.request import BaseRequest, send_ack, send_reject
+from clusterkit.runtime._compat.worker.request import BaseRequest, send_ack, send_reject
 from clusterkit.runtime._publish import connecting, priorities
 from clusterkit.runtime._store import rejections
 from clusterkit.runtime._util.backoff import Backoff

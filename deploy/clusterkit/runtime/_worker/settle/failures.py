@@ -19,8 +19,8 @@ from celery.utils.log import get_logger
 from celery.worker import state
 from kombu.utils.encoding import safe_repr
 
-from clusterkit.runtime._compat import green_pools
 from clusterkit.runtime._compat.internals import exception_of, ignores_result, is_process_terminating
+from clusterkit.runtime._compat.worker import green_pools
 from clusterkit.runtime._store.backend import Backend
 from clusterkit.runtime.contract import publish_ids, size_limits
 

@@ -12,8 +12,8 @@ from celery.utils.log import get_logger
 from celery.worker.state import task_ready
 from redis.exceptions import RedisError
 
-from clusterkit.runtime._compat.delays import delayed_key
-from clusterkit.runtime._compat.ignored_results import Handover
+from clusterkit.runtime._compat.amqp.delays import delayed_key
+from clusterkit.runtime._compat.results.ignored_results import Handover
 from clusterkit.runtime._config import task_keys
 from clusterkit.runtime._store import checkpoints, leases
 from clusterkit.runtime._store.steps import Interrupted

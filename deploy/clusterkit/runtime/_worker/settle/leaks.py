@@ -16,9 +16,9 @@ from celery import bootsteps
 from celery.utils.log import get_logger
 from celery.worker.state import active_requests, reserved_requests, task_ready
 
-from clusterkit.runtime._compat import prefork
-from clusterkit.runtime._compat.consumer import slot_waiters
 from clusterkit.runtime._compat.internals import snapshot
+from clusterkit.runtime._compat.worker import prefork
+from clusterkit.runtime._compat.worker.consumer import slot_waiters
 from clusterkit.runtime._worker.settle.requeue import Backlog
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ from celery.utils.log import get_logger
 from celery.worker.state import task_ready
 from kombu.exceptions import OperationalError
 
-from clusterkit.runtime._compat.delays import delayed_key
+from clusterkit.runtime._compat.amqp.delays import delayed_key
 from clusterkit.runtime.contract import x_death
 from clusterkit.runtime.contract.counters import counters
 from clusterkit.runtime.contract.headers import DELIVERIES, REDELIVERED

@@ -13,9 +13,9 @@ from celery.utils.log import get_logger
 from celery.worker.control import control_command
 from celery.worker.state import reserved_requests, task_ready
 
-from clusterkit.runtime._compat.consumer import slot_waiters
+from clusterkit.runtime._compat.amqp.wire import Delivery
 from clusterkit.runtime._compat.internals import snapshot
-from clusterkit.runtime._compat.wire import Delivery
+from clusterkit.runtime._compat.worker.consumer import slot_waiters
 from clusterkit.runtime._worker.protocols import Boundary, ControlState, PoolOwner, Prefetching
 from clusterkit.runtime.contract.replies import REQUEUE_COMMAND, Requeued
 

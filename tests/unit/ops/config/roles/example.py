@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 from clusterkit.ops.config.roles.app import App
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.state.app_environment import AppEnvironment
-from clusterkit.ops.state.secrets import Secrets
+from clusterkit.ops.state.credentials.app_environment import AppEnvironment
+from clusterkit.ops.state.credentials.secrets import Secrets
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from clusterkit.ops.config.roles import logs
-from clusterkit.ops.state import app_environment
+from clusterkit.ops.state.credentials import app_environment
 
 if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import vaults
 
 from clusterkit.ops.config.roles import flower, logs, prometheus, proxy, rabbitmq, scheduler, valkey, worker
-from clusterkit.ops.operations.credentials import Credentials
+from clusterkit.ops.operations.deploy.credentials import Credentials
 from tests.unit.ops.config.roles.example import CLUSTER, app_of
 
 if TYPE_CHECKING:

@@ -12,8 +12,8 @@ import vaults
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config.roles import rabbitmq, valkey
-from clusterkit.ops.operations import extra_vars
-from clusterkit.ops.operations.credentials import Credentials
+from clusterkit.ops.operations.deploy import extra_vars
+from clusterkit.ops.operations.deploy.credentials import Credentials
 
 if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory

@@ -19,7 +19,7 @@ from clusterkit.ops.cli.options import load
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.health.doctor import doctor
 from clusterkit.ops.health.facts import Facts
-from clusterkit.ops.operations import prepare
+from clusterkit.ops.operations.deploy import prepare
 
 RECORDED = ("now", "version", "workers", "schedule", "tasks", "backed_up", "secrets_changed")
 #: The keys that the rules use, by control command.

@@ -1,0 +1,1 @@
+"""Entry points of the `clusterkit` command, which joins the commands of `ops` and `extras`."""

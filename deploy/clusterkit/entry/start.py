@@ -1,0 +1,45 @@
+"""Entry point of the `clusterkit` command. Tunes the garbage collector before the large imports."""
+
+from __future__ import annotations
+
+import atexit
+import gc
+import sys
+from typing import NoReturn
+
+
+def tune_collector() -> None:
+    """Collect garbage less often, and not at exit. Imports create many objects, but little garbage."""
+    gc.set_threshold(200_000)
+    atexit.register(gc.freeze)
+
+
+def _check_runtime() -> None:
+    """Exit with code 4 if a separately installed runtime library hides our own and has another version.
+
+    This comes before the imports, which that library may not satisfy.
+    """
+    from clusterkit import runtime
+    from clusterkit.ops.common import resources
+
+    if not resources.INSTALLED or runtime.__file__.startswith(str(resources.KIT)):
+        return
+    from importlib.metadata import version
+
+    own = version("celery-clusterkit")
+    if runtime.__version__ != own:
+        sys.stderr.write(
+            f"error: clusterkit {own} cannot run with celery-clusterkit-runtime {runtime.__version__},"
+            f" which is also installed in {sys.prefix}\n"
+            "next:  install the same version of both, or give the command an environment of its own\n"
+        )
+        sys.exit(4)
+
+
+def main() -> NoReturn:
+    """Run the `clusterkit` command."""
+    tune_collector()
+    _check_runtime()
+    from clusterkit.entry import main as commands
+
+    commands.main()

@@ -1,0 +1,1 @@
+"""The commands `drill`, `compare` and `lab`."""

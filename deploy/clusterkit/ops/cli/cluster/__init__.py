@@ -1,0 +1,1 @@
+"""The `clusterkit cluster` commands that have a module of their own."""

@@ -1,0 +1,49 @@
+"""The command `cluster plan`."""
+
+from __future__ import annotations
+
+import typer
+from rich.text import Text
+
+from clusterkit.ops.cli.console import print_json, print_line, stderr, stdout
+from clusterkit.ops.cli.options import AllowMissing, ClusterName, Json, load
+from clusterkit.ops.common.errors import ChangesPendingError
+from clusterkit.ops.common.tables import new_table
+from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
+
+_STYLES = {"add": "green", "remove": "red", "restart": "yellow", "replace": "yellow"}
+
+
+def plan(
+    cluster: ClusterName = DEFAULT_CLUSTER, allow_missing: AllowMissing = False, as_json: Json = False
+) -> None:
+    """Show what a deployment would change.
+
+    Changes nothing and takes no lock. Exits with 0 if the cluster matches the inventory and the app, and with
+    17 if `cluster up` would change it. Any other exit code is an error.
+
+    \b
+    Examples:
+      clusterkit cluster plan
+      clusterkit cluster plan --cluster lab --json | jq '.changes[] | select(.kind == "broker")'
+    """
+    from clusterkit.ops.operations.deploy import plan
+
+    loaded = load(cluster)
+    found = plan.plan(loaded, stderr, allow_missing=allow_missing)
+    if as_json:
+        print_json(found.to_json())
+    else:
+        verdict = f"no changes: cluster {loaded.name} is up to date, with release {found.release}"
+        if found.changes:
+            columns = ("action", "kind", "name", "hosts", "detail")
+            table = new_table(f"Plan for cluster {loaded.name}", *columns, whole=columns[:2])
+            for one in found.changes:
+                cells = (one.kind, one.name, ", ".join(one.hosts), one.detail)
+                table.add_row(Text(one.action, _STYLES.get(one.action, "")), *map(Text, cells))
+            stdout.print(table)
+            verdict = f"{len(found.changes)} change(s) pending. To apply: {loaded.command('cluster up')}"
+        for line in (*(f"note: {note}" for note in found.notes), verdict):
+            print_line(line)
+    if found.changes:
+        raise typer.Exit(ChangesPendingError.exit_code)  # a result, so no error message

@@ -1,0 +1,1 @@
+"""The commands about tasks: `task`, `failed`, `queue` and `schedule`."""

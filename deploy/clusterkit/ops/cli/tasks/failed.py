@@ -1,0 +1,377 @@
+"""The ``clusterkit failed`` commands, which list, show, retry and drop failed tasks and dead letters."""
+
+from __future__ import annotations
+
+import json
+from collections import deque
+from dataclasses import asdict, replace
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+from rich.text import Text
+
+from clusterkit.ops.cli.console import confirm, print_json, print_line, single_phase, stderr, stdout
+from clusterkit.ops.cli.options import ClusterName, Json, Yes, command_group, load_deployed
+from clusterkit.ops.common.tables import new_table
+from clusterkit.runtime._queues.dead_message import (
+    DEAD,
+    FAILURES,
+    HIDDEN,
+    Groups,
+    Reason,
+    Selection,
+    Source,
+    readable,
+)
+from clusterkit.runtime._util import task_ids
+from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
+from clusterkit.runtime.errors import BadInputError, ClusterkitError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.ops.queues.dead_letters import Survey
+    from clusterkit.runtime._queues.replay import Replayed
+
+#: Default number of messages listed, and characters shown of an error or of arguments.
+_LIMIT, _SHORT = 20, 50
+_UNKNOWN = "found nothing, but tasks may have failed"
+
+commands = command_group("List, retry and drop failed tasks and dead letters.")
+
+Names = Annotated[list[str] | None, typer.Argument(metavar="[ID]...", help="Task IDs or ID prefixes.")]
+Error = Annotated[str, typer.Option("--error", help="Filter by text in the exception's class or message.")]
+Release = Annotated[str, typer.Option("--release", help="Filter by the release that ran or sent the task.")]
+All = Annotated[bool, typer.Option("--all", help="Select all failed tasks, or all dead letters.")]
+Dead = Annotated[bool, typer.Option("--dead", help="Select dead letters instead of failed tasks.")]
+Task = Annotated[str, typer.Option("--task", help="Filter by task name.")]
+Queue = Annotated[str, typer.Option("--queue", help="Filter by source queue.")]
+Why = Annotated[Reason | None, typer.Option("--reason", help="Filter by dead-letter reason; implies --dead.")]
+Since = Annotated[str, typer.Option("--since", help="Filter by earliest failure: an age (2h) or a UTC time.")]
+Until = Annotated[str, typer.Option("--until", help="Filter by latest failure: an age (2h) or a UTC time.")]
+Kind = Annotated[str, typer.Option("--kind", help="Filter by the exact class name of the error.")]
+Search = Annotated[str, typer.Option("--search", help="Filter by words in any field, as in Flower's search.")]
+To = Annotated[str, typer.Option("--to", help="Publish to this queue instead of the original one.")]
+Force = Annotated[
+    bool, typer.Option("--force", help="Also retry expired, unregistered and incompatible calls.")
+]
+FromStart = Annotated[bool, typer.Option("--from-start", help="Forget checkpoints; run every step again.")]
+Redact = Annotated[bool, typer.Option("--redact", help="Hide arguments, results and other message content.")]
+
+
+@commands.command("list")
+def list_failed(
+    cluster: ClusterName = DEFAULT_CLUSTER,
+    dead: Dead = False,
+    reason: Why = None,
+    task: Task = "",
+    error: Error = "",
+    queue: Queue = "",
+    since: Since = "",
+    until: Until = "",
+    release: Release = "",
+    kind: Kind = "",
+    search: Search = "",
+    limit: Annotated[int, typer.Option(min=0, help="Maximum number to list; 0 lists all.")] = _LIMIT,
+    redact: Redact = False,
+    as_json: Json = False,
+) -> None:
+    """Count failed tasks or dead letters by error, and list the newest.
+
+    A failed task raised an exception. A dead letter is a message that no worker could run.
+    No message is removed, even if the command is killed.
+
+    \b
+    Examples:
+      clusterkit failed list
+      clusterkit failed list --error TimeoutError --since 2h
+      clusterkit failed list --task shop.orders.confirm --limit 0 --json
+      clusterkit failed list --dead
+    """
+    from clusterkit.ops.queues import dead_letters
+
+    wanted = Selection((), task, queue, reason, error, release=release, kind=kind, search=search)
+    loaded, selection = _select(cluster, wanted.between(since, until), dead=dead)
+    source, totals = selection.source, list[int]()
+    gap = _warn_of_gap(loaded, source)
+    groups, newest = Groups(), deque[dict[str, Any]](maxlen=limit or None)
+    for _, failed in dead_letters.read(loaded, selection, _warn, totals.append):
+        groups.add(failed)
+        newest.appendleft(failed.to_json(redact=redact))
+    counted = [asdict(replace(one, error=HIDDEN) if redact else one) for one in groups.largest_first()]
+    if as_json:
+        counts = {"shown": len(newest), "matched": groups.total, "total": totals[0]}
+        print_json(
+            {"groups": counted, "failed": list(newest), **counts} | ({"incomplete": gap} if gap else {})
+        )
+        return
+    if newest:
+        _print_table(("count", "kind", "task", "last", "error"), counted, source)
+        print_line("")
+        deaths = ("reason", "times") if source == DEAD else ()
+        _print_table(("id", "time", "queue", "task", "kind", *deaths, "arguments"), newest, source)
+        steps = [loaded.command(source.command(verb)) for verb in ("show ID", "retry", "drop")]
+        print_line(f"The newest {len(newest)} of {groups.total} {source.noun}s. Next: {', '.join(steps)}")
+    else:
+        print_line(_UNKNOWN if gap else f"no {source.noun}s" + (" match" if totals[0] else ""))
+    if source == FAILURES and (number := dead_letters.count(loaded)):
+        print_line(f"Dead letters, not listed here: {number}. See {loaded.command(DEAD.command('list'))}")
+
+
+def _print_table(columns: Sequence[str], rows: Iterable[dict[str, Any]], source: Source) -> None:
+    # A dead letter's error ends with its cause.
+    shortened = {"arguments"} if source == DEAD else {"arguments", "error"}
+
+    def cell(column: str, text: str) -> str:
+        if column == "id":
+            return task_ids.shorten(text)[: 2 * _SHORT]
+        if column in {"time", "last"}:
+            return text[len("2026-") : len("2026-01-02T03:04:05")].replace("T", " ")
+        return text[: _SHORT - 3] + "..." if column in shortened and len(text) > _SHORT else text
+
+    table = new_table("", *columns, right=("times", "count"), whole=("id", "time", "last", "queue"))
+    for row in rows:
+        table.add_row(*(Text(cell(column, readable(str(row.get(column, ""))))) for column in columns))
+    stdout.print(table)
+
+
+@commands.command()
+def show(
+    name: Annotated[str, typer.Argument(metavar="ID", help="Task ID or ID prefix.")],
+    cluster: ClusterName = DEFAULT_CLUSTER,
+    dead: Dead = False,
+    redact: Redact = False,
+    as_json: Json = False,
+) -> None:
+    """Show a failed task's arguments, error and traceback.
+
+    Arguments that the caller hid with `argsrepr` or `kwargsrepr` stay hidden, except in the raw body of a
+    dead letter: `--dead` shows the message's properties, headers and body.
+
+    \b
+    Examples:
+      clusterkit failed show 1adc7e9e
+      clusterkit failed show 1adc7e9e --dead --redact
+    """
+    from clusterkit.ops.queues import dead_letters
+
+    loaded, selection = _select(cluster, Selection((name,)), dead=dead)
+    _warn_of_gap(loaded, selection.source)
+    found = [one.to_json(redact=redact, whole=True) for one in dead_letters.show(loaded, selection, _warn)]
+    if as_json:
+        print_json({"failed": found})
+        return
+    for fields in found:
+        _show(fields)
+
+
+def _show(fields: dict[str, Any]) -> None:
+    traceback, lines = fields.pop("traceback"), []
+    for key, value in fields.items():
+        if isinstance(value, dict):
+            lines += [
+                key,
+                *(f"  {name}: {json.dumps(one, ensure_ascii=False)}" for name, one in value.items()),
+            ]
+        elif value != "":
+            lines.append(f"{key:11}{readable(str(value))}")
+    stdout.print(Text("\n".join(map(readable, [*lines, "", *traceback.splitlines()]))), soft_wrap=True)
+
+
+@commands.command()
+def retry(
+    names: Names = None,
+    cluster: ClusterName = DEFAULT_CLUSTER,
+    dead: Dead = False,
+    reason: Why = None,
+    task: Task = "",
+    error: Error = "",
+    queue: Queue = "",
+    since: Since = "",
+    until: Until = "",
+    release: Release = "",
+    kind: Kind = "",
+    search: Search = "",
+    every: All = False,
+    to: To = "",
+    force: Force = False,
+    from_start: FromStart = False,
+    as_json: Json = False,
+) -> None:
+    """Run failed tasks or dead letters again, with their IDs.
+
+    A task leaves the list once the broker confirms its new message, so killing the command can make one task
+    run twice. If the task fails again, it is listed again. Tasks that cannot be sent are kept and reported.
+    Exits with 10 if none of the selected tasks could be sent.
+
+    With `--release`, also retries every task that failed, was rejected or reached its delivery limit while
+    that release ran: on the other side of its rollout too, and tasks that killed their process.
+
+    \b
+    Examples:
+      clusterkit failed retry 1adc7e9e
+      clusterkit failed retry --error ConnectionError --since 2h
+      clusterkit failed retry --search "timeout tenant-7"
+      clusterkit failed retry --release 1f0c2a9b7d3e
+      clusterkit failed retry --dead --all --to default
+    """
+    from clusterkit.ops.queues import dead_letters
+    from clusterkit.ops.state.lock import audited
+    from clusterkit.runtime._queues.replay import CHORDS_STAY_FAILED
+
+    ids = tuple(names or ())
+    wanted = Selection(ids, task, queue, reason, error, release=release, kind=kind, search=search)
+    loaded, selection = _select(cluster, wanted.between(since, until), dead=dead, every=every)
+    gap = _warn_of_gap(loaded, selection.source)
+    selections = [selection]
+    if release and not ids and selection.source == FAILURES:
+        periods = _periods(loaded, release)
+        selections = [replace(selection, source=source, periods=periods) for source in (FAILURES, DEAD)]
+    title = f"cluster {loaded.name}: retry {selection.source.noun}s"
+    with audited(loaded), single_phase(title, "Retry") as doing:
+        done = dead_letters.replay_each(
+            loaded, selections, to=to, force=force, from_start=from_start, report=doing
+        )
+    for pause in dead_letters.pauses_of(loaded, done.queues):
+        _warn(f"the tasks will wait, because {pause}")
+    if done.chords:
+        show = loaded.command("task show", min(done.chords))
+        _warn(f"{len(done.chords)} {CHORDS_STAY_FAILED} See {show}; --json lists all their callbacks")
+    if as_json:
+        counts = {"replayed": done.number, "queues": dict(done.queues), "left": dict(done.left)}
+        print_json(counts | {"succeeded": done.succeeded, "chords": sorted(done.chords)})
+    else:
+        _show_replayed(done, _UNKNOWN if gap else f"no {selection.source.noun}s match")
+
+
+def _show_replayed(done: Replayed, nothing: str) -> None:
+    for queue, number in sorted(done.queues.items()):
+        print_line(f"{number} replayed to queue {queue}")
+    for why, number in done.left.items():
+        print_line(f"{number} skipped: {why}")
+    if done.succeeded:
+        print_line(f"{done.succeeded} removed without a retry: already succeeded after a redelivery")
+    if not (done.queues or done.left or done.succeeded):
+        print_line(nothing)
+
+
+def _periods(cluster: Cluster, release: str) -> tuple[tuple[datetime, datetime], ...]:
+    from clusterkit.ops.state.records.releases import Record
+
+    if periods := Record.load(cluster).periods(release):
+        return periods
+    raise BadInputError(
+        f"release {release!r} is not in the history of cluster {cluster.name!r}",
+        next_step=f"pass a whole release ID, as {cluster.command('failed show', 'ID')} prints it",
+    )
+
+
+@commands.command()
+def drop(
+    names: Names = None,
+    cluster: ClusterName = DEFAULT_CLUSTER,
+    dead: Dead = False,
+    reason: Why = None,
+    task: Task = "",
+    error: Error = "",
+    queue: Queue = "",
+    since: Since = "",
+    until: Until = "",
+    release: Release = "",
+    kind: Kind = "",
+    search: Search = "",
+    every: All = False,
+    yes: Yes = False,
+    as_json: Json = False,
+) -> None:
+    """Remove failed tasks or dead letters, and save them to a file.
+
+    `clusterkit queue load` can restore them from that file.
+
+    \b
+    Examples:
+      clusterkit failed drop 1adc7e9e
+      clusterkit failed drop --error ValueError --until 7d --yes
+      clusterkit failed drop --reason expired
+    """
+    from clusterkit.ops.queues import dead_letters
+    from clusterkit.ops.state.lock import audited
+
+    ids = tuple(names or ())
+    wanted = Selection(ids, task, queue, reason, error, release=release, kind=kind, search=search)
+    loaded, selection = _select(cluster, wanted.between(since, until), dead=dead, every=every)
+    source = selection.source
+    gap = _warn_of_gap(loaded, source)
+    found = dead_letters.survey(loaded, selection, lambda _: None)
+    if found.matched:
+        _confirm_drop(loaded, found, source, yes=yes)
+    # Microseconds, because a script may run this command twice within a second.
+    path = loaded.state_dir / "dropped" / f"{datetime.now(UTC):%Y%m%d-%H%M%S-%f}.jsonl"
+    dropped = 0
+    if found.matched:
+        title = f"cluster {loaded.name}: drop {source.noun}s"
+        with audited(loaded), single_phase(title, "Drop") as doing:
+            dropped = dead_letters.drop(loaded, selection, found, path, doing)
+    if as_json:
+        print_json({"dropped": dropped, "file": str(path) if dropped else None})
+    elif dropped:
+        print_line(
+            f"{dropped} dropped and saved in {path}. To restore them: {loaded.command('queue load', path)}"
+        )
+    else:
+        print_line(_UNKNOWN if gap else f"no {source.noun}s match")
+
+
+def _confirm_drop(cluster: Cluster, found: Survey, source: Source, *, yes: bool) -> None:
+    if yes:
+        return
+    question = f"Drop {found.matched} of {found.total} {source.noun}s of cluster {cluster.name!r}?"
+    refusal = BadInputError(question, next_step="to confirm, repeat the command with --yes")
+    confirm(question, refusal, "nothing was dropped")
+
+
+def _select(name: str, wanted: Selection, *, dead: bool, every: bool = True) -> tuple[Cluster, Selection]:
+    """Load the cluster, and apply ``wanted`` to its dead letters or to its failed tasks.
+
+    Raises:
+        BadInputError: ``wanted`` has no filter and ``every`` is false, or the cluster keeps no failed tasks.
+    """
+    source = DEAD if dead or wanted.reason else FAILURES
+    if wanted == Selection() and not every:
+        raise BadInputError(
+            f"no {source.noun}s selected",
+            next_step="pass IDs, a filter such as --task, --error or --search, or --all for all of them",
+        )
+    cluster = load_deployed(name, containers=True)
+    if source == FAILURES and cluster.stock:
+        raise BadInputError(
+            f"cluster {cluster.name!r} has `celery_settings: stock`, so its workers use Celery's defaults"
+            " and keep no failed tasks",
+            next_step="pass --dead for its dead letters; or remove `celery_settings` from the inventory, and"
+            f" run {cluster.command('cluster up')}",
+        )
+    periods = _periods(cluster, wanted.release) if source == DEAD and wanted.release else ()
+    return cluster, replace(wanted, source=source, periods=periods)
+
+
+def _warn_of_gap(cluster: Cluster, source: Source) -> str:
+    """Warn if ``source`` may lack some of the cluster's failures. Return the reason, or ""."""
+    from clusterkit.ops.remote import session
+    from clusterkit.runtime.contract import counters
+
+    if source != FAILURES:
+        return ""
+    try:
+        with session.store(cluster) as store:
+            gap = readable(counters.unkept_failures(store))
+    except ClusterkitError as error:
+        gap = f"cannot check that every node keeps its failed tasks: {error}"
+    if gap:
+        _warn(gap)
+    return gap
+
+
+def _warn(text: str) -> None:
+    stderr.print(Text(f"warning: {text}"), soft_wrap=True)

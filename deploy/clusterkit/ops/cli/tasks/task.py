@@ -1,0 +1,191 @@
+"""The ``clusterkit task`` commands, which list the running tasks and show a task or its stack."""
+
+from __future__ import annotations
+
+import os
+import textwrap
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+from rich.text import Text
+
+from clusterkit.ops.cli.console import print_json, print_line, print_warnings, stdout
+from clusterkit.ops.cli.options import ClusterName, Json, command_group, load_deployed
+from clusterkit.ops.cli.tasks.costs import costs
+from clusterkit.ops.common.tables import new_table
+from clusterkit.runtime._queues.dead_message import readable
+from clusterkit.runtime._util import task_ids
+from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
+from clusterkit.runtime.contract.replies import LONGEST_PROFILE, stack_text
+from clusterkit.runtime.errors import BadInputError
+
+#: The members listed of a group.
+_LISTED = 10
+_TIMES = {"wait": "waited", "seconds": "ran"}
+
+commands = command_group("List running tasks, and show a task's state, workflow or stack.")
+
+TaskId = Annotated[str, typer.Argument(metavar="ID", help="The task's ID, whole or as a list shortens it.")]
+
+
+@commands.command("list")
+def list_running(
+    cluster: ClusterName = DEFAULT_CLUSTER,
+    limit: Annotated[int, typer.Option(min=0, help="Maximum number to list; 0 lists 1,000 per node.")] = 50,
+    as_json: Json = False,
+) -> None:
+    """List the running tasks, longest first.
+
+    The memory is that of the task's prefork process. A warning names each node that does not answer.
+
+    \b
+    Examples:
+      clusterkit task list
+      clusterkit task list --json | jq '.tasks[] | select(.seconds > 600)'
+    """
+    from clusterkit.ops.remote import session
+    from clusterkit.runtime._queues import running
+
+    loaded = load_deployed(cluster, containers=True)
+    with session.store(loaded) as store:
+        found = running.read(session.operator_app(loaded), store)
+    tasks = found["tasks"][: limit or None]
+    print_warnings(*map(readable, found["unknown"]))
+    if as_json:
+        print_json(found | {"tasks": tasks})
+        return
+    if not tasks:
+        print_line(
+            "found no running task, but some may be running" if found["unknown"] else "no running tasks"
+        )
+        return
+    numbers = "seconds", "memory"
+    table = new_table("", "id", *numbers, "task", "queue", "node", right=numbers, whole=("id",))
+    for one in tasks:
+        memory = f"{one['memory'] // 1024:,} MiB" if one["memory"] else ""
+        cells = task_ids.shorten(one["id"]), f"{one['seconds']:,.1f}", memory, one["name"], one["queue"]
+        table.add_row(*(Text(readable(cell)) for cell in (*cells, one["node"])))
+    stdout.print(table)
+    print_line(f"{len(tasks):,} of {found['total']:,} running tasks. Next: {loaded.command('task stack ID')}")
+
+
+@commands.command()
+def stack(
+    task_id: TaskId,
+    cluster: ClusterName = DEFAULT_CLUSTER,
+    seconds: Annotated[
+        int,
+        typer.Option(min=0, max=LONGEST_PROFILE, help="Sample for this long, and show the busiest lines."),
+    ] = 0,
+    out: Annotated[
+        Path | None, typer.Option("--out", dir_okay=False, help="Write the samples to a file for speedscope.")
+    ] = None,
+    as_json: Json = False,
+) -> None:
+    """Show the line that a running task has reached, or sample it.
+
+    The task is not interrupted, and no variable is shown. Samples include the time spent waiting.
+
+    \b
+    Examples:
+      clusterkit task stack 1adc7e9e-5b0c
+      clusterkit task stack 1adc7e9e-5b0c --seconds 10 --out task.speedscope.json
+    """
+    from clusterkit.ops.remote import session
+    from clusterkit.runtime._queues import running
+
+    if out and not seconds:
+        raise BadInputError("--out needs samples", next_step="add --seconds 10")
+    if out and not os.access(out if out.exists() else out.parent, os.W_OK):
+        raise BadInputError(f"cannot write {out}", next_step="pass a file in an existing, writable folder")
+    loaded = load_deployed(cluster, containers=True)
+    with session.store(loaded) as store:
+        task = running.stack(session.operator_app(loaded), store, task_id, seconds)
+    if out:
+        out.write_text(running.speedscope(task), encoding="utf-8")
+    if as_json:
+        print_json(task)
+        return
+    print_line(
+        readable(f"{task['name']}[{task['id']}] has run for {task['seconds']:,.0f} s on {task['node']}")
+    )
+    if seconds:
+        title = f"Busiest lines of {task['profile']['samples']:,} samples"
+        table = new_table(title, "own", "with calls", "line", "code", right=("own", "with calls"))
+        for one in task["busiest"]:
+            line = f"{Path(one['file']).name}:{one['line']} in {one['name']}"
+            cells = f"{one['own']:.0%}", f"{one['total']:.0%}", line, one["source"]
+            table.add_row(*(Text(readable(cell)) for cell in cells))
+        stdout.print(table)
+    title = "Most frequent stack" if seconds else "Stack"
+    _print_lines(f"{title} (most recent call last):\n{stack_text(task['stack'])}", *task["notes"])
+    if out:
+        print_line(f"Open {out} at https://www.speedscope.app")
+
+
+def _print_lines(*texts: str) -> None:
+    for line in "\n".join(texts).splitlines():
+        print_line(readable(line))
+
+
+@commands.command()
+def show(task_id: TaskId, cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:
+    """Show a task's state, attempts and workflow, and what it waits for.
+
+    A task that no worker has reported is PENDING, as in Celery. Arguments that the caller hid stay hidden.
+
+    \b
+    Examples:
+      clusterkit task show 1adc7e9e-5b0c-4a3e-9d57-0c1f6b2a8e44
+    """
+    from clusterkit.ops.remote import session
+
+    task = session.describe_task(load_deployed(cluster, containers=True), readable(task_id))
+    if as_json:
+        print_json(task)
+    else:
+        _print(task)
+
+
+commands.command()(costs)
+
+
+def _progress(current: int, total: int, step: str | None) -> str:
+    return f"{current:,}" + f" of {total:,}" * bool(total) + f"  {step}" * bool(step)
+
+
+def _print(task: dict[str, Any]) -> None:
+    from clusterkit.runtime._store.task_info import sign
+
+    def line(prefix: str, one: dict[str, Any], *names: str) -> None:
+        symbol, colour = sign(one["state"])
+        words = "  ".join(readable(str(one[name])) for name in names if one.get(name))
+        mark = "  ← this task" if prefix and one.get("id") == task["id"] else ""
+        state = f"{symbol} {readable(one['state'])}  "
+        stdout.print(Text.assemble(prefix, (state, colour), words, (mark, "bold")), soft_wrap=True)
+
+    line("", task, "name", "id")
+    task = task | {"progress": task["progress"] and _progress(**task["progress"])}
+    for name in ("queue", "args", "kwargs", "result", "error", "progress", "next_retry", "parent"):
+        if task[name]:
+            print_line(f"{name.replace('_', ' '):11}{readable(str(task[name]))}")
+    for number, one in enumerate(task["attempts"], 1):
+        times = {name: f"{verb} {one[name]:g} s" for name, verb in _TIMES.items() if one[name] is not None}
+        fields = one | times | {"time": one["started"] or one["ended"]}
+        line(f"attempt {number:<3}", fields, "time", *_TIMES, "node", "release", "error")
+        _print_lines(textwrap.indent(one["detail"], " " * 11))
+    if task["workflow"]:
+        print_line(f"workflow   {readable(task['waiting'])}")
+    for step in task["workflow"]:
+        branch, indent = ("└─ ", "   ") if step is task["workflow"][-1] else ("├─ ", "│  ")
+        if step["kind"] == "task":
+            line(branch, step, "name", "id", "error")
+            continue
+        counts = ", ".join(f"{count:,} {state}" for state, count in step["counts"].items())
+        line(branch, step | {"summary": f"{step['label']}: {counts}"}, "summary")
+        for member in (listed := step["members"][:_LISTED]):
+            line(f"{indent}  ", member, "name", "id", "error")
+        if step["size"] > len(listed):
+            print_line(f"{indent}  and {step['size'] - len(listed):,} more")
+    print_warnings(*map(readable, task["notes"]))

@@ -1,0 +1,1 @@
+"""Export and rotate the credentials of producers, further apps and external nodes."""

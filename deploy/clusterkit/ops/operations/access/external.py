@@ -1,0 +1,74 @@
+"""Export the files from which an external node starts."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from clusterkit.ops.config import cluster_files, topology, worker_examples
+from clusterkit.ops.config.roles import scheduler, worker
+from clusterkit.ops.config.servers import Servers
+from clusterkit.ops.inventory import omitted
+from clusterkit.ops.operations.access import producers
+from clusterkit.ops.state.credentials import secrets
+from clusterkit.runtime._util.suggest import did_you_mean
+from clusterkit.runtime.contract import node_file
+from clusterkit.runtime.contract.cluster_file import NODE, SCALER
+from clusterkit.runtime.errors import BadInputError
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from clusterkit.ops.inventory.model import Cluster, WorkerNode
+
+
+def export(cluster: Cluster, name: str, folder: Path) -> list[Path]:
+    """Write the files that the external node or scheduler ``name`` needs to ``folder``; return their paths.
+
+    Raises:
+        BadInputError: ``name`` is not external, its queues are not deployed, or ``folder`` has other files.
+        ClusterUnreachableError, ReleaseError: see `producers.export`.
+    """
+    node = _find(cluster, name)
+    routing = omitted.deployed(cluster.state_dir)
+    if node and routing and (missing := sorted(set(node.queues) - set(routing.queues))):
+        raise BadInputError(
+            f"nothing was exported: the queues {', '.join(missing)} of node {name!r} are not deployed",
+            next_step=cluster.command("cluster up"),
+        )
+    path = cluster_files.path_of_node(cluster, name)
+    file, wheel = producers.start_export(cluster, "node", name, path, folder)
+    settings = worker.node_file(cluster, node) if node else scheduler.node_file(cluster)
+    texts = producers.connection_texts(file) | {node_file.NODE_FILE: settings.text()}
+    texts["worker.env"] = f"{node_file.EXPORT_VARIABLE}={node_file.packed(texts)}\n"
+    texts |= worker_examples.texts(Servers(cluster, secrets.of(cluster)), node, texts, wheel.name)
+    return [wheel, *producers.write_texts(folder, texts)]
+
+
+def warnings(cluster: Cluster, name: str) -> list[str]:
+    """Return a warning if the export of ``name`` gives access to other nodes' queues by default."""
+    node, scope = _find(cluster, name), secrets.of(cluster).scope
+    if not node or node.may_declare_queues or not topology.may_declare_queues(node, scope):
+        return []
+    warning = (
+        f"node {name} may consume and delete every queue, because replicas of clusterkit 0.5.0 need that."
+        " Once all replicas run this export and its wheel, set `may_declare_queues: false` for the node,"
+        f" and run {cluster.command('cluster up')}"
+    )
+    return [warning]
+
+
+def accounts(cluster: Cluster, name: str) -> list[str]:
+    """Return the accounts in the export of ``name``. Raise `BadInputError` if ``name`` is not external."""
+    return [NODE + name, SCALER + name] if _find(cluster, name) else [NODE + name]
+
+
+def _find(cluster: Cluster, name: str) -> WorkerNode | None:
+    """Return the external node ``name``, or None for the external scheduler."""
+    if name not in cluster.exported:
+        hint = did_you_mean(name, cluster.exported, otherwise="It has") if cluster.exported else "It has none"
+        key = "`external_scheduler: true`" if name == "scheduler" else "`external: true` for the node"
+        raise BadInputError(
+            f"cluster {cluster.name!r} has no external node {name!r}. {hint}",
+            next_step=f"set {key} in the inventory, and run {cluster.command('cluster up')}",
+        )
+    return cluster.external.get(name)

@@ -1,0 +1,1 @@
+"""Restart, upgrade and remove RabbitMQ nodes."""

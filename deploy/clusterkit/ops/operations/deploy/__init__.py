@@ -1,0 +1,1 @@
+"""Check, plan, deploy, restart and destroy a cluster. Start reading at `up`."""

@@ -1,0 +1,120 @@
+"""Report how an app would behave on a cluster, by importing it on this machine. No host is contacted."""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+from clusterkit.ops.build import release
+from clusterkit.ops.common.errors import ReleaseError
+from clusterkit.ops.common.progress import Progress
+from clusterkit.ops.config import app_report, app_settings, routes
+from clusterkit.ops.config.roles import release as release_role
+from clusterkit.ops.config.roles.app import App
+from clusterkit.ops.operations.deploy import prepare
+from clusterkit.ops.remote import playbook, session
+from clusterkit.ops.state.credentials import app_environment, secrets
+from clusterkit.ops.state.records.releases import Record
+from clusterkit.runtime.errors import BadInputError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from rich.console import Console
+
+    from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.ops.state.credentials.app_environment import AppEnvironment
+    from clusterkit.runtime._checks.report import Report
+    from clusterkit.runtime.contract.manifest import Manifest
+
+_IMPORT: Final = "Import"
+
+
+@dataclass(frozen=True)
+class Checked:
+    """The compatibility report for ``release``, which was built from the app's source.
+
+    ``tasks`` is the number of the app's own tasks, and ``queues`` are those that the cluster would have.
+    """
+
+    cluster: str
+    release: str
+    tasks: int
+    queues: tuple[str, ...]
+    report: Report
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the result as a JSON-serializable dict."""
+        return {key: one for key, one in vars(self).items() if key != "report"} | {
+            "findings": self.report.to_json()
+        }
+
+
+def check(cluster: Cluster, console: Console) -> Checked:
+    """Build and import the app, and return its compatibility report. Only caches are written.
+
+    Raises:
+        BadInputError: no host of the cluster runs the app.
+        PreflightError: the app's secrets cannot be read.
+        ReleaseError: the app cannot be built or imported on this machine.
+    """
+    if cluster.servers_only:
+        raise BadInputError(
+            f"cluster {cluster.name!r} does not know the app's code, because all of its nodes are external",
+            next_step="run clusterkit-worker check in the app's image: docs/howto/external-workers.md",
+        )
+    environment = app_environment.load(cluster)
+    cluster.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with Progress(f"cluster {cluster.name}: check", [prepare.BUILD, _IMPORT], console) as progress:
+        progress.start(prepare.BUILD)
+        built = build_here(cluster, progress.doing)
+        progress.start(_IMPORT)
+        try:
+            manifest = import_here(cluster, environment, built)
+        except ReleaseError:
+            progress.notify(*built.notes)  # a file that was left out may be the cause
+            raise
+    manifest["build_notes"] = list(built.notes)
+    cluster = app_settings.adopted(routes.derived(cluster, manifest, lambda _: None), manifest)
+    report = app_report.of(cluster, {"": manifest}, Record.load(cluster))
+    return Checked(cluster.name, built.id, len(manifest["options"]), tuple(cluster.queues), report)
+
+
+def _here(cluster: Cluster) -> Cluster:
+    """Return a local stand-in for ``cluster``, whose state directory is inside the cluster's."""
+    return cluster.model_copy(update={"name": f"{cluster.name}/check", "service_backend": "supervisor"})
+
+
+def build_here(cluster: Cluster, report: Callable[[str], None]) -> release.Release:
+    """Build the app for this machine. A local cluster's next deployment reuses the build."""
+    # An archive for this machine must not count as a host's.
+    owner = cluster if cluster.service_backend == "supervisor" else _here(cluster)
+    return release.build(owner, {release.own_target()}, report)
+
+
+def import_here(cluster: Cluster, environment: AppEnvironment, built: release.Release) -> Manifest:
+    """Install ``built`` on this machine and import its app, as a host would. Return the app's manifest.
+
+    Raises:
+        ReleaseError: the app cannot be imported.
+        DeployError: the release cannot be installed.
+    """
+    here, host = _here(cluster), min(cluster.hosts.keys() - set(cluster.skipped))
+    app = App(cluster, secrets.generate(cluster.own_users), environment, built.id)
+    entry = release_role.entries(app, {host: built.archives[release.own_target()]}, {})[host]
+    releases = here.state_dir / "releases"
+    # A host imports a release only once, but the user may have edited a settings file outside of it.
+    (releases / built.id / "import.sha256").unlink(missing_ok=True)
+    variables = session.base_variables(here) | {
+        "ansible_connection": "local",
+        "ansible_become": False,
+        "ansible_python_interpreter": sys.executable,
+        "cluster_bundle": "",
+        "cluster_roles": {
+            "packages": {},
+            "release": {host: entry | {"directory": str(releases), "keep": 1, "user": ""}},
+        },
+        "cluster_app_environments": environment.to_ansible(),  # only to redact secrets from errors
+    }
+    return playbook.run(here, "install", playbook.limited(variables, {"release": [host]})).manifest()

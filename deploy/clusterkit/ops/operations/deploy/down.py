@@ -1,0 +1,58 @@
+"""Stop or destroy a cluster."""
+
+from __future__ import annotations
+
+import shutil
+from typing import TYPE_CHECKING
+
+from clusterkit.ops.operations.access import apps
+from clusterkit.ops.operations.deploy import existing_servers
+from clusterkit.ops.remote import playbook, session
+from clusterkit.ops.state.credentials import keystore
+from clusterkit.ops.state.lock import cluster_lock, locked_progress
+from clusterkit.ops.state.sharing import shared
+from clusterkit.runtime.errors import ClusterkitError
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from clusterkit.ops.inventory.model import Cluster
+
+
+def down(cluster: Cluster, console: Console) -> None:
+    """Stop all services and keep their data."""
+    _run(cluster, "down", console)
+
+
+def destroy(
+    cluster: Cluster, console: Console, *, keep_servers: bool = False, with_apps: bool = False
+) -> None:
+    """Stop all services and delete the cluster's files, including its messages and secrets.
+
+    Unless ``keep_servers`` is set, also delete what the cluster has created on existing servers.
+
+    Raises:
+        PreflightError: further apps may have tasks on the servers, and ``with_apps`` is false.
+    """
+    if cluster.on_hosts or cluster.state_dir.exists() or cluster.home.exists():
+        with cluster_lock(cluster):
+            if not with_apps:
+                apps.refuse_destroy(cluster)
+            _run(cluster, "destroy", console, cleans_servers=not keep_servers)
+            shared.clear(cluster)
+    if not cluster.on_hosts:  # the playbook removes the home on hosts, but here Ansible was working in it
+        shutil.rmtree(cluster.home, ignore_errors=True)
+    keystore.path_of(cluster).unlink(missing_ok=True)  # before its password
+    shutil.rmtree(cluster.state_dir, ignore_errors=True)
+
+
+def _run(cluster: Cluster, name: str, console: Console, *, cleans_servers: bool = False) -> None:
+    with locked_progress(cluster, name, playbook.phases(cluster, name), console) as progress:
+        playbook.run(cluster, name, session.base_variables(cluster), progress)
+        try:
+            if cleans_servers:
+                existing_servers.remove(cluster, progress)
+        except ClusterkitError as error:
+            keep = cluster.command("cluster destroy", "--keep-servers")
+            error.next_step += f". To leave the cluster's data on the existing servers instead, run {keep}"
+            raise

@@ -1,0 +1,251 @@
+"""Hosts that a deployment does not update: those that have left the inventory, and unreachable ones.
+
+A host that has left is drained and stopped. An unreachable host can be skipped: the result store then pauses
+all queues for that host, because it would return with an old release. The next deployment that reaches the
+host removes its old worker nodes, ends the pause and starts new nodes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+from typing import TYPE_CHECKING, Any, Final, get_args
+
+from clusterkit.ops.common.errors import DeployError, PreflightError
+from clusterkit.ops.health import checks
+from clusterkit.ops.health.models import NO_ANSWER
+from clusterkit.ops.inventory import host_groups, loader, yaml_source
+from clusterkit.ops.remote import playbook, session
+from clusterkit.ops.state.credentials import existing
+from clusterkit.ops.state.records import deployed
+from clusterkit.ops.state.records.deployed import Machine, Stamp
+from clusterkit.ops.state.sharing import shared
+from clusterkit.runtime.contract import pauses
+from clusterkit.runtime.errors import ClusterkitError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from clusterkit.ops.common.progress import Progress
+    from clusterkit.ops.inventory.model import Cluster, Group
+
+#: The sets of services that a host loses with each group, in the order in which they stop. The servers are
+#: left out: they hold data, and their peers must take over first.
+_SETS: Final[dict[Group, tuple[str, ...]]] = {
+    "schedulers": ("scheduler",),
+    "workers": ("workers",),
+    "monitors": ("flower", "proxy", "prometheus"),
+}
+_OPTION: Final = "--skip-unreachable"
+
+
+def skip(cluster: Cluster, progress: Progress, *, unreachable: bool = False, servers: bool = True) -> Cluster:
+    """Return ``cluster`` with the unreachable hosts that this deployment leaves out.
+
+    These are the hosts that an earlier deployment skipped and, with ``unreachable``, any others. ``servers``
+    means that the deployment converges the brokers and the result store, whose hosts it then cannot skip.
+
+    Raises:
+        PreflightError: no host with worker nodes is reachable.
+    """
+    allowed = cluster.hosts.keys() & deployed.load(cluster).skipped
+    if unreachable:
+        allowed |= {host for group in _SETS for host in cluster.group(group)}
+        allowed |= cluster.hosts.keys() & leaving(cluster)
+    if servers:
+        allowed -= _server_hosts(cluster)
+    if not (allowed and cluster.on_hosts):
+        return cluster
+    silent = {one.host for one in checks.services(cluster) if one.state in NO_ANSWER}
+    rest = cluster.model_copy(update={"skipped": tuple(sorted(silent & allowed))})
+    names = ", ".join(rest.skipped)
+    if names and cluster.expected_nodes() and not rest.expected_nodes():
+        raise PreflightError(
+            f"nothing was changed: no host with worker nodes is reachable ({names})",
+            next_step=f"run {cluster.command('cluster preflight')} to find the cause",
+        )
+    if names:
+        progress.notify(
+            f"skipping the unreachable hosts {names}; when they are back, run {cluster.command('cluster up')}"
+        )
+    if unserved := sorted(_consumed(cluster) - _consumed(rest)):
+        progress.notify(f"no reachable host consumes the queues {', '.join(unserved)}, so their tasks wait")
+    return rest
+
+
+@contextlib.contextmanager
+def offering_to_skip(cluster: Cluster, how: str) -> Iterator[None]:
+    """Say how the command ``how``, such as `release`, can go on if the block finds hosts unreachable."""
+    try:
+        yield
+    except ClusterkitError as error:
+        hosts = _unreachable(error)
+        if not hosts:
+            raise
+        names = ", ".join(hosts)
+        if how == "up" and _server_hosts(cluster).intersection(hosts):
+            release = cluster.command("cluster release", _OPTION)
+            error.next_step += (
+                f". `cluster up` needs every broker and result store host; {release} deploys only the app,"
+                " and docs/howto/brokers.md says how to replace a lost host"
+            )
+        else:
+            error.next_step += f", or deploy without {names}: {cluster.command(f'cluster {how}', _OPTION)}"
+        raise
+
+
+def _unreachable(error: BaseException | None) -> list[str]:
+    """Return the unreachable hosts behind ``error``. A rollout raises its own error for a playbook's."""
+    if isinstance(error, playbook.UnreachableError):
+        return error.hosts
+    if isinstance(error, playbook.PlaybookError) and error.lost:
+        return error.lost
+    return _unreachable(error.__context__) if error else []
+
+
+def leaving(cluster: Cluster) -> dict[str, list[Group]]:
+    """Return host -> the groups that the inventory has taken it out of since the last deployment."""
+    now, found = _machines(cluster), {}
+    renamed = {_place(name, one) for name, one in now.items()}
+    for name, before in deployed.load(cluster).hosts.items():
+        groups = [one for one in before.groups if name not in now or one not in now[name].groups]
+        if groups and (name in now or _place(name, before) not in renamed):
+            found[name] = groups
+    return found
+
+
+def stop_leaving(cluster: Cluster, progress: Progress) -> None:
+    """Drain and stop the hosts that have left the inventory or a group, then record the inventory's hosts.
+
+    Call this before the firewalls change: the running tasks of those hosts still need the servers.
+
+    Raises:
+        DeployError: the services of a host could not be stopped. A removed host may be unreachable.
+    """
+    if not cluster.on_hosts:
+        return
+    record, left = deployed.load(cluster), leaving(cluster)
+    later = {host: record.hosts[host] for host in cluster.skipped if left.pop(host, None)}
+    sets = {
+        host: [one for group in _SETS if group in groups for one in _SETS[group]]
+        for host, groups in left.items()
+    }
+    for host in left.keys() - cluster.hosts.keys():
+        sets[host].append("logs")
+    lost = _retire(cluster, {host: names for host, names in sets.items() if names}, progress)
+    for host, groups in left.items():
+        progress.notify(*_remarks(cluster, host, groups, is_lost=host in lost))
+    skipped = record.skipped | {host: Stamp() for host in lost}
+    deployed.update(cluster, hosts=_machines(cluster) | later, skipped=skipped)
+
+
+def pause_skipped(cluster: Cluster, progress: Progress) -> None:
+    """Keep the skipped hosts from consuming, and prepare those that are back to get new worker nodes.
+
+    Raises:
+        DeployError: a host's old services could not be stopped, or the result store does not answer.
+    """
+    before = deployed.load(cluster).skipped
+    if not (before or cluster.skipped):
+        return
+    back = [host for host in before if host in cluster.hosts and host not in cluster.skipped]
+    after = {host: Stamp() for host in cluster.skipped} | before
+    deployed.update(cluster, skipped=after)
+    _retire(cluster, dict.fromkeys(back, ("scheduler", "workers")), progress)
+    after = {host: stamp for host, stamp in after.items() if host not in back}
+    _store_pauses(cluster, after, back)
+    deployed.update(cluster, skipped=after)
+    if cluster.skipped and cluster.stock:
+        progress.notify(
+            "with `celery_settings: stock`, a skipped host that returns runs tasks on its old release"
+        )
+
+
+def _store_pauses(cluster: Cluster, paused: Mapping[str, Stamp], resumed: Sequence[str]) -> None:
+    from redis.exceptions import RedisError  # noqa: PLC0415 - see `session`
+
+    from clusterkit.runtime._store.replication import wait_for_replica  # noqa: PLC0415
+
+    try:
+        store = session.operator_app(cluster).backend.client
+        for host, stamp in paused.items():  # also the earlier ones, in case the store has lost its data
+            pause = pauses.Pause(pauses.of_host(host), stamp.who, stamp.when, "this host missed a deployment")
+            store.set(pauses.PREFIX + pause.queue, json.dumps(pause.to_json()))
+        for host in resumed:
+            store.delete(pauses.PREFIX + pauses.of_host(host))
+        if existing.is_store_replicated(cluster) and (cluster.skipped or resumed):
+            wait_for_replica(store)
+    except RedisError as error:
+        raise DeployError(
+            f"cannot record in the result store which hosts have missed a deployment: {error}",
+            next_step=f"check {cluster.command('cluster status')}, then run this command again",
+        ) from error
+
+
+def _retire(cluster: Cluster, sets: Mapping[str, Sequence[str]], progress: Progress) -> set[str]:
+    """Remove the ``sets`` of services of each host. Return the removed hosts that are unreachable."""
+    if not sets:
+        return set()
+    known, retired = deployed.load(cluster).hosts, {}
+    for name, services in sets.items():
+        host: dict[str, Any] = {"name": name, "groups": ["retired"]}
+        if name not in cluster.hosts:  # its groups' variables may say how to connect
+            host["groups"] += known[name].groups
+            host.update(known[name].login.items(), inventory_dir=str(cluster.directory))
+        retired[name] = {"host": host, "sets": services}
+    shared.check(cluster)
+    variables = {**session.base_variables(cluster), "cluster_retired": retired}
+    failures = playbook.run(cluster, "retire", variables, progress, partial=True).failures
+    lost = {one.host for one in failures if one.result.get("unreachable")} - cluster.hosts.keys()
+    if failed := [str(one) for one in failures if one.host not in lost]:
+        raise DeployError(
+            "\n  ".join(["cannot stop the services that these hosts must no longer run:", *failed]),
+            next_step="fix the hosts, or switch a removed host off, then run this command again",
+        )
+    return lost
+
+
+def _remarks(cluster: Cluster, host: str, groups: Sequence[Group], *, is_lost: bool) -> Iterator[str]:
+    disable = "on that host, run: cd /etc/systemd/system && sudo systemctl disable --now"
+    if is_lost:
+        yield f"{host} was removed and is unreachable. If it returns, {disable} clusterkit-*.service"
+    elif stopped := [group for group in groups if group in _SETS]:
+        yield f"{host} has left {', '.join(stopped)}: its services there were stopped and removed"
+    if "brokers" in groups:
+        remove = cluster.command("broker remove", host)
+        yield f"{host} has left brokers: unless you have done so, run {remove}"
+    if "results" in groups and not is_lost:
+        yield (
+            f"{host} has left results, but its server may be the master and keeps running. After the"
+            f" deployment, {disable} clusterkit-valkey*.service"
+        )
+
+
+def _machines(cluster: Cluster) -> dict[str, Machine]:
+    written = host_groups.parse(yaml_source.read(cluster.directory / loader.HOSTS_FILE)).variables
+    return {
+        name: Machine(
+            groups=cluster.hosts[name].groups,
+            login={
+                key: str(variables[key])
+                for key in get_args(deployed.Login)
+                if re.fullmatch(deployed.WORD, str(variables.get(key, "")))
+            },
+        )
+        for name, variables in written.items()
+        if name in cluster.hosts
+    }
+
+
+def _place(name: str, machine: Machine) -> tuple[str, str]:
+    return machine.login.get("ansible_host", name), machine.login.get("ansible_port", "")
+
+
+def _server_hosts(cluster: Cluster) -> set[str]:
+    return {*cluster.group("brokers"), *cluster.group("results")}
+
+
+def _consumed(cluster: Cluster) -> set[str]:
+    nodes = [*dict(cluster.expected_nodes()).values(), *cluster.external.values()]
+    return {queue for node in nodes for queue in node.queues}

@@ -1,0 +1,299 @@
+"""The steps before any deployment: run preflight checks on the hosts and build the app's release."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from clusterkit.ops.build import broker_packages, release, servers
+from clusterkit.ops.common.errors import PreflightError, ReleaseError
+from clusterkit.ops.common.progress import Progress
+from clusterkit.ops.config import addresses, advisories, cluster_files, operators
+from clusterkit.ops.config.host_requirements import HostFacts, refuse_mixed_stores
+from clusterkit.ops.config.roles import preflight as preflight_role
+from clusterkit.ops.config.roles import worker
+from clusterkit.ops.health import checks
+from clusterkit.ops.inventory import loader
+from clusterkit.ops.operations.broker import broker_versions
+from clusterkit.ops.operations.broker.broker_versions import Offer
+from clusterkit.ops.operations.deploy import existing_servers, extra_vars
+from clusterkit.ops.operations.deploy.credentials import Credentials
+from clusterkit.ops.remote import playbook, session
+from clusterkit.ops.remote.hooks import ReleaseHooks
+from clusterkit.ops.state.credentials import app_environment, variable_changes, vault
+from clusterkit.ops.state.records import broker_upgrade, takeover
+from clusterkit.ops.state.records.releases import Record
+from clusterkit.ops.state.sharing import snapshot
+from clusterkit.runtime.errors import ClusterUnreachableError
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping
+
+    from rich.console import Console
+
+    from clusterkit.ops.health.preflight.report import Report
+    from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.ops.state.credentials.app_environment import AppEnvironment
+    from clusterkit.ops.state.credentials.variable_changes import VariableChanges
+    from clusterkit.ops.state.records.releases import How
+
+
+PREFLIGHT = "Preflight"
+BUILD = "App release"
+
+
+@dataclass(frozen=True)
+class Prepared:
+    """The inputs of a deployment: host facts, credentials, the release and the playbook variables."""
+
+    hosts: dict[str, HostFacts]
+    keys: Credentials
+    built: release.Release
+    variables: dict[str, Any]
+    environment: AppEnvironment
+    app_variables: VariableChanges
+    """Changes to the app's environment variables, to be saved once all services have them."""
+
+
+def prepare(  # noqa: PLR0913 - options by name
+    cluster: Cluster,
+    environment: AppEnvironment,
+    progress: Progress,
+    release_id: str,
+    *,
+    check: Collection[str],
+    known: Mapping[str, HostFacts],
+) -> Prepared:
+    """Check the hosts in ``check``, and build the app's release or find the existing release ``release_id``.
+
+    ``known`` has the facts of other hosts. ``environment`` holds the app's variables and secrets; load it
+    before showing ``progress``, in case a secret prompts for a passphrase.
+
+    Raises:
+        PreflightError, ReleaseError: a check failed, or the release is unavailable; nothing was changed.
+    """
+    with servers.prefetched(cluster):
+        hosts, built = check_and_build(cluster, progress, release_id, check=check, known=known)
+        progress.notify(*servers.provide(cluster, progress.doing))
+    if cluster.on_hosts or advisories.exposure(cluster):  # for a cluster on loopback, only when the user asks
+        _warn_of_advisories(cluster, {name: hosts[name] for name in check if name in hosts}, progress)
+    keys = Credentials.load(cluster)
+    changes = variable_changes.compare(cluster, environment, keys.secrets)
+    progress.notify(*changes.remarks())
+    variables = extra_vars.for_release(cluster, keys, environment, built, hosts)
+    return Prepared(hosts, keys, built, variables, environment, changes)
+
+
+def check_and_build(
+    cluster: Cluster,
+    progress: Progress,
+    release_id: str,
+    *,
+    check: Collection[str],
+    known: Mapping[str, HostFacts],
+) -> tuple[dict[str, HostFacts], release.Release]:
+    """Check the hosts in ``check`` and build the app. Return their facts with ``known``, and the release.
+
+    If ``release_id`` is given, use that existing release. Nothing is deployed; only caches are written.
+    """
+    current = Record.load(cluster).current
+    expected = set() if release_id else _expected_targets(cluster, current.id if current else "")
+    checked, steps = threading.Event(), [""]
+
+    def report(step: str) -> None:
+        steps.append(step)
+        if checked.is_set():  # until then, the display belongs to the preflight checks
+            progress.doing(step)
+
+    with ThreadPoolExecutor(1) as pool:
+        # Several targets may include a Python from before a host upgrade, which later releases would inherit.
+        early = pool.submit(release.build, cluster, expected, report) if len(expected) == 1 else None
+        hosts = {**known, **check_hosts(cluster, progress, only=check)}
+        progress.start(BUILD)
+        checked.set()
+        progress.doing(steps[-1])
+    targets = set(extra_vars.targets(cluster, hosts).values())
+    if current and current.id == release_id:
+        built = running_release(cluster, targets, progress)
+    elif release_id:
+        built = release.existing(cluster, release_id, targets)
+    else:
+        prebuilt = early.result() if early and targets == expected else None
+        built = prebuilt or release.build(cluster, targets, progress.doing)
+        progress.notify(*built.remarks)
+    if release_id:
+        release.check_pools(cluster, built)
+    return hosts, built
+
+
+def _expected_targets(cluster: Cluster, current: str) -> set[release.Target]:
+    """Guess the hosts' Python versions, so that the build can run in parallel with the preflight checks."""
+    if cluster.service_backend == "supervisor":
+        return {release.own_target()}
+    return release.targets_of(cluster, current) if current else set()
+
+
+def running_release(cluster: Cluster, targets: set[release.Target], progress: Progress) -> release.Release:
+    """Return the build of the app release that is currently deployed on all hosts.
+
+    ``targets`` are the hosts' Python versions and platforms. If there is no build for one of them, the
+    release is rebuilt from the app's source.
+
+    Raises:
+        ReleaseError: no release has reached all hosts, the build failed, or the app's source has changed.
+    """
+    current = Record.load(cluster).current
+    if current is None:
+        raise ReleaseError(
+            "no release has been deployed to all hosts yet", next_step=cluster.command("cluster up")
+        )
+    with contextlib.suppress(ReleaseError):
+        return release.existing(cluster, current.id, targets)
+    # A build runs the source's code here, so a history that came from the hosts must not choose the source.
+    source = (
+        loader.load(cluster.directory, cluster.root).app_source if snapshot.stamp(cluster) else current.source
+    )
+    built = release.build(cluster.model_copy(update={"app_source": source}), targets, progress.doing)
+    if built.id != current.id:
+        pythons = ", ".join(sorted({target.python for target in targets}))
+        raise ReleaseError(
+            f"the running release {current.id} must be rebuilt for the hosts' Python {pythons},"
+            f" but its source {current.source} has changed or is not the inventory's app_source,"
+            f" so the rebuild produced a different release ({built.id}) from the one that the hosts run",
+            next_step=f"deploy the current source with {cluster.command('cluster release')},"
+            " then repeat this command",
+        )
+    return built
+
+
+def hooks(cluster: Cluster, ready: Prepared, record: Record, how: How, progress: Progress) -> ReleaseHooks:
+    """Return an object that runs the user's `hooks` commands, such as migrations, during a deployment.
+
+    The commands run on the first host that has workers. ``ready`` holds the release being deployed,
+    ``record`` is the release history, and ``how`` names the operation, such as "up".
+    """
+
+    def run(request: str) -> str:
+        workers = cluster.group("workers")
+        host = next((host for host in workers if cluster.nodes_on(host)), workers[0])
+        hook = worker.hook(cluster, ready.built.id, request)
+        variables = {**ready.variables, "cluster_hook": hook, "cluster_hook_host": host}
+        output: str = playbook.run(cluster, "hook", variables).of(playbook.Task.RUN_HOOK)[host]["stdout"]
+        return output
+
+    return ReleaseHooks(
+        cluster,
+        record,
+        how,
+        ready.built.id,
+        ready.environment,
+        cluster_files.to_json(cluster_files.cluster_file(cluster, ready.keys.secrets, "worker")),
+        progress,
+        run,
+    )
+
+
+def preflight(cluster: Cluster, console: Console) -> tuple[dict[str, HostFacts], Report]:
+    """Check the hosts and servers for anything that would prevent a deployment, without changing them.
+
+    Return the hosts' facts, and the servers' checks, which the caller shows before it refuses any.
+
+    Raises:
+        PreflightError: lists every problem on every host, each with its fix.
+    """
+    app_environment.load(cluster)
+    cluster = existing_servers.resolved(addresses.resolved(cluster))
+    with Progress(f"cluster {cluster.name}: preflight", [PREFLIGHT], console) as progress:
+        hosts = check_hosts(cluster, progress)
+        refuse_mixed_stores(hosts)
+        _warn_of_advisories(cluster, hosts, progress)
+        with vault.read_only():
+            report = checks.of_servers(cluster, own=False, probe=True)
+            if cluster.operator_file.exists() and any(one.running for one in hosts.values()):
+                report += checks.of_servers(cluster, own=True)
+        return hosts, report
+
+
+def _warn_of_advisories(cluster: Cluster, hosts: Mapping[str, HostFacts], progress: Progress) -> None:
+    found = list(advisories.of_installed(cluster, hosts))
+    for package, version in servers.conda_versions(cluster).items():
+        found += advisories.of_version(cluster, package, version, {})
+    progress.notify(*map(str, found))
+
+
+def check_hosts(
+    cluster: Cluster, progress: Progress, *, only: Collection[str] | None = None, taking_over: bool = False
+) -> dict[str, HostFacts]:
+    """Check that the hosts are ready for a deployment, and return the facts gathered about each host.
+
+    ``only`` limits the check to these hosts.
+
+    ``taking_over`` is for `cluster takeover`, which replaces the cluster's CA and passwords. It skips two
+    checks: that no earlier takeover was interrupted, and that the broker has no memory or disk alarm.
+    """
+    broker_upgrade.refuse(cluster)
+    if not taking_over:
+        takeover.refuse(cluster)
+    if only is not None and not only:
+        return {}
+    variables = {
+        **session.base_variables(cluster),
+        "cluster_preflight_hosts": ",".join(only or cluster.hosts),
+        "cluster_roles": {"preflight": preflight_role.entries(cluster)},
+    }
+    outcome = playbook.run(cluster, "preflight", variables, progress)
+    found = outcome.of(playbook.Task.FIND_PROBLEMS)
+    hosts = {name: HostFacts.of(result) for name, result in found.items()}
+    operators.check(cluster, hosts)
+    # Without this file, the cluster was deployed from another machine and we cannot log in to its broker.
+    can_log_in = not taking_over and cluster.operator_file.exists()
+    unchecked = cluster.hosts.keys() - hosts.keys()  # the broker may run on those
+    if can_log_in and (unchecked or any(facts.running for facts in hosts.values())):
+        _refuse_alarms(cluster)
+    if cluster.rabbitmq_packages:
+        _check_offers(cluster, hosts, progress)
+    return hosts
+
+
+def _check_offers(cluster: Cluster, hosts: dict[str, HostFacts], progress: Progress) -> None:
+    """Validate the RabbitMQ version that apt would install on broker hosts that have no RabbitMQ yet."""
+    checked = [name for name in cluster.group("brokers") if name in hosts]
+    new = [name for name in checked if not hosts[name].programs["rabbitmq-server"]]
+    if not new:
+        return
+    variables = {
+        **session.base_variables(cluster),
+        "broker_hosts": new,
+        "broker_bundle": broker_packages.pack(cluster),
+    }
+    found = playbook.run(cluster, "broker_offers", variables).of(playbook.Task.QUERY_PACKAGE)
+    others = _running_version(cluster)
+    offers = [Offer.of_new(host, package, others) for host, package in found.items()]
+    progress.notify(*broker_versions.validate(offers, allow_untested=cluster.allow_untested))
+
+
+def _running_version(cluster: Cluster) -> str:
+    if not cluster.operator_file.exists():
+        return ""
+    try:
+        return session.monitor(cluster).version()
+    except ClusterUnreachableError:
+        return ""
+
+
+def _refuse_alarms(cluster: Cluster) -> None:
+    """Raise if a broker alarm blocks publishers, because new worker nodes could not be health-checked."""
+    try:
+        alarms = session.monitor(cluster).alarms()
+    except ClusterUnreachableError:  # a stopped broker has no alarms, and the deployment will start it
+        return
+    if alarms:
+        raise PreflightError(
+            "nothing was changed; a broker alarm is blocking publishers:",
+            alarms,
+            next_step="clear the alarm, then run this command again. If the queues filled up because a worker"
+            f" node is stopped, start it with {cluster.command('cluster restart', 'worker-NAME')}",
+        )

@@ -1,0 +1,1 @@
+"""Back up, restore, import and take over a cluster."""

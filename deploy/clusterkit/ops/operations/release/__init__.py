@@ -1,0 +1,1 @@
+"""Replace the running release of the app. Start reading at `rollout`."""

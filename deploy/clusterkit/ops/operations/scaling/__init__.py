@@ -1,0 +1,1 @@
+"""Change a cluster's capacity: drain hosts, and size worker nodes."""

@@ -1,0 +1,1 @@
+"""A cluster's passwords, certificates and app secrets, and the vault that holds them."""

@@ -1,0 +1,196 @@
+"""Resolve the app's environment variables and secrets, and the secrets of alert receivers.
+
+Secrets are read from their sources at each deployment and are never stored on the control machine.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import subprocess
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import yaml
+
+from clusterkit.ops.common.errors import PreflightError
+from clusterkit.ops.inventory.app_variables import AppSecret, variable_value
+from clusterkit.ops.state.credentials import keystore
+from clusterkit.ops.state.credentials.vault import ENCRYPTED, VAULT_VARIABLE, from_environment
+from clusterkit.runtime._deploy.environment import file_value, packed
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from clusterkit.ops.inventory.app_variables import SecretSource
+    from clusterkit.ops.inventory.model import Cluster, Settings, WorkerNode
+
+#: The service that has only the cluster-wide variables. A release's import check uses them too.
+COMMON: Final = "scheduler"
+#: The app's variables that the log shipper gets too.
+SHIPPER_VARIABLES: Final = ("OTEL_EXPORTER_OTLP_HEADERS", "OTEL_EXPORTER_OTLP_CERTIFICATE")
+#: Maximum length of a service's packed variables. Linux allows 131,072 bytes per variable, including its
+#: name (MAX_ARG_STRLEN, execve(2)).
+_MAX_LENGTH: Final = 131_000
+_READABLE_BY_OTHERS: Final = 0o077
+
+
+@dataclass(frozen=True)
+class AppEnvironment:
+    """The app's environment variables by service: `scheduler`, and `worker-NAME` for each worker node."""
+
+    services: Mapping[str, Mapping[str, str]] = field(repr=False)
+    alerts: Mapping[str, str] = field(repr=False, default_factory=dict)
+    """Values of the secrets under `alerts` in the inventory, by key. The app's services do not get them."""
+
+    def of(self, service: str) -> Mapping[str, str]:
+        """Return the variables of ``service``. Only worker nodes have variables of their own."""
+        return self.services[service if service.startswith("worker-") else COMMON]
+
+    def to_ansible(self) -> dict[str, str]:
+        """Return service name -> its environment variables as Base64-encoded JSON, for the Ansible roles."""
+        return {service: packed(variables) for service, variables in self.services.items()}
+
+
+class Origin(NamedTuple):
+    """The source of a secret's value, and the inventory key that declares it."""
+
+    source: SecretSource
+    key: str
+
+
+def declared(cluster: Cluster) -> dict[str, dict[str, str | Origin]]:
+    """Return each service's variables by name. A secret appears as its `Origin`, not as its value."""
+    common = _declared_in(cluster, "")
+    nodes = enumerate(cluster.worker_nodes)
+    return {COMMON: common} | {
+        f"worker-{node.name}": common | _declared_in(node, f"worker_nodes[{index}].") for index, node in nodes
+    }
+
+
+def _declared_in(settings: Settings | WorkerNode, path: str) -> dict[str, str | Origin]:
+    secrets = {name: Origin(source, f"{path}secrets.{name}") for name, source in settings.secrets.items()}
+    return {**settings.environment, **secrets}
+
+
+def load(cluster: Cluster) -> AppEnvironment:
+    """Return the app's variables and secrets. A command that fetches a secret may prompt for input.
+
+    Raises:
+        PreflightError: secrets cannot be read; each is listed with its inventory location and a fix.
+    """
+    reader = _Reader(cluster)
+    found = AppEnvironment(
+        {
+            service: {name: reader.value(name, one) for name, one in variables.items()}
+            for service, variables in declared(cluster).items()
+        },
+        {
+            key: reader.value(key, Origin(source, f"alerts.{key}"))
+            for key, source in cluster.alerts.secrets.items()
+        },
+    )
+    reader.problems += [
+        f"the variables of {service} exceed {_MAX_LENGTH:,} characters in total, secret files included:"
+        " let the app read large values from another place"
+        for service, text in found.to_ansible().items()
+        if len(text) > _MAX_LENGTH
+    ]
+    reader.problems += [
+        f"{cluster.secret_places[f'secrets.{name}']}: secrets.{name}:"
+        " the log shipper cannot read a secret file: remove as_file"
+        for name, source in cluster.secrets.items()
+        if cluster.logs and source.as_file and name in SHIPPER_VARIABLES
+    ]
+    if reader.problems:
+        raise PreflightError(
+            "nothing was changed; some variables or secrets cannot be used:",
+            reader.problems,
+            next_step="fix these problems and run the command again",
+        )
+    return found
+
+
+def top_level(cluster: Cluster, keys: Iterable[str]) -> tuple[dict[str, str], list[str]]:
+    """Return the values of the inventory's ``keys``, which may be secrets, and why some cannot be read."""
+    reader, written = _Reader(cluster), {key: getattr(cluster, key) for key in keys}
+    declarations = {key: one if isinstance(one, str) else Origin(one, key) for key, one in written.items()}
+    return {key: reader.value(key, one) for key, one in declarations.items()}, reader.problems
+
+
+class _Reader:
+    def __init__(self, cluster: Cluster) -> None:
+        self.problems: list[str] = []
+        self._cluster = cluster
+        self._files: dict[Path, dict[str, Any]] = {}
+        self._secrets: dict[str, str] = {}
+
+    def value(self, name: str, declaration: str | Origin) -> str:
+        """Return the value of a variable. Each secret is read once, even if several services use it."""
+        if isinstance(declaration, str):
+            return declaration
+        source, key = declaration
+        if key not in self._secrets:
+            self._secrets[key] = ""
+            try:
+                self._secrets[key] = self._secret(name, source)
+            except ValueError as error:
+                self.problems.append(f"{self._cluster.secret_places[key]}: {key}: {error}")
+        return self._secrets[key]
+
+    def _secret(self, name: str, source: SecretSource) -> str:
+        as_file = isinstance(source, AppSecret) and source.as_file
+        if source.variable:
+            value = os.environ.get(source.variable, "")
+            missing = f"the environment variable {source.variable} is unset or empty: export it"
+        elif source.command:
+            value = _command_output(source.command, self._cluster.root)
+            value = value if as_file else value.removesuffix("\n")
+            missing = f"`{source.command}` prints nothing"
+        else:
+            path = self._cluster.directory / Path(source.file or "").expanduser()
+            value = self._in_file(path, name)
+            missing = f"{path} has no value for {name}: add it there"
+        if not value:
+            raise ValueError(missing)
+        return file_value(value.encode(errors="surrogateescape")) if as_file else variable_value(value)
+
+    def _in_file(self, path: Path, name: str) -> str:
+        if path not in self._files:
+            self._files[path] = _read_secrets_file(path, self._cluster)
+        value = self._files[path].get(name, "")
+        if isinstance(value, str):
+            return value
+        raise ValueError(f"the value of {name} in {path} is not a string: put it in quotes")
+
+
+def _command_output(command: str, directory: Path) -> str:
+    # stdin and stderr stay on the terminal, so that the command can prompt for a passphrase.
+    done = subprocess.run(["/bin/sh", "-c", command], cwd=directory, stdout=subprocess.PIPE, check=False)
+    if done.returncode:
+        raise ValueError(f"`{command}` failed with exit code {done.returncode}: run it by hand to see why")
+    return done.stdout.decode(errors="surrogateescape")
+
+
+def _read_secrets_file(path: Path, cluster: Cluster) -> dict[str, Any]:
+    """Parse a YAML file of secrets, decrypting it if needed. Errors never quote its content."""
+    try:
+        stored, mode = path.read_bytes(), stat.S_IMODE(path.stat().st_mode)
+    except OSError as error:
+        raise ValueError(f"{path} cannot be read: {error.strerror}") from None
+    if stored.startswith(ENCRYPTED):
+        saved = keystore.saved_password(cluster)
+        vault = saved if saved and saved.opens(stored) else from_environment()
+        if vault is None:
+            raise ValueError(f"{path} is encrypted: export {VAULT_VARIABLE}=<the file with its password>")
+        stored = vault.decrypt(stored, path)
+    elif mode & _READABLE_BY_OTHERS:
+        raise ValueError(f"other users on this machine can read {path}: chmod 600 {path}")
+    try:
+        content = yaml.safe_load(stored)
+    except (yaml.YAMLError, UnicodeDecodeError):
+        content = None
+    if isinstance(content, dict):
+        return content
+    raise ValueError(f"{path} is not a YAML mapping: write one `NAME: value` per line")

@@ -1,0 +1,302 @@
+"""The release history of a cluster: which release was deployed, when and by whom.
+
+The history is a JSON list in the state directory, newest last. Writing it requires the cluster lock.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass, field, replace
+from datetime import UTC, datetime, timedelta
+from itertools import pairwise
+from typing import TYPE_CHECKING, Final, Literal
+
+from clusterkit.ops.common.errors import ReleaseError
+from clusterkit.ops.inventory import omitted
+from clusterkit.ops.state import audit
+from clusterkit.ops.state.credentials.vault import write_private
+from clusterkit.ops.state.sharing import shared
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+    from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.runtime.contract.manifest import Signatures
+
+How = Literal["up", "release", "rollback"]
+#: The result of the canary check; "" if the release was not compared.
+Verdict = Literal["", "passed", "stopped", "not enough evidence"]
+
+FILE: Final = "releases.json"
+_MAX_ENTRIES: Final = 100
+#: Added to the end of a release's period, because clocks differ, and stopping nodes finish their tasks.
+_AFTERMATH: Final = timedelta(minutes=1)
+
+
+@dataclass(frozen=True)
+class ReleaseEntry:
+    """One deployment of a release, as recorded in the release history.
+
+    Attributes:
+        source: The location of the code that the release was built from.
+        tasks: The queue of each task, by task name.
+        signatures: The parameters of the tasks, or None if the release is too old to report them.
+        findings: The `Report.marks` of the compatibility report, or None if none was recorded.
+        pinned: Whether `cluster up` keeps this release instead of rebuilding the app. True after a rollback,
+            or if ``source`` is not the inventory's `app_source`.
+        complete: Whether the release reached every host.
+        hooks: The `before_release` and `after_release` commands that ran, or None until all have succeeded.
+        verdict: The result of the canary check.
+        regression: Why the canary check stopped the release.
+        blamed: The task of that regression, if it has one.
+        as_sender: Whether the regression is in the calls of that task that the release sent.
+        failed: Whether the rollout stopped with an error. An incomplete one was otherwise interrupted.
+        withdrawn: Whether the incomplete rollout was undone, or replaced by another.
+        ended: When the rollout reached every host, or was undone; otherwise empty.
+    """
+
+    id: str
+    how: How
+    when: str
+    who: str
+    source: str
+    tasks: dict[str, str | None] = field(repr=False)
+    pinned: bool = False
+    complete: bool = True
+    hooks: list[str] | None = None
+    verdict: Verdict = ""
+    regression: str = ""
+    blamed: str = ""
+    as_sender: bool = False
+    failed: bool = False
+    withdrawn: bool = False
+    ended: str = ""
+    signatures: Signatures | None = field(default=None, repr=False)
+    findings: list[str] | None = field(default=None, repr=False)
+
+    @property
+    def outcome(self) -> str:
+        """The word for a rollout that did not reach every host, or "" for one that did."""
+        if self.complete:
+            return ""
+        if self.verdict == "stopped":
+            return self.verdict
+        return "failed" if self.failed else "interrupted" if self.withdrawn else "unfinished"
+
+    @property
+    def why_stopped(self) -> str:
+        """The start of a sentence about a stopped rollout."""
+        return f"release {self.id} was stopped" + (f" for task {self.blamed}" if self.blamed else "")
+
+    def why_pinned(self, cluster: Cluster) -> str:
+        """Return a message that explains why `cluster up` keeps this release, and how to replace it."""
+        return (
+            f"the release stays {self.id}: {self.how} by {self.who}, {self.when}, from {self.source};"
+            f" run {cluster.command('cluster release')} to deploy the inventory's app_source"
+        )
+
+
+class Record:
+    """The release history of one cluster, oldest first.
+
+    ``entries`` has the complete rollouts and the unfinished one, and ``withdrawn`` has all others.
+    """
+
+    def __init__(
+        self, path: Path, entries: list[ReleaseEntry], on_write: Callable[[], None] = lambda: None
+    ) -> None:
+        self._path = path
+        self._on_write = on_write
+        self.entries = [entry for entry in entries if not entry.withdrawn]
+        self.withdrawn = [entry for entry in entries if entry.withdrawn]
+        self._before = [*self.withdrawn, *self.entries]
+
+    @classmethod
+    def load(cls, cluster: Cluster) -> Record:
+        """Read the history, which is empty if the cluster was never deployed."""
+        path = cluster.state_dir / FILE
+        entries = json.loads(path.read_text(encoding="utf-8")) if path.exists() else []
+        return cls(path, [ReleaseEntry(**entry) for entry in entries], lambda: shared.push(cluster))
+
+    @property
+    def current(self) -> ReleaseEntry | None:
+        """The latest release that reached all hosts."""
+        return next(reversed(self._completed()), None)
+
+    @property
+    def unfinished(self) -> ReleaseEntry | None:
+        """The latest release if it reached only some hosts; otherwise None."""
+        return self.entries[-1] if self.entries and not self.entries[-1].complete else None
+
+    def tasks(self) -> dict[str, str | None]:
+        """Return task name -> queue for the current release and for any partly deployed release."""
+        return {
+            name: queue
+            for entry in (self.current, self.unfinished)
+            if entry
+            for name, queue in entry.tasks.items()
+        }
+
+    def pinned(self, cluster: Cluster) -> ReleaseEntry | None:
+        """Return the current release if a deployment must keep it instead of building the app, else None.
+
+        A release is kept after a rollback, or if it was not built from the inventory's `app_source`.
+        """
+        current = self.current
+        if not current or not current.pinned:
+            return None
+        return None if current.how == "release" and current.source == cluster.app_source else current
+
+    def previous(self) -> ReleaseEntry | None:
+        """Return the rollback target: the newest fully deployed release other than the last one, or None."""
+        newest = self.entries[-1].id if self.entries else ""
+        return next((entry for entry in reversed(self._completed()) if entry.id != newest), None)
+
+    def find(self, release_id: str) -> ReleaseEntry | None:
+        """Return the newest history entry for ``release_id``, or None."""
+        return next((entry for entry in reversed(self.entries) if entry.id == release_id), None)
+
+    def periods(self, release_id: str) -> tuple[tuple[datetime, datetime], ...]:
+        """Return the (start, end) of each period in which a host may have run ``release_id``."""
+        ends = [entry.ended or entry.when for entry in self._completed()]
+        found = []
+        for entry in (one for one in (*self.withdrawn, *self.entries) if one.id == release_id):
+            own_end = entry.ended if entry.withdrawn else ""
+            end = own_end or next((one for one in ends if one > (entry.ended or entry.when)), _now())
+            found.append((datetime.fromisoformat(entry.when), datetime.fromisoformat(end) + _AFTERMATH))
+        return tuple(found)
+
+    def start(self, entry: ReleaseEntry) -> None:
+        """Record that the rollout of ``entry`` has started."""
+        self._before = [*self.withdrawn, *self.entries]
+        self._write([*self._without_unfinished(), replace(entry, complete=False)])
+
+    def judge(
+        self, verdict: Verdict, regression: str = "", blamed: str = "", *, as_sender: bool = False
+    ) -> None:
+        """Note the canary check's result on the started rollout. The next change writes it."""
+        self.entries[-1] = replace(
+            self.entries[-1], verdict=verdict, regression=regression, blamed=blamed, as_sender=as_sender
+        )
+
+    def stops(self) -> list[ReleaseEntry]:
+        """Return the rollouts stopped since new code last reached all hosts. Going back is no fix."""
+        steps = pairwise(self._completed())
+        since = max(
+            (new.when for old, new in steps if new.id != old.id and new.how != "rollback"), default=""
+        )
+        entries = (*self.withdrawn, *self.entries)
+        return [entry for entry in entries if entry.verdict == "stopped" and entry.when >= since]
+
+    def refuse_stopped(self, cluster: Cluster, release_id: str) -> None:
+        """Raise `ReleaseError` if the release was stopped, and has not reached all hosts since."""
+        own = [one for one in (*self.withdrawn, *self.entries) if one.id == release_id]
+        deployed = max((one.when for one in own if one.complete), default="")
+        if stopped := [one for one in own if one.verdict == "stopped" and one.when > deployed]:
+            raise ReleaseError(
+                f"nothing was changed: release {release_id} was stopped by the canary check at"
+                f" {stopped[-1].when}: {stopped[-1].regression}",
+                next_step="fix the app or revert the change; if the cause was outside the app, run"
+                f" {cluster.command('cluster release', '--allow-stopped')} to compare the release again",
+            )
+
+    def complete(self) -> None:
+        """Record that the started rollout has reached every host."""
+        self._write([*self.entries[:-1], replace(self.entries[-1], complete=True, ended=_now())])
+
+    def fail(self) -> None:
+        """Record that the started rollout has failed, and left some hosts on its release."""
+        self._write([*self.entries[:-1], replace(self.entries[-1], failed=True)])
+
+    def is_new(self, release_id: str) -> bool:
+        """Return whether no rollout of this release has ever reached all hosts."""
+        return all(entry.id != release_id for entry in self._completed())
+
+    def undoes(self, release_id: str) -> bool:
+        """Return whether deploying ``release_id`` returns from an unfinished release to the current one."""
+        return bool(self.current and self.unfinished and self.current.id == release_id)
+
+    def needs_hooks(self, release_id: str, hooks: list[str]) -> bool:
+        """Return whether deploying ``release_id`` must run ``hooks``, the pre- and post-release commands.
+
+        They are skipped only if ``release_id`` is the current release and the same commands succeeded for it.
+        """
+        return not self.current or (self.current.id, self.current.hooks) != (release_id, hooks)
+
+    def record_hooks(self, hooks: list[str]) -> None:
+        """Record that ``hooks`` succeeded for the latest release."""
+        self._write([*self.entries[:-1], replace(self.entries[-1], hooks=hooks)])
+
+    def restore(self) -> None:
+        """Write the in-memory history to disk, discarding changes that other code has made to the file."""
+        self._write(self.entries)
+
+    def abandon(self, *, failed: bool = True) -> None:
+        """Undo `start` for a failed or interrupted rollout that no host kept. It remains in ``withdrawn``."""
+        undone = replace(self.entries[-1], failed=failed, withdrawn=True, ended=_now())
+        self.withdrawn = []  # `_before` includes them
+        self._write([*self._before, undone])
+
+    def deployed(self, release_id: str, how: How, source: str, tasks: dict[str, str | None]) -> None:
+        """Record that all hosts run release ``release_id``.
+
+        After a rollback, `cluster up` stops rebuilding the app from source. This call makes it rebuild again.
+        """
+        if not self.runs(release_id):
+            self._write([*self._without_unfinished(), new_entry(release_id, how, source, tasks)])
+
+    def runs(self, release_id: str) -> bool:
+        """Return whether all hosts already run ``release_id``, and it is not pinned."""
+        known = self.current if not self.unfinished else None
+        return bool(known and (known.id, known.pinned) == (release_id, False))
+
+    def discard_unfinished(self) -> None:
+        """Withdraw the newest release if it reached only some hosts.
+
+        Call this once all hosts are running the last fully deployed release again.
+        """
+        if self.unfinished:
+            self._write(self._without_unfinished(ended=_now()))
+
+    def update_tasks(
+        self, tasks: dict[str, str | None], signatures: Signatures | None, findings: list[str] | None = None
+    ) -> None:
+        """Replace the tasks, the signatures and, if they are given, the findings of the newest entry."""
+        for last in self.entries[-1:]:
+            marks = last.findings if findings is None else findings
+            if (updated := replace(last, tasks=tasks, signatures=signatures, findings=marks)) != last:
+                self._write([*self.entries[:-1], updated])
+
+    def _completed(self) -> list[ReleaseEntry]:
+        return [entry for entry in self.entries if entry.complete]
+
+    def _without_unfinished(self, ended: str = "") -> list[ReleaseEntry]:
+        return [one if one.complete else replace(one, withdrawn=True, ended=ended) for one in self.entries]
+
+    def _write(self, entries: list[ReleaseEntry]) -> None:
+        """Replace ``self.entries`` with ``entries``, except that withdrawn ones join ``self.withdrawn``."""
+        self.entries = [one for one in entries if not one.withdrawn][-_MAX_ENTRIES:]
+        withdrawn = [*self.withdrawn, *(one for one in entries if one.withdrawn)]
+        stopped = [entry for entry in withdrawn[:-_MAX_ENTRIES] if entry.verdict == "stopped"]
+        self.withdrawn = [*stopped, *withdrawn[-_MAX_ENTRIES:]]
+        history = [asdict(entry) for entry in (*self.withdrawn, *self.entries)]
+        write_private(self._path, json.dumps(history, indent=1).encode())
+        self._on_write()
+
+
+def new_entry(
+    release_id: str, how: How, source: str, tasks: dict[str, str | None], *, pinned: bool = False
+) -> ReleaseEntry:
+    """Return an entry stamped with the current time and user."""
+    return ReleaseEntry(release_id, how, _now(), audit.person(), source, tasks, pinned)
+
+
+def _now() -> str:
+    return datetime.now(UTC).isoformat(timespec="seconds")
+
+
+def tasks_of_clients(cluster: Cluster) -> dict[str, str | None]:
+    """Return task name -> queue for the tasks that clients may send."""
+    routing = omitted.deployed(cluster.state_dir)
+    return routing.tasks if routing else {}

@@ -1,0 +1,1 @@
+"""The event loop and the threads in which `async def` tasks run."""

@@ -1,0 +1,1 @@
+"""Gathers facts about an imported app for its manifest."""

@@ -1,0 +1,84 @@
+"""Finds what an app uses on its broker and its Redis server besides tasks, for `rules.access`."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
+
+from celery.utils.nodenames import WORKER_DIRECT_EXCHANGE
+from kombu import Exchange, Queue
+from kombu.common import Broadcast
+
+from clusterkit.runtime._compat.app import apps
+from clusterkit.runtime.contract import app_queues
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Iterator
+
+    from celery import Celery
+
+    from clusterkit.runtime.contract.manifest import Locks, Manifest
+
+
+def of(app: Celery, task_queues: Iterable[str | None]) -> Manifest:
+    """Return the manifest's keys for these facts. ``task_queues`` are the queues in the app's routing."""
+    own = apps.own(app)
+    defaults = (own.task_default_queue, own.task_default_exchange, WORKER_DIRECT_EXCHANGE.name)
+    taken = {name for name in (*task_queues, *app.amqp.queues, *defaults) if name}
+    if any(found := _entities(taken)):
+        gc.collect()  # only now, because it is slow
+        found = _entities(taken)
+    # A process that has joined a cluster has a client in any case.
+    early = "clusterkit_early_redbeat" if app.conf.get("clusterkit_cluster_file") else "redbeat_redis"
+    return {
+        "own_queues": found[0],
+        "own_exchanges": found[1],
+        "locks": list(_locks(app)),
+        "early_redbeat": bool(vars(app).get(early)),
+    }
+
+
+def _entities(taken: Collection[str]) -> tuple[list[str], list[str]]:
+    """Return the names of this process's kombu queues and exchanges, except those of the queues ``taken``."""
+    # Not `isinstance`, which would evaluate lazy objects.
+    found = [one for one in gc.get_objects() if issubclass(type(one), (Queue, Exchange))]
+    queues: list[Any] = [one for one in found if isinstance(one, Queue)]
+    for_tasks: list[Any] = [one for one in queues if one.name in taken or isinstance(one, Broadcast)]
+    exchanges = [part.exchange for one in for_tasks for part in (one, *one.bindings)]
+    skipped = {*taken, *(getattr(one, "name", one) for one in (*for_tasks, *exchanges))}
+
+    def names(kind: type[Queue | Exchange]) -> list[str]:
+        given = {str(one.name) for one in found if isinstance(one, kind) and one.name} - skipped
+        return sorted(name for name in given if app_queues.grants(["*"], name))
+
+    return names(Queue), names(Exchange)
+
+
+def _locks(app: Celery) -> Iterator[Locks]:
+    own, once = apps.own(app), app.conf.get("ONCE") or {}
+    urls = {}
+    if not app.conf.get("singleton_backend_class"):
+        urls["celery_singleton"] = app.conf.get("singleton_backend_url")
+    if isinstance(once, dict) and (url := (once.get("settings") or {}).get("url")):
+        urls["celery_once"] = url
+    servers = {_server(own.broker_write_url): "broker", _server(own.result_backend): "result backend"}
+    for module, url in urls.items():
+        tasks = [
+            name
+            for name, task in sorted(app.tasks.items())
+            if any(base.__module__.partition(".")[0] == module for base in type(task).__mro__)
+        ]
+        if tasks:
+            server = servers.get(_server(url), "other") if url else ""
+            yield {"library": module.replace("_", "-"), "tasks": tasks, "server": server}
+
+
+def _server(url: Any) -> object:
+    """Return the host and port of a Redis URL. For any other value, return an object that equals no other."""
+    with contextlib.suppress(ValueError):
+        parts = urlsplit(str(url))
+        if parts.scheme.startswith("redis") and parts.hostname:
+            return parts.hostname, parts.port or 6379
+    return object()

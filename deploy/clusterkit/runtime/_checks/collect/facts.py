@@ -1,0 +1,111 @@
+"""Collects the facts about an imported app that the rules of the compatibility report (`rules`) judge."""
+
+from __future__ import annotations
+
+import importlib.metadata
+import re
+import sys
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, Final
+
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+from clusterkit.runtime._asyncio import django_threads
+from clusterkit.runtime._compat.app import apps
+from clusterkit.runtime._compat.worker.django_connections import persistent_aliases
+from clusterkit.runtime._config import app_setup
+from clusterkit.runtime.contract import priority_order
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from celery import Celery
+
+    from clusterkit.runtime.contract.manifest import Manifest, RedisOrder
+
+#: The task attributes that `Manifest.options` has.
+OPTIONS: Final = (
+    "acks_late",
+    "acks_on_failure_or_timeout",
+    "acks_on_timeout",
+    "heimdall",
+    "priority",
+    "reject_on_worker_lost",
+    "soft_time_limit",
+    "store_eager_result",
+    "time_limit",
+)
+#: The settings that `Manifest.settings` has. None of them may contain a password.
+SETTINGS: Final = (
+    "result_compression",
+    "task_acks_late",
+    "task_default_priority",
+    "task_soft_time_limit",
+    "task_store_eager_result",
+    "task_time_limit",
+)
+#: The top-level modules that `Manifest.add_ons` lists.
+ADD_ONS: Final = (
+    "celery_once",
+    "celery_singleton",
+    "django_celery_beat",
+    "django_celery_results",
+    "django_tasks_celery",
+)
+#: A result backend in an SQLite file or a folder with a relative path.
+_RELATIVE_BACKEND: Final = re.compile(r"(db\+sqlite\S*?:///|file://(?!localhost/))[\w.]")
+
+
+def of(app: Celery, tasks: Iterable[str]) -> Manifest:
+    """Return the facts about ``app`` and its ``tasks``. Call this before clusterkit imports an add-on."""
+    own = apps.own(app)
+    return {
+        "options": {name: _options(app.tasks[name]) for name in tasks},
+        "settings": {name: _plain(value) for name, value in apps.given(app, SETTINGS).items()},
+        "redis_order": _redis_order(own.broker_transport_options),
+        "unmet_requirements": dict(_unmet_requirements()),
+        "broker": _scheme(own.broker_write_url),
+        "relative_backend": bool(_RELATIVE_BACKEND.match(str(own.result_backend))),
+        "add_ons": [name for name in ADD_ONS if name in sys.modules],
+        "persistent_databases": persistent_aliases() if django_threads.is_in_use() else [],
+    }
+
+
+def _options(task: Any) -> dict[str, Any]:
+    return {name: _plain(value) for name in OPTIONS if (value := getattr(task, name, None)) is not None}
+
+
+def _redis_order(options: Any) -> RedisOrder:
+    found: RedisOrder = {}
+    if isinstance(options, dict) and options.get("priority_steps"):
+        found["priority_steps"] = priority_order.steps_of(options)
+    if isinstance(options, dict) and options.get("queue_order_strategy"):
+        found["queue_order_strategy"] = str(options["queue_order_strategy"])
+    return found
+
+
+def _unmet_requirements() -> Iterator[tuple[str, str]]:
+    file = app_setup.installed(app_setup.PROJECT_FOLDER) / app_setup.IGNORED_REQUIREMENTS
+    for one in map(Requirement, file.read_text(encoding="utf-8").splitlines() if file.exists() else ()):
+        if one.marker and not one.marker.evaluate():
+            continue
+        try:
+            version = importlib.metadata.version(one.name)
+        except importlib.metadata.PackageNotFoundError:
+            yield canonicalize_name(one.name), f"{one.name} is not installed"
+        else:
+            if not one.specifier.contains(version, prereleases=True):
+                yield canonicalize_name(one.name), f"{one.name} is {version}, not {one.specifier}"
+
+
+def _plain(value: Any) -> Any:
+    if isinstance(value, timedelta):
+        return value.total_seconds()
+    return value if value is None or isinstance(value, bool | int | float | str) else type(value).__name__
+
+
+def _scheme(url: Any) -> str:
+    first = url[0] if url and isinstance(url, list | tuple) else url
+    scheme, separator, _ = str(first or "").partition("://")
+    return scheme if separator else ""

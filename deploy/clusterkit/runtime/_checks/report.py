@@ -1,0 +1,119 @@
+"""The compatibility report: an app's findings, which of them are accepted or new, and their text.
+
+`clusterkit check`, every deployment and `clusterkit-worker check` share it. Do not import Celery here.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from dataclasses import asdict, dataclass, replace
+from typing import TYPE_CHECKING, Any, Final, Self
+
+from clusterkit.runtime._checks import rules
+from clusterkit.runtime._checks.findings import RULES, SEVERITIES
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable
+
+    from clusterkit.runtime._checks.findings import Cluster, Finding
+    from clusterkit.runtime.contract.manifest import Manifest
+
+REFERENCE: Final = "docs/reference/findings.md"
+#: The most lines that the short form has for one finding's subjects.
+_SHORT: Final = 6
+
+
+@dataclass(frozen=True)
+class Report:
+    """All findings of an app on a cluster, the most severe first.
+
+    Attributes:
+        accepted: The ids in the inventory's `accepted_findings`.
+        known: The `marks` of the last deployment, or None if there was none or it recorded none.
+    """
+
+    findings: tuple[Finding, ...]
+    accepted: frozenset[str] = frozenset()
+    known: frozenset[str] | None = None
+
+    @classmethod
+    def of(cls, cluster: Cluster, *manifests: Manifest, known: Collection[str] | None = None) -> Self:
+        """Apply every rule to the app. Each of the ``manifests`` describes it on one host."""
+        merged: dict[str, Finding] = {}
+        for found in (one for manifest in manifests for one in rules.findings(cluster, manifest)):
+            first = merged.get(found.id, found)
+            subjects = tuple(dict.fromkeys((*first.subjects, *found.subjects)))
+            merged[found.id] = replace(first, subjects=subjects)
+        return cls(
+            tuple(merged[rule.id] for rule in rules.every() if rule.id in merged),
+            frozenset(name for name in cluster.accepted_findings if name in RULES and RULES[name].acceptable),
+            None if known is None else frozenset(known),
+        )
+
+    @property
+    def open(self) -> list[Finding]:
+        """The findings that are not accepted."""
+        return [one for one in self.findings if one.id not in self.accepted]
+
+    @property
+    def errors(self) -> list[Finding]:
+        """The findings that stop a deployment."""
+        return [one for one in self.open if one.severity == "error"]
+
+    @property
+    def new(self) -> list[Finding]:
+        """The findings with only the subjects that the last deployment did not have.
+
+        This includes accepted findings, so that accepting an id does not hide a task that is added later.
+        """
+        known = self.known
+        if known is None:
+            return self.open
+        narrowed = (
+            replace(one, subjects=tuple(line for line in one.subjects if _mark(one, line) not in known))
+            for one in self.findings
+        )
+        return [one for one in narrowed if one.subjects]
+
+    def marks(self) -> list[str]:
+        """Return a digest of each subject of each finding, for a deployment to record."""
+        return sorted({_mark(one, line) for one in self.findings for line in one.subjects})
+
+    def text(self, *, everything: bool = False) -> str:
+        """Return the open findings, and what is new in the accepted ones. ``everything`` omits nothing."""
+        shown = self.findings if everything else (*self.open, *(o for o in self.new if o.id in self.accepted))
+        return self.describe(shown, short=not everything)
+
+    def describe(self, findings: Iterable[Finding], *, short: bool = True) -> str:
+        """Return a paragraph for each of ``findings``. ``short`` limits the number of subjects."""
+        return "\n\n".join(self._paragraph(one, short=short) for one in findings)
+
+    def _paragraph(self, finding: Finding, *, short: bool) -> str:
+        lines = list(finding.subjects)
+        if short and len(lines) > _SHORT:
+            lines[_SHORT - 1 :] = [f"and {len(lines) - _SHORT + 1} more"]
+        label = "accepted" if finding.id in self.accepted else finding.severity
+        head = f"{label} {finding.id}: {finding.title}"
+        if short and RULES[finding.id].folded:
+            return f"{head} ({len(finding.subjects)} with --all)"
+        return "\n  ".join([head, *lines, f"fix: {finding.fix}"])
+
+    def summary(self) -> str:
+        """Return the number of findings of each kind, as in ``0 errors, 1 warning, 2 infos, 1 accepted``."""
+        counts = {name: sum(one.severity == name for one in self.open) for name in SEVERITIES}
+        parts = [f"{count} {name}{'s' * (count != 1)}" for name, count in counts.items()]
+        return ", ".join([*parts, f"{len(self.findings) - len(self.open)} accepted"])
+
+    def to_json(self) -> list[dict[str, Any]]:
+        """Return every finding, with whether it is accepted and which of its subjects are new."""
+        new = {one.id: one.subjects for one in self.new}
+        return [
+            asdict(one) | {"accepted": one.id in self.accepted, "new": new.get(one.id, ())}
+            for one in self.findings
+        ]
+
+
+def _mark(finding: Finding, subject: str) -> str:
+    text = re.sub(r"\.py:\d+", ".py", f"{finding.id} {subject}")  # code that has only moved is not new
+    return hashlib.sha256(text.encode(errors="replace")).hexdigest()[:8]

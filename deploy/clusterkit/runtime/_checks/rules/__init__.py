@@ -1,0 +1,44 @@
+"""The rules of the compatibility report. Each is a pure function of a cluster and an app's manifest."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from clusterkit.runtime._checks.findings import RULES, SEVERITIES
+from clusterkit.runtime._checks.rules import (  # noqa: F401 - they define the rules
+    access,
+    app,
+    choices,
+    delivery,
+    differences,
+    limits,
+    queues,
+    release,
+    schedule,
+    settings,
+    usage,
+)
+
+if TYPE_CHECKING:
+    from clusterkit.runtime._checks.findings import Cluster, Finding, Rule
+    from clusterkit.runtime.contract.manifest import Manifest
+
+_OF_SETTINGS: Final = (
+    *("replaced-result-backend", "replaced-scheduler", "overridden-settings", "weakened-settings"),
+    *("small-prefetch", "soft-limit-unreached", "pool-ignores-keys"),
+)
+
+
+def every() -> list[Rule]:
+    """Return all rules, the most severe first."""
+    return sorted(RULES.values(), key=lambda rule: (SEVERITIES.index(rule.severity), rule.id))
+
+
+def findings(cluster: Cluster, manifest: Manifest) -> list[Finding]:
+    """Return the findings for the app that ``manifest`` describes, including the accepted ones."""
+    return [found for rule in every() if (found := rule.apply(cluster, manifest))]
+
+
+def of_settings(cluster: Cluster, manifest: Manifest) -> list[Finding]:
+    """Return only the findings about the app's Celery settings. ``manifest`` needs only `settings.of`."""
+    return [found for name in _OF_SETTINGS if (found := RULES[name].apply(cluster, manifest))]

@@ -1,0 +1,137 @@
+"""Rules about the order, acknowledgement and redelivery of tasks."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from clusterkit.runtime._checks.findings import rule
+from clusterkit.runtime._config import capabilities
+from clusterkit.runtime.contract.priority_order import LAST, STEPS, for_rabbitmq, number
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from clusterkit.runtime._checks.findings import Cluster
+    from clusterkit.runtime.contract.manifest import Manifest
+
+_FORCE: Final = "set `force_acks_late: true` in the inventory if these tasks are safe to run twice"
+#: The highest AMQP priority that has the lower of two levels.
+_LOW: Final = 4
+#: The versions that differ in their priority levels, and the first of each.
+_BROKERS: Final = {"4.3": "4.3", "4.0 to 4.2": "4.0", "3": "3.0"}
+
+
+def _comes_from_redis(manifest: Manifest) -> bool:
+    is_redis = manifest.get("broker") in {"redis", "rediss", "sentinel", "redis+socket"}
+    return is_redis or bool(manifest.get("redis_order"))
+
+
+def _without(manifest: Manifest, option: str) -> list[str]:
+    return [name for name, options in manifest.get("options", {}).items() if not options.get(option, True)]
+
+
+def order_on(version: str, manifest: Manifest) -> str:
+    """Describe the order that `priority_order: redis` gives the app's tasks on RabbitMQ ``version``."""
+    broker = capabilities.of(version)
+    if not broker.priorities:
+        return "priorities have no effect"
+    if broker.priorities > LAST:
+        return "a lower number always runs first"
+    steps = manifest.get("redis_order", {}).get("priority_steps", STEPS)
+    high = [one for one in range(LAST + 1) if for_rabbitmq(one, steps) > _LOW]
+    if not 0 < len(high) <= LAST:
+        return "all priorities are equal with the app's priority_steps"
+    default = number(manifest.get("settings", {}).get("task_default_priority"))
+    unbeaten = f"; no task overtakes the default, {default}" if default in high[1:] else ""
+    return (
+        f"priorities {high[0]} to {high[-1]} are equal, and get two of three deliveries;"
+        f" the other priorities and all delayed tasks share the third{unbeaten}"
+    )
+
+
+@rule(
+    "warning",
+    "priorities run in the opposite order: Redis starts with 0, and RabbitMQ with the highest number",
+    fix="set `priority_order: redis` in the inventory, unless the app uses no priorities",
+)
+def priority_order(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
+    """The app's own broker is Redis, so its urgent tasks would run last.
+
+    Callers and add-ons often pass a priority only with the call, where the report cannot see it.
+    """
+    if _comes_from_redis(manifest) and cluster.priority_order != "redis":
+        yield "any call with `priority=`"
+        yield from manifest.get("urgent", ())
+
+
+@rule(
+    "info",
+    "the order of priorities depends on RabbitMQ's version",
+    fix="for a strict order, use RabbitMQ 4.3, or give urgent tasks their own queue and worker node",
+)
+def priority_levels(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
+    """Only RabbitMQ 4.3 has a level for each of Redis's priorities.
+
+    A deployment prints the order that holds on the cluster's broker. Unlike on Redis, a priority does not
+    rank the tasks of different queues.
+    """
+    if cluster.priority_order == "redis":
+        yield from (f"RabbitMQ {name}: {order_on(first, manifest)}" for name, first in _BROKERS.items())
+
+
+@rule(
+    "error",
+    "`priority_order: redis` has no effect with the app's Celery version",
+    fix="upgrade Celery, or remove the key and reverse the app's priorities",
+    acceptable=True,
+)
+def priority_order_unsupported(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
+    """On an untested Celery version, Celery's own producer and worker run, and they convert no priority."""
+    if cluster.priority_order == "redis" and (degraded := manifest.get("degraded")):
+        yield f"Celery {degraded.get('celery')}"
+
+
+@rule(
+    "info",
+    "a worker node takes tasks from all of its queues alike",
+    fix="if one queue must be served first, give it its own worker node",
+)
+def queue_order(_cluster: Cluster, manifest: Manifest) -> Iterator[str]:
+    """Only the Redis transport has `queue_order_strategy`, with which a worker empties its queues in turn."""
+    strategy = manifest.get("redis_order", {}).get("queue_order_strategy", "round_robin")
+    if strategy != "round_robin":
+        yield f"queue_order_strategy = {strategy} is ignored"
+
+
+@rule("warning", "these tasks are acknowledged before they run, so a crash loses them", fix=_FORCE)
+def early_ack(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
+    """A task's own `acks_late=False` has precedence over the cluster's setting.
+
+    The option can come from the decorator, a base class or `task_annotations`.
+    """
+    if not (cluster.force_acks_late or cluster.stock):
+        yield from _without(manifest, "acks_late")
+
+
+@rule("warning", "these tasks fail if their process dies, instead of running again", fix=_FORCE)
+def no_rerun_after_crash(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
+    """With `reject_on_worker_lost=False`, a task fails with `WorkerLostError`, and is kept as failed."""
+    if not (cluster.force_acks_late or cluster.stock):
+        early = _without(manifest, "acks_late")
+        yield from (name for name in _without(manifest, "reject_on_worker_lost") if name not in early)
+
+
+@rule(
+    "warning",
+    "these tasks run again after their hard time limit, up to the queue's delivery limit",
+    fix="set acks_on_timeout=True on them, to make them fail once",
+)
+def rerun_after_timeout(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
+    """`acks_on_timeout=False` and `acks_on_failure_or_timeout=False` requeue a task at its hard time limit.
+
+    They have no effect without `acks_late`, which the cluster turns on.
+    """
+    for name, options in manifest.get("options", {}).items():
+        acks = options.get("acks_on_timeout", options.get("acks_on_failure_or_timeout", True))
+        if not acks and (cluster.force_acks_late or options.get("acks_late")):
+            yield name

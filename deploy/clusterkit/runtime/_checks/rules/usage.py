@@ -1,0 +1,218 @@
+"""Rules about what the app's code does besides defining tasks (`_checks.collect.source`)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from clusterkit.runtime._checks.findings import Fix, rule
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from clusterkit.runtime._checks.findings import Cluster
+    from clusterkit.runtime.contract.manifest import Manifest
+
+
+#: The permissions of a producer that the app's code can reveal.
+_PERMISSIONS: Final = ("inspect", "revoke", "forget")
+_LENGTHS: Final = "docs/howto/migrate.md#read-a-queues-length"
+
+
+def _calls(manifest: Manifest, kind: str) -> list[str]:
+    return manifest.get("source", {}).get("calls", {}).get(kind, [])
+
+
+def _backend(manifest: Manifest) -> str:
+    return manifest.get("choices", {}).get("result_backend", "")
+
+
+def _redis_calls(manifest: Manifest) -> list[str]:
+    # An app without a broker URL probably takes it from a variable that the inventory does not set.
+    return [] if "amqp" in manifest.get("broker", "") else _calls(manifest, "redis")
+
+
+@rule(
+    "warning",
+    "this code may read the broker with Redis commands; it would read 0, or raise an error",
+    fix=f"get a queue's length from RabbitMQ, and give locks and caches their own Redis URL ({_LENGTHS})",
+)
+def redis_broker_access(_: Cluster, manifest: Manifest) -> Iterator[str]:
+    """The broker is RabbitMQ, so `app.conf.broker_url` is no Redis URL, and the old Redis has no queues.
+
+    The check looks for `llen`, for a Redis client that is built from a broker URL, and for a channel's
+    `client`. It cannot tell a queue from another list, so accept the finding if the lists are the app's own.
+    """
+    yield from _redis_calls(manifest)
+
+
+@rule(
+    "info",
+    "the broker changes from Redis to RabbitMQ",
+    fix="see docs/howto/migrate.md#differences-between-redis-and-rabbitmq",
+)
+def redis_broker(_: Cluster, manifest: Manifest) -> Iterator[str]:
+    """The app's own code shows no Redis command for the broker, but libraries and scripts were not read."""
+    if manifest.get("broker", "").startswith(("redis", "sentinel")) and not _redis_calls(manifest):
+        yield "a health check, dashboard or autoscaler that reads queue lengths from Redis would read 0"
+
+
+def _needed(cluster: Cluster, manifest: Manifest) -> list[str]:
+    """Return the permissions that the app's code uses and no producer has. An export lists no producers."""
+    if not hasattr(cluster, "producers"):
+        return []
+    return [
+        name
+        for name in _PERMISSIONS
+        if _calls(manifest, name) and not any(getattr(one, name) for one in cluster.producers)
+    ]
+
+
+@rule(
+    "warning",
+    "these calls raise an error in a producer without the permission",
+    fix="set `inspect`, `revoke` or `forget` to true in `producers` (docs/howto/producers.md)",
+)
+def producer_permission(cluster: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
+    """By default, a [producer](../howto/producers.md) can only send tasks and read results."""
+    if needed := _needed(cluster, manifest):
+        yield from (f"{call} needs `{name}`" for name in needed for call in _calls(manifest, name))
+        producer = cluster.producers[0].name if cluster.producers else "web"
+        keys = ", ".join(f"{name}: true" for name in needed)
+        yield Fix(f"in `producers`, set {{name: {producer}, {keys}}} (docs/howto/producers.md)")
+
+
+@rule(
+    "warning",
+    "these calls raise an error, because a task may not inspect the workers",
+    fix="ask from a producer with `inspect: true`; to avoid duplicate runs, see docs/howto/keys.md",
+)
+def inspect_in_task(_: Cluster, manifest: Manifest) -> Iterator[str]:
+    """Workers answer control commands, but cannot send them. Only calls in a task's own body are found."""
+    yield from _calls(manifest, "inspect_in_task")
+
+
+@rule(
+    "warning",
+    "these control commands raise an error, because only operators may send them",
+    fix="use clusterkit's commands instead (docs/howto/operate.md), or accept this finding if unused",
+)
+def control_commands(_: Cluster, manifest: Manifest) -> Iterator[str]:
+    """A producer's credentials cannot purge queues, or reconfigure or stop workers."""
+    yield from _calls(manifest, "control")
+
+
+@rule(
+    "info",
+    "the inventory lists no program that sends tasks",
+    fix="set `producers: [{name: web}]`, deploy, and start that program with the variables from"
+    " `clusterkit producer export web DIR`",
+)
+def no_producer(cluster: Cluster, _: Manifest) -> Iterator[str]:
+    """A deployment configures only workers and the scheduler. See [producers](../howto/producers.md)."""
+    if hasattr(cluster, "producers") and not cluster.producers:
+        yield "your web process would go on sending tasks to the app's own broker"
+
+
+@rule(
+    "info",
+    "no deployment creates or migrates the app's tables",
+    fix="migrate the database first, or set `hooks: {before_release: [python -m django migrate --noinput]}`",
+)
+def no_migration_hook(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
+    """A [hook](../howto/release.md#database-migrations-and-other-hooks) can migrate with each release."""
+    has_no_hook = hasattr(cluster, "hooks") and not cluster.hooks.before_release
+    if has_no_hook and "django_celery_beat" in manifest.get("add_ons", ()):
+        yield "the scheduler needs the tables of django-celery-beat"
+    if has_no_hook and cluster.result_backend == "app" and _backend(manifest) == "django-db":
+        yield "the result backend needs the tables of django-celery-results"
+
+
+@rule(
+    "info",
+    "tasks could keep their database connections, as the app's requests do",
+    fix="set `keep_db_connections: true` (docs/howto/django.md#keep-connections-open)",
+)
+def db_connections_not_kept(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
+    """The Django project sets `CONN_MAX_AGE` or a pool, but Celery 5.6 and later reconnect for every task.
+
+    Connecting can cost more CPU time than a short task itself.
+    """
+    if not cluster.keep_db_connections:
+        yield from (f"DATABASES[{alias!r}]" for alias in manifest.get("persistent_databases", ()))
+
+
+@rule(
+    "warning",
+    "`keep_db_connections` has no effect",
+    fix="set `CONN_MAX_AGE` or a pool in Django's `DATABASES`, or remove the key",
+)
+def no_persistent_database(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
+    """The key works only with PostgreSQL, and Django's default is to close a connection after each use."""
+    if cluster.keep_db_connections and manifest.get("persistent_databases") == []:
+        yield "the app has no Django database on PostgreSQL with `CONN_MAX_AGE` or a pool"
+
+
+@rule(
+    "warning",
+    "the app keeps data inside its release, which each host has a copy of and the next release replaces",
+    fix="use a database server, or a path outside the app that the inventory's `writable` lists",
+)
+def data_in_release(_: Cluster, manifest: Manifest) -> Iterator[str]:
+    """Tasks would not see your web process's data. On hosts, a release is also read-only.
+
+    The check reads Django's `DATABASES`, `MEDIA_ROOT` and the log files in `LOGGING`.
+    """
+    yield from manifest.get("source", {}).get("data", ())
+
+
+@rule(
+    "warning",
+    "these relative paths name other files than in your web process, in a folder that is read-only on hosts",
+    fix="use a database server, or an absolute path that the inventory's `writable` lists",
+)
+def relative_paths(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
+    """Tasks run in their release's copy of the app's folder, which the next release replaces.
+
+    The check finds literal paths in `sqlite3.connect`, and in a task's `open` for writing.
+    """
+    if cluster.result_backend == "app" and manifest.get("relative_backend"):
+        yield "the setting result_backend"
+    yield from _calls(manifest, "relative")
+
+
+@rule(
+    "warning",
+    "the result store may refuse this code, with StoreRefusedError or NoPermissionError",
+    fix="give locks, counters and caches their own Redis URL, or set `result_backend: app`",
+)
+def result_store_access(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
+    """The cluster's result store accepts only the keys of Celery and of clusterkit.
+
+    Only workers may store a state, so a producer cannot mark a task as `SENT`.
+    """
+    if cluster.result_backend != "app":
+        yield from _calls(manifest, "store")
+
+
+@rule(
+    "warning",
+    "a task that raises Reject(requeue=True) runs again at once, up to the delivery limit",
+    fix="use retry() with a countdown instead, or accept this finding",
+)
+def rejected_tasks(_: Cluster, manifest: Manifest) -> Iterator[str]:
+    """Stock Celery ignores the request, unless the task has `acks_late`. Then it requeues without a limit.
+
+    A cluster acknowledges tasks late, and keeps the message as a [dead letter](../howto/failed-tasks.md) in
+    the end.
+    """
+    yield from _calls(manifest, "requeue")
+
+
+@rule(
+    "error",
+    "this code uses checkpoint.iterate, which has been removed",
+    fix="move the loop's body into a function, and call checkpoint.each(name, items, function)",
+)
+def checkpoint_iterate(_: Cluster, manifest: Manifest) -> Iterator[str]:
+    """An iterator cannot know when an item is done. See [checkpoints](../howto/checkpoints.md)."""
+    yield from _calls(manifest, "iterate")

@@ -1,0 +1,1 @@
+"""Connections, publishing and consuming in py-amqp and kombu."""

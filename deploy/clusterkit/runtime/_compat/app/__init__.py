@@ -1,0 +1,1 @@
+"""The Celery app: its classes, its loader and its routes."""

@@ -1,0 +1,1 @@
+"""Celery's events, and Flower's handling of them."""

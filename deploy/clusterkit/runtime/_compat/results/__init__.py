@@ -1,0 +1,1 @@
+"""Celery's result backends and the Redis client."""

@@ -1,0 +1,1 @@
+"""Celery's consumer, pools, requests and tracer."""

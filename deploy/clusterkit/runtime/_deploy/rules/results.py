@@ -1,1 +1,0 @@
-"""Rules about task results and events."""

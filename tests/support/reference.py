@@ -1,0 +1,398 @@
+"""Generate docs/reference/ from the code: `make reference`. A test fails if the files are out of date."""
+
+from __future__ import annotations
+
+import re
+import sys
+import textwrap
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import settingstable
+
+from clusterkit.entry import make
+from clusterkit.ops.cli import check
+from clusterkit.ops.common import errors as ops_errors
+from clusterkit.ops.config import network, result_acl, topology
+from clusterkit.ops.health.doctor.doctor import RULES
+from clusterkit.ops.inventory import loader, schema
+from clusterkit.ops.inventory.app_variables import AppSecret
+from clusterkit.ops.inventory.autoscale import Autoscale
+from clusterkit.ops.inventory.hooks import Hooks
+from clusterkit.ops.inventory.model import (
+    PORT_OFFSETS,
+    Alerts,
+    GuestApp,
+    Ports,
+    Producer,
+    QueueSettings,
+    Settings,
+    Sizes,
+    WorkerNode,
+)
+from clusterkit.ops.inventory.model.canary import Canary
+from clusterkit.runtime import errors as runtime_errors
+from clusterkit.runtime.contract import counters
+from clusterkit.runtime.errors import ClusterkitError
+from clusterkit.runtime.services.metrics import METRICS
+
+if TYPE_CHECKING:
+    from pydantic import BaseModel
+
+    from clusterkit.ops.inventory.model import Cluster
+
+ROOT = Path(__file__).resolve().parents[2]
+FOLDER = Path("docs") / "reference"
+
+
+def documents() -> dict[Path, str]:
+    """Return the text of each generated reference page, keyed by its path in the repository."""
+    return {
+        FOLDER / "celery-settings.md": settingstable.document(),
+        FOLDER / "cli.md": _cli(),
+        FOLDER / "doctor.md": _doctor(),
+        FOLDER / "exit-codes.md": _exit_codes(),
+        FOLDER / "findings.md": check.document(),
+        FOLDER / "inventory.md": _inventory(),
+        FOLDER / "metrics.md": _metrics(),
+        FOLDER / "permissions.md": _permissions(),
+        FOLDER / "ports.md": network.document(),
+        FOLDER / "targets.txt": _targets(),
+        **schema.documents(FOLDER),
+    }
+
+
+_TARGETS = """\
+usage: make TARGET [VARIABLE=value ...]
+
+Everyday targets
+  check             Report how the app would differ from stock Celery; needs no cluster.
+  cluster-up        Deploy or update the cluster, then run a health check.
+  dev               Run the workers from your source folder; restart them on every save.
+  submit            Submit a task and print its result: TASK=name ARGS='[30]', or LIST=yes.
+  flower            Show Flower's address and where its password is.
+  cluster-status    Show services, worker nodes, queues and problems.
+  cluster-logs      Show the services' logs; FOLLOW=yes follows them.
+  cluster-release   Roll out a new version of the app, one canary host first.
+  cluster-rollback  Return to the previous release.
+  failed-list       List failed tasks; DEAD=yes lists those that no worker could run.
+  cluster-down      Stop the cluster and keep its data.
+  cluster-destroy   Stop the cluster and delete its data.
+  test              Run the unit tests and the core tests on a local cluster.
+
+CLUSTER= names the cluster (default: local), and can also be set in the environment. JSON=yes prints JSON.
+`make help` lists all targets with their variables.
+"""
+#: Omitted from each target: the variables that the introduction explains.
+_UNLISTED = {"CLUSTER", "JSON"}
+_TITLES = {
+    "cluster": "Clusters",
+    "host": "Hosts",
+    "broker": "Brokers",
+    "task": "Task details",
+    "failed": "Failed tasks and dead letters",
+    "queue": "Queues",
+    "schedule": "Periodic tasks",
+    "secrets": "Secrets",
+    "producer": "Producers",
+    "app": "Further apps",
+    "worker": "Worker nodes",
+    "tls": "Certificates",
+    "lab": "Lab",
+    "compose": "Compose",
+    "": "Tasks and tools",
+}
+
+
+def _targets() -> str:
+    """Return the text that `make help` prints: each make target with its summary and variables."""
+    sections: dict[str, list[str]] = {title: [] for title in _TITLES}
+    for target, command in make.targets().items():
+        lines = sections[target.rpartition("-")[0]]
+        lines.append(f"  {target:18}{command.get_short_help_str(200)}")
+        for variable in make.variables(command).values():
+            if variable.name not in _UNLISTED:
+                text = textwrap.wrap(_one_line(variable.help).rstrip("."), 68)
+                lines.append(f"{'':20}{_signature(variable):22}{text[0]}")
+                lines += [f"{'':42}{line}" for line in text[1:]]
+    own = re.findall(r"^([a-z-]+):.* ## (.+)$", (ROOT / "Makefile").read_text(encoding="utf-8"), re.MULTILINE)
+    parts = [_TARGETS, *("\n".join([f"{_TITLES[group]}", *lines, ""]) for group, lines in sections.items())]
+    return "\n".join([*parts, "Development", *(f"  {name:18}{text}" for name, text in own), ""])
+
+
+_CLI = """\
+# Commands
+
+Most commands take `--cluster NAME` to select the cluster, and `--json` to print JSON. `--help` explains every
+option and gives examples. See also [exit codes](exit-codes.md). In a clone of clusterkit, each command has a
+[`make` alias](targets.txt).
+
+Arguments in brackets are optional, and so are options unless they follow the command.
+
+| command | purpose | options |
+| --- | --- | --- |
+"""
+
+
+def _cli() -> str:
+    rows = []
+    for target, command in sorted(make.targets().items(), key=lambda item: "-" not in item[0]):
+        usage, options = ["clusterkit", *target.split("-", 1)], []
+        for one in make.variables(command).values():
+            if one.required:
+                usage += [*one.words, one.name]
+            elif not one.words:
+                usage.append(f"[{one.name}]")
+            elif one.name not in _UNLISTED:
+                options.append(f"`{'/'.join(one.words)}`")
+        rows.append(f"| `{' '.join(usage)}` | {command.get_short_help_str(200)} | {' '.join(options)} |\n")
+    return _CLI + "".join(rows)
+
+
+def _signature(variable: make.Variable) -> str:
+    if variable.required:
+        return f"{variable.name}=..."
+    if variable.is_flag:
+        return f"{variable.name}={'yes' if variable.default else 'no'}"
+    default = variable.default
+    return f"{variable.name}={f'{default:g}' if isinstance(default, float) else default or ''}"
+
+
+_INVENTORY = """\
+# Inventory
+
+A cluster is an Ansible inventory directory, `deploy/clusters/<name>/`. Its `hosts.yml` defines the groups
+`brokers`, `results`, `workers`, `schedulers` and `monitors`. Its `group_vars/all.yml` takes the keys below.
+An unknown key is an error. Editors can use the JSON Schemas of the [settings](settings.schema.json) and the
+[hosts](hosts.schema.json).
+
+The project root is the folder with `deploy/clusters/`. "Requires systemd" means that a key works only with
+`service_backend: systemd`, and likewise for "Requires supervisor". An empty default means that the key is
+unset, or that its description gives the default.
+"""
+_PERMISSIONS = """\
+# Permissions
+
+Each kind of process has its own user, with minimal permissions, on RabbitMQ and on the result store.
+
+The patterns are RabbitMQ's regular expressions for the names of queues and exchanges. They are shown for the
+default cluster, whose queues are `default`, `cpu` and `io`. Tasks are published to the exchange `celery`, and
+delayed tasks to `celery_delayed_27`. Names that end in `pidbox` carry control commands, and `celeryev`
+carries events. The "routing keys" rows are topic permissions; the pattern `(?!)` matches no key.
+
+A cluster named `shop` has the virtual host `shop`, and the names of its RabbitMQ users start with `shop.`, as
+in `shop.worker`. A cluster that clusterkit 0.5.0 created keeps the virtual host `/` and the names without a
+prefix. A deployment removes other users' permissions in that virtual host, and changes no other virtual host.
+
+Every cluster has two built-in producers, `client` and `revoker`, for scripts on the machine from which you
+deploy. Each [producer](../howto/producers.md) that you add to the inventory gets the user `producer-<name>`.
+That user has the permissions of the user `producer`, limited to its own queues. With `revoke: true`, it has
+those of the user `revoker` instead. With `inspect: true`, it may also use the routing key
+`clusterkit:inspect`, and bind queues that RabbitMQ names (`amq.gen-...`) to the exchange
+`clusterkit.replies`.
+
+The inventory's `app_queues` and `app_exchanges` add those names to all three patterns of `worker`,
+`scheduler` and each producer with `app_queues: true`.
+
+Each [external node](../howto/external-workers.md) gets the user `node-<name>`, with the permissions of
+`worker` or `scheduler`, and the RabbitMQ user `scaler-<name>`, which can only read the HTTP API. Unlike
+`worker`, it may consume only its own queues, and may declare, bind or delete no task queue or delay queue,
+unless the node has `may_declare_queues`.
+"""
+
+
+_EXIT_CODES = """\
+# Exit codes
+
+The `clusterkit` command and the scripts in `clients/` exit with 0 on success. On an unexpected error, they
+print a traceback and exit with 1. The table lists all other codes. `make` itself exits with 2 on any failure,
+and prints the command's exit code on its last line, such as `Error 7`.
+
+| code | exception | meaning |
+| --- | --- | --- |
+"""
+
+
+def errors() -> dict[int, type[ClusterkitError]]:
+    """Return clusterkit's exception classes, keyed and sorted by the exit code that each one causes."""
+    kinds = {
+        kind.exit_code: kind
+        for module in (runtime_errors, ops_errors)
+        for kind in vars(module).values()
+        if isinstance(kind, type) and issubclass(kind, ClusterkitError) and "exit_code" in vars(kind)
+    }
+    return {code: kinds[code] for code in sorted(kinds) if kinds[code] is not ClusterkitError}
+
+
+def _exit_codes() -> str:
+    rows = [
+        f"| {code} | `{kind.__name__}` | {_one_line((kind.__doc__ or '').splitlines()[0])} |"
+        for code, kind in errors().items()
+    ]
+    return _EXIT_CODES + "\n".join(rows) + "\n"
+
+
+_DOCTOR = """\
+# Doctor rules
+
+[`clusterkit cluster doctor`](../howto/operate.md#check-for-risks) runs these rules to find risks.
+The severity `danger` means that tasks or results can be lost, or that a task can never finish. `warning`
+means that tasks can be delayed, run twice or stop. `note` marks a risk that may be intentional. The source
+column names the documentation or test that each rule is based on.
+
+Settings such as `stop_timeout` are [inventory keys](inventory.md).
+
+| rule | severity | check | source |
+| --- | --- | --- | --- |
+"""
+
+
+def _doctor() -> str:
+    rows = [f"| `{one.name}` | {one.severity} | {_one_line(one.summary)} | {one.source} |" for one in RULES]
+    return _DOCTOR + "\n".join(rows) + "\n"
+
+
+def _inventory() -> str:
+    parts = [
+        _INVENTORY,
+        "## Keys of `group_vars/all.yml`\n",
+        _table(Settings),
+        "\n## Keys of each `worker_nodes` entry\n",
+        _table(WorkerNode),
+        "\n## Keys of a `concurrency` range\n",
+        "If `concurrency` is a range, the worker node [scales itself](../howto/scale.md) within it.\n",
+        _table(Sizes),
+        "\n## Keys of each `secrets` entry\n",
+        "Set one of `file`, `variable` and `command`. The secret is read again on every deployment.\n",
+        _table(AppSecret),
+        "\n## Keys of `hooks`\n",
+        _table(Hooks),
+        "\n## Keys of `canary`\n",
+        _table(Canary),
+        "\n## Keys of `autoscale`\n",
+        "See [autoscaling](../howto/autoscale.md).\n",
+        _table(Autoscale),
+        "\n## Keys of each `queues` entry\n",
+        _table(QueueSettings),
+        "\n## Keys of each `producers` entry\n",
+        "See [producers](../howto/producers.md).\n",
+        _table(Producer),
+        "\n## Keys of each `apps` entry\n",
+        _table(GuestApp),
+        "\n## Keys of `alerts`\n",
+        "See [alerts](../howto/alerts.md).\n",
+        _table(Alerts),
+        "\n## Keys of `ports`\n",
+        _table(Ports),
+        "\nSee [ports](ports.md) for the firewall rules.",
+    ]
+    return "\n".join(parts) + "\n"
+
+
+def _table(model: type[BaseModel]) -> str:
+    rows = ["| key | default | meaning |", "| --- | --- | --- |"]
+    rows += [
+        f"| `{name}` | {_default(model, name)} | {_one_line(field.description)} |"
+        for name, field in model.model_fields.items()
+    ]
+    return "\n".join(rows)
+
+
+def _default(model: type[BaseModel], name: str) -> str:
+    if model is Ports:
+        return f"`port_base` + {PORT_OFFSETS[name]}"
+    field = model.model_fields[name]
+    if field.is_required():
+        return "" if field.annotation is Ports else "required"  # the loader fills in the ports
+    return "" if field.default in (None, "", (), {}) else f"`{field.default}`"
+
+
+def _one_line(text: str | None) -> str:
+    return " ".join((text or "").split()).replace("|", "\\|")
+
+
+_METRICS = f"""\
+# Metrics
+
+The cluster [exports these metrics to Prometheus](../howto/metrics.md). Times are in seconds.
+
+- The `node` label names a worker node as `name@host`, such as `cpu@h4`.
+- The `worker` label names the process that currently runs a node. During a deployment, a node's old and new
+  worker run side by side, for example as `cpu@h4` and `cpu.b@h4`. The new worker's counters start at 0.
+  To get one rate per node, use `sum by (node) (rate(clusterkit_tasks_started_total[5m]))`.
+- The `task` label is the task name. A worker tracks up to {counters.MAX_NAMES} task names, and counts all
+  further tasks under `task="{counters.OTHER}"`. If the app stays within that limit, each task's
+  counters are exported as 0 before the task first runs.
+- Each worker reports its metrics every {counters.INTERVAL:.0f} s. After a worker exits, its last counter
+  values are exported for another {counters.KEPT} s.
+- An autoscaling worker is one whose `concurrency` is a [range](inventory.md#keys-of-a-concurrency-range).
+- Histogram buckets have the upper bounds {", ".join(f"{bound:g}" for bound in counters.BOUNDS)} s.
+
+| metric | type | labels | meaning |
+| --- | --- | --- | --- |
+"""
+
+
+def _metrics() -> str:
+    rows = [
+        f"| `{name}` | {metric.kind} | {', '.join(metric.labels)} | {metric.help} |"
+        for name, metric in METRICS.items()
+    ]
+    return _METRICS + "\n".join(rows) + "\n"
+
+
+def _permissions() -> str:
+    cluster = loader.load("local", ROOT)
+    parts = [_PERMISSIONS.rstrip()]
+    for user in topology.matrix(cluster):
+        rows = [
+            f"## RabbitMQ user `{user.role}`\n\n{user.purpose}.\n",
+            "| permission | pattern |",
+            "| --- | --- |",
+            f"| tags | {', '.join(user.tags) or 'none'} |",
+            f"| configure | {_expression(user.configure)} |",
+            f"| write | {_expression(user.write)} |",
+            f"| read | {_expression(user.read)} |",
+        ]
+        rows += [
+            f"| routing keys on `{exchange}` | {_expression(key)} |"
+            for exchange, key in user.routing_keys.items()
+        ]
+        parts.append("\n".join(rows))
+    parts.append(_result_store(cluster))
+    return "\n\n".join(parts) + "\n"
+
+
+_RESULT_STORE = """\
+## Result store users
+
+The rules use the `ACL SETUSER` syntax of Valkey and Redis. Parentheses enclose a selector, whose commands are
+allowed only on the selector's own keys and channels. The last column applies to Sentinel, the service that
+manages the result store's failover. The user `default` is disabled.
+
+| user | purpose | server rules | Sentinel rules |
+| --- | --- | --- | --- |
+"""
+
+
+def _result_store(cluster: Cluster) -> str:
+    return _RESULT_STORE + "\n".join(
+        f"| {one.role} | {one.purpose} | {_expression(one.rules)} | {_expression(one.sentinel or None)} |"
+        for one in result_acl.matrix(cluster)
+    )
+
+
+def _expression(value: str | None) -> str:
+    return "none" if value in {None, "^$"} else f"`{str(value).replace('|', chr(92) + '|')}`"
+
+
+def main() -> None:
+    """Write the reference documents and print their paths."""
+    for path, text in documents().items():
+        (ROOT / path).parent.mkdir(parents=True, exist_ok=True)
+        (ROOT / path).write_text(text, encoding="utf-8")
+        sys.stdout.write(f"{path}\n")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,232 @@
+"""The parts of `clusterkit compare`, without running a comparison."""
+
+from __future__ import annotations
+
+import asyncio
+import csv
+import json
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from xml.etree import ElementTree as ET
+
+import pytest
+
+from clusterkit.extras.compare import chart, measure, report, runs, summary, tables, workloads
+from clusterkit.extras.compare.child import Child
+from clusterkit.extras.compare.measurements import Compared, Comparison, Measurement
+from clusterkit.extras.compare.site import page
+from clusterkit.extras.compare.variants import VARIANTS, chosen
+from clusterkit.extras.comparison import app as comparison_app
+from clusterkit.extras.comparison import calls as comparison
+from clusterkit.ops.common.errors import ComparisonError
+from clusterkit.runtime.errors import BadInputError
+
+MEGABYTES = 1_000_000
+
+
+def measurement(name: str, seconds: float, **values: object) -> Measurement:
+    variant = next(variant for variant in VARIANTS if variant.name == name)
+    base = {"at_once": 2, "calls": 100, "processor": 0.015, "memory": 20 * MEGABYTES, "problem": ""}
+    return Measurement(name, variant.title, variant.kind, seconds=seconds, **{**base, **values})  # type: ignore[arg-type]
+
+
+def comparison_of(*measurements: Measurement) -> Comparison:
+    work = Compared("primes", "cpu", "count the primes <here>", measurements)
+    found = Comparison(0.0, 2, 3, {"processor": "a processor", "Python": "3.11"}, (work,))
+    return Comparison(0.0, 2, 3, found.machine, found.works, tuple(summary.sentences(found)))
+
+
+QUIET = comparison_of(
+    measurement("plain", 1.5, at_once=1, memory=11 * MEGABYTES),
+    measurement("threading", 1.6),
+    measurement("multiprocessing", 0.8, processor=0.0155),
+    measurement("prefork", 0.82, processor=0.016, servers=0.001, memory=130 * MEGABYTES),
+    measurement("gevent", 1.7, servers=0.001),
+)
+
+
+@pytest.mark.parametrize(
+    ("text", "calls"),
+    [
+        ("[]", ((),)),
+        ("[30]", ((30,),)),
+        ('["a", [1, 2]]', (("a", [1, 2]),)),
+        ("[[30], [31, 2]]", ((30,), (31, 2))),
+        ("[[[1, 2]]]", (([1, 2],),)),
+    ],
+)
+def test_a_list_is_one_call_and_a_list_of_lists_is_several(
+    text: str, calls: tuple[tuple[object, ...], ...]
+) -> None:
+    assert workloads.read_calls(text) == calls
+
+
+@pytest.mark.parametrize("text", ["[30", "30", '{"n": 30}'])
+def test_refuses_arguments_that_are_not_a_json_list(text: str) -> None:
+    with pytest.raises(BadInputError, match="ARGS is"):
+        workloads.read_calls(text)
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "clusterkit.extras.comparison.calls",
+        "nowhere:function",
+        "clusterkit.extras.comparison.calls:nothing",
+        "a b:c",
+    ],
+)
+def test_refuses_a_function_that_cannot_be_imported(name: str) -> None:
+    with pytest.raises(BadInputError, match=r"module:function|cannot import the function"):
+        workloads.own(name, "[]", None)
+
+
+def test_a_custom_workload_cycles_through_its_calls() -> None:
+    work = workloads.own("clusterkit.extras.comparison.calls:count_primes", "[[0, 3], [0, 4]]", 5)
+    assert work.calls == ((0, 3), (0, 4), (0, 3), (0, 4), (0, 3))
+
+
+@pytest.mark.parametrize(("seconds", "count"), [(0.015, 100), (0.0, 200), (0.001, 200), (60.0, 4)])
+def test_the_number_of_calls_follows_from_their_duration(seconds: float, count: int) -> None:
+    assert workloads.own_count(seconds) == count
+
+
+def test_always_includes_the_plain_loop_and_refuses_unknown_systems() -> None:
+    assert [variant.name for variant in chosen(["prefork", "ppft"])] == ["plain", "ppft", "prefork"]
+    assert chosen([]) == VARIANTS
+    with pytest.raises(BadInputError, match="Did you mean 'threading'"):
+        chosen(["threadin"])
+
+
+def test_concurrency_is_auto_unless_given() -> None:
+    auto = {variant.name: variant.at_once(2) for variant in VARIANTS}
+    assert auto == {
+        "plain": 1,
+        "threading": 10,
+        "multiprocessing": 2,
+        "ppft": 2,
+        "prefork": 2,
+        "threads": 10,
+        "asyncio": 100,
+        "gevent": 100,
+        "eventlet": 100,
+        "solo": 1,
+    }
+    assert {variant.at_once(2, 7) for variant in VARIANTS if variant.kind != "one at a time"} == {7}
+
+
+def test_the_summary_describes_the_measurements() -> None:
+    (text,) = QUIET.reading
+    assert "CPU-bound" in text
+    assert "multiprocessing and Celery prefork are fastest, 1.9 times the plain loop" in text
+    assert "keeps 1.9 of 2 cores busy" in text
+    assert "threading and Celery gevent gain little or nothing" in text
+    assert "Celery prefork uses 1.0 ms more CPU per call than the plain loop" in text
+
+
+def test_the_summary_names_no_winner_on_a_busy_machine() -> None:
+    text = comparison_of(measurement("plain", 3.0, queued=1.4), measurement("threading", 1.0)).reading
+    assert "waited up to 47% of its time" in text[0]
+    assert not any("fastest," in sentence for sentence in text[1:])
+
+
+def test_a_variant_with_other_results_is_a_problem_and_no_winner() -> None:
+    found = comparison_of(
+        measurement("plain", 1.5),
+        measurement("threading", 1.4),
+        measurement("ppft", 0.1, problem="3 results differ"),
+    )
+    assert found.problems == ["primes, Parallel Python: 3 results differ"]
+    assert not any("Parallel Python" in sentence for sentence in found.reading)
+
+
+def test_reports_a_variant_that_failed(tmp_path: Path) -> None:
+    found = comparison_of(
+        measurement("plain", 1.5), measurement("ppft", 0.0, problem="no response within 60 s")
+    )
+    report.write(found, tmp_path)
+    assert tables.cells(found.works[0], found.works[0].measurements[1])[-1] == "failed"
+    assert "no response within 60 s" in (tmp_path / report.PAGE).read_text()
+
+
+def test_the_report_is_complete_and_self_contained(tmp_path: Path) -> None:
+    report.write(QUIET, tmp_path)
+    rows = list(csv.DictReader((tmp_path / report.TABLE).open()))
+    assert [(row["variant"], row["times_plain"]) for row in rows][2] == ("multiprocessing", "1.875")
+    assert len(json.loads((tmp_path / report.DATA).read_text())["works"][0]["measurements"]) == 5
+    html = (tmp_path / report.PAGE).read_text()
+    assert "&lt;here&gt;" in html
+    assert "<here>" not in html
+    assert not {"<script", "src=", "href="} & set(html.split())
+
+
+def test_the_chart_has_a_bar_for_each_variant_and_panel() -> None:
+    root = ET.fromstring(chart.svg(QUIET))  # noqa: S314 - made here
+    bars = [one for one in root.iter() if one.get("class") in {"plain", "local", "celery"}]
+    assert len(bars) == 3 * len(QUIET.works[0].measurements)
+    assert "green: Celery's pools" in "".join(root.itertext())
+
+
+def test_a_celery_pool_keeps_its_colour_without_server_cpu_time() -> None:
+    found = chart.svg(comparison_of(measurement("plain", 1.5), measurement("solo", 1.6)))
+    assert 'class="celery"' in found
+    assert 'class="local"' not in found
+    celery = comparison_of(measurement("plain", 1.5), measurement("prefork", 0.8)).works[0].measurements[1]
+    assert (celery.celery, measurement("ppft", 0.8).celery) == (True, False)
+
+
+def test_fewer_results_than_the_plain_loops_are_a_problem() -> None:
+    def trial(*digests: str) -> measure._Trial:
+        child: Any = SimpleNamespace(request=lambda *_: {"digests": list(digests)})
+        return measure._Trial(VARIANTS[0], child, [], [])
+
+    plain = trial("a", "b")
+    problems = []
+    for other in (plain, trial("a", "b"), trial("a"), trial("a", "c")):
+        measure._verify_results(other, plain)
+        problems.append(other.problem)
+    assert problems == [
+        "",
+        "",
+        "1 results, not the plain loop's 2",
+        "1 of 2 results differ from the plain loop's, starting with call 2",
+    ]
+
+
+def test_the_builtin_workloads_compute_correct_results() -> None:
+    assert comparison.count_primes(0, 100) == 25
+    row = comparison.mandelbrot_row(50, 100, 60)
+    assert (len(row), max(row), min(row) < 5) == (comparison.ROW_PIXELS, 60, True)
+    assert 'href="/0"' in page(3, 4)
+
+
+def test_the_worker_calls_nothing_that_make_compare_has_not_allowed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CLUSTERKIT_HOME", str(tmp_path))
+    comparison_app._allow.cache_clear()
+    with pytest.raises(PermissionError, match="os:getcwd may not be called here"):
+        comparison_app.call("os:getcwd", [])
+    allowed = {"functions": ["clusterkit.extras.comparison.calls:count_primes"], "paths": []}
+    (tmp_path / comparison_app.ALLOWED_FILE).write_text(json.dumps(allowed))
+    assert comparison_app.call("clusterkit.extras.comparison.calls:count_primes", [0, 10]) == 4
+    with pytest.raises(PermissionError):
+        comparison_app.call("os:getcwd", [])
+    comparison_app._allow.cache_clear()
+
+
+def test_the_async_versions_of_the_workloads_return_the_same_results() -> None:
+    with Child("site", "0", "3") as site:
+        for work in (workloads.crawl(site.read_line(120), 3), workloads.cpu_works(1)[0]):
+            call = work.function, work.calls[0]
+            assert asyncio.run(comparison.invoke_async(*call)) == comparison.invoke(*call)
+
+
+def test_reports_why_the_test_site_did_not_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(workloads, "PAGE_DELAY", "not a number")
+    with (
+        pytest.raises(ComparisonError, match=r"test website .* did not start: .*ValueError"),
+        runs._builtin_workloads(runs.Wanted("io")),
+    ):
+        pass
