@@ -91,7 +91,7 @@ _CLUSTERS = "TEST_MUTANT_CLUSTERS"
 
 @functools.cache
 def _clusters() -> list[livecluster.LiveCluster]:
-    return [livecluster.LiveCluster(one.name, one) for one in Path(os.environ[_CLUSTERS]).glob("live*")]
+    return [livecluster.LiveCluster(path.name, path) for path in Path(os.environ[_CLUSTERS]).glob("live*")]
 
 
 @pytest.fixture(scope="module")
@@ -125,16 +125,18 @@ def pytest_runtest_logreport(report: pytest.TestReport) -> None:
 def _prepared(source: str, names: set[str]) -> str:
     """Exclude all functions but ``names``, and their logging. mutmut would skip a decorated function."""
     lines, tree = source.splitlines(), ast.parse(source)
-    members = [one for top in tree.body for one in (top.body if isinstance(top, ast.ClassDef) else [top])]
-    functions = [one for one in members if isinstance(one, ast.FunctionDef | ast.AsyncFunctionDef)]
-    if missing := names - {one.name for one in functions}:
+    members = [node for top in tree.body for node in (top.body if isinstance(top, ast.ClassDef) else [top])]
+    functions = [member for member in members if isinstance(member, ast.FunctionDef | ast.AsyncFunctionDef)]
+    if missing := names - {function.name for function in functions}:
         sys.exit(f"no functions named {missing}: update TARGETS in tests/mutants.py")
     for function in functions:
         skipped: list[ast.stmt] = [function]
         if function.name in names:
-            statements = (one for one in ast.walk(function) if isinstance(one, ast.stmt))
+            statements = (node for node in ast.walk(function) if isinstance(node, ast.stmt))
             skipped = [
-                one for one in statements if ast.unparse(one).startswith(("logger.", "fate =", "raise "))
+                statement
+                for statement in statements
+                if ast.unparse(statement).startswith(("logger.", "fate =", "raise "))
             ]
             for decorator in function.decorator_list:
                 lines[decorator.lineno - 1] = ""
@@ -172,9 +174,9 @@ def _report(work: Path) -> None:
     for module in TARGETS:
         file = work / f"mutants/src/clusterkit/{module}.py"
         found = {
-            one.name: one
-            for one in ast.walk(ast.parse(file.read_text()))
-            if isinstance(one, ast.FunctionDef | ast.AsyncFunctionDef)
+            node.name: node
+            for node in ast.walk(ast.parse(file.read_text()))
+            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
         }
         for key, code in json.loads(file.with_suffix(".py.meta").read_text())["exit_code_by_key"].items():
             outcome = {0: "survived", 1: "killed", 33: "not covered", None: "not run"}.get(
@@ -184,10 +186,12 @@ def _report(work: Path) -> None:
             if code not in {1, None}:
                 name = key.rpartition(".")[2]
                 old, new = (
-                    ast.unparse(found[one]).replace(one, "").splitlines()
-                    for one in (f"{name.rpartition('_')[0]}_orig", name)
+                    ast.unparse(found[variant]).replace(variant, "").splitlines()
+                    for variant in (f"{name.rpartition('_')[0]}_orig", name)
                 )
-                changes = (f"{one[0]} {one[1:].strip()}" for one in difflib.ndiff(old, new) if one[0] in "+-")
+                changes = (
+                    f"{line[0]} {line[1:].strip()}" for line in difflib.ndiff(old, new) if line[0] in "+-"
+                )
                 print(f"{outcome}: {file.stem}.{name}", *changes, sep="\n    ")
     print(", ".join(f"{number} {outcome}" for outcome, number in totals.most_common()))
 

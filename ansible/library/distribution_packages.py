@@ -267,7 +267,7 @@ def switch_suite(text: str, here: str, release: str, *, by_line: bool) -> str:
     suite = re.compile(rf"(?<!\S){re.escape(here)}(?=(-updates|-security)?(?!\S))")
     entries = re.split(r"(\n)" if by_line else r"(\n\s*\n)", text)
     return "".join(
-        suite.sub(release, one) if re.search(r"(?<!\S)main(?!\S)", one) else one for one in entries
+        suite.sub(release, entry) if re.search(r"(?<!\S)main(?!\S)", entry) else entry for entry in entries
     )
 
 

@@ -30,8 +30,8 @@ def process_tree(root: Path, process: int) -> list[int]:
         if fields := _fields(path):
             children.setdefault(int(fields[_PARENT]), []).append(int(path.parent.name))
     found = [process] if (root / f"proc/{process}").exists() else []
-    for one in found:
-        found += children.get(one, [])
+    for parent in found:
+        found += children.get(parent, [])
     return found
 
 
@@ -70,7 +70,7 @@ def sample_usage(root: Path, seconds: float, processes: dict[str, int]) -> dict[
         if tree := process_tree(root, process):
             used[name] = {
                 "cores": round(max(cpu_seconds(root, tree) - before[name], 0) / elapsed, 3),
-                "memory": sum(_pss(root / f"proc/{one}/smaps_rollup") for one in tree) // 1024,
+                "memory": sum(_pss(root / f"proc/{member_pid}/smaps_rollup") for member_pid in tree) // 1024,
                 "processes": len(tree),
             }
     return {

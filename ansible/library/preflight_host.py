@@ -574,7 +574,9 @@ def main() -> None:
         module.fail_json(msg=format_problems(problems), **result)
     ca = Path(home, "ca.pem")
     result["ca"] = ca.read_text(errors="replace") if ca.exists() else ""
-    result["servers"] = {name: one for name in _SERVERS if name in programs and (one := described(name))}
+    result["servers"] = {
+        name: description for name in _SERVERS if name in programs and (description := described(name))
+    }
     result["store"] = store_program(programs)
     module.exit_json(changed=False, packages=missing, programs=programs, **result)
 

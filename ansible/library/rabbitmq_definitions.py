@@ -99,12 +99,19 @@ class Difference:
     """The changes needed to bring RabbitMQ's definitions (users, queues, etc.) to the wanted state."""
 
     def __init__(self, wanted: Definitions, actual: Definitions, own_name: str, owned_users: str) -> None:
-        vhosts = [None, *(one["name"] for one in wanted.get("vhosts", []))]  # users belong to no virtual host
+        vhosts = [
+            None,
+            *(vhost["name"] for vhost in wanted.get("vhosts", [])),
+        ]  # users belong to no virtual host
         managed = {key: vhosts if key == "permissions" else vhosts[:2] for key in KEYS}
         actual = {
-            key: [one for one in actual.get(key, []) if one.get("vhost") in managed[key]] for key in KEYS
+            key: [item for item in actual.get(key, []) if item.get("vhost") in managed[key]] for key in KEYS
         }
-        owned = {one["user"] for one in actual["permissions"] if re.fullmatch(owned_users, one["user"])}
+        owned = {
+            permission["user"]
+            for permission in actual["permissions"]
+            if re.fullmatch(owned_users, permission["user"])
+        }
         self._leaving = owned - names_of("users", wanted)
         self.missing: dict[str, list[dict[str, Any]]] = {}
         self.obsolete: list[tuple[str, dict[str, Any]]] = []

@@ -308,7 +308,7 @@ def await_synced(options: Mapping[str, Any], api: Api) -> dict[str, Any]:
         }
         return _describe_down(options, own) or lagging_members(options)
 
-    changes = [line for one in Queues(api).by_vhost.items() for line in rebuild(options, api, *one)]
+    changes = [line for queue in Queues(api).by_vhost.items() for line in rebuild(options, api, *queue)]
     left = wait_until(problems, options["timeout"])
     if left:
         raise BrokerError(

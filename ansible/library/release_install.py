@@ -127,7 +127,7 @@ class Release:
         if new:
             names = sorted(options["wheels"].keys() - options["app_wheels"])
             wanted[_DEPENDENCIES] = (self._python(), {name: options["wheels"][name] for name in names})
-        places = {link: self._place(*one) for link, one in wanted.items()}
+        places = {link: self._place(*digest) for link, digest in wanted.items()}
         # A host can become a monitor after it has received the release.
         helpers, linked = self._releases / options["helpers"], self._path / _HELPERS
         if options["helpers"] and (new or not linked.exists() or linked.resolve() != helpers.resolve()):

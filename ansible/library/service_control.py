@@ -40,19 +40,19 @@ def listed(backend: Backend) -> list[dict[str, Any]]:
     states = backend.states(installed)
     return [
         {
-            "name": one.name,
-            "service": base(one.name),
-            "set": one.set_name,
-            "state": "RETIRING" if one.mark == RETIRED else states[one.name].word,
-            "pid": states[one.name].pid,
-            "uptime": int(states[one.name].uptime),
-            "exit_status": states[one.name].exit_status,
-            "error": states[one.name].error,
-            "log": one.log,
+            "name": service.name,
+            "service": base(service.name),
+            "set": service.set_name,
+            "state": "RETIRING" if service.mark == RETIRED else states[service.name].word,
+            "pid": states[service.name].pid,
+            "uptime": int(states[service.name].uptime),
+            "exit_status": states[service.name].exit_status,
+            "error": states[service.name].error,
+            "log": service.log,
         }
-        for one in sorted(installed.values(), key=lambda one: one.set_name)
+        for service in sorted(installed.values(), key=lambda service: service.set_name)
         # A retired service that has exited is only a file, which the next run of its set removes.
-        if one.mark != RETIRED or states[one.name].alive
+        if service.mark != RETIRED or states[service.name].alive
     ]
 
 
@@ -64,7 +64,7 @@ def selected(installed: Mapping[str, Installed], options: Mapping[str, Any]) -> 
     """
     # Promoting one slot must not also promote the slots that it replaces.
     exact = options["state"] in {"promoted", "discarded"}
-    marks = {name: one.mark for name, one in installed.items()}
+    marks = {name: service.mark for name, service in installed.items()}
     # The default selection includes retired services.
     names = named(options["services"], marks, exact=exact) if options["services"] else list(installed)
     names = [name for name in names if options["set"] in {"", installed[name].set_name}]
@@ -149,8 +149,8 @@ class Run:
         services = {base(name) for name in self.names}
         old = [
             name
-            for name, one in self.installed.items()
-            if name not in self.names and one.mark != RETIRED and base(name) in services
+            for name, service in self.installed.items()
+            if name not in self.names and service.mark != RETIRED and base(name) in services
         ]
         if not self.check_mode:
             # Promote first. If the run is interrupted here, both serve and the next run retires the old one.

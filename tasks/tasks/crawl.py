@@ -275,7 +275,7 @@ def _port(url: httpx.URL) -> int:
     return url.port or DEFAULT_PORTS[url.scheme]
 
 
-def _same_site(one: httpx.URL, other: httpx.URL) -> bool:
+def _same_site(first: httpx.URL, other: httpx.URL) -> bool:
     """Return whether two URLs have the same host and port. If both use a default port, compare only hosts."""
-    same_port = _port(one) == _port(other) or (one.port is None and other.port is None)
-    return one.host == other.host and same_port
+    same_port = _port(first) == _port(other) or (first.port is None and other.port is None)
+    return first.host == other.host and same_port

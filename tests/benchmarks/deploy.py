@@ -64,7 +64,10 @@ def main() -> None:
     if options.write:
         write(found)
     if options.json:
-        plain = {count: {step: asdict(one) for step, one in steps.items()} for count, steps in found.items()}
+        plain = {
+            count: {step: asdict(measured) for step, measured in steps.items()}
+            for count, steps in found.items()
+        }
         console.print_json(json.dumps(plain))
         return
     heading, *rows = _rows(found)

@@ -19,7 +19,7 @@ COMMON = {"celery_app": "ledger.app:app", "queues": {"default": {}}}
 def write_hosts(cluster: LabCluster, everything: dict[str, Any], host: str, *groups: str) -> None:
     own = {
         "hosts": {host: everything["hosts"][host]},
-        "children": {one: {"hosts": {host: {}}} for one in groups},
+        "children": {group: {"hosts": {host: {}}} for group in groups},
     }
     (cluster.directory / "hosts.yml").write_text(yaml.safe_dump({"all": everything | own}))
 

@@ -103,7 +103,9 @@ class Backlog:
     def runs(self, what: str, host: str = "") -> Counter[int]:
         """Count each task's ``what`` records ("start" or "end"), on ``host`` or on all hosts."""
         records = map(json.loads, self._store.lrange(key(self._id), 0, -1))
-        return Counter(one["number"] for one in records if one["what"] == what and one["node"].endswith(host))
+        return Counter(
+            record["number"] for record in records if record["what"] == what and record["node"].endswith(host)
+        )
 
     def purge(self) -> None:
         with operator_app(self._cluster.model).connection_for_write() as connection:

@@ -42,7 +42,7 @@ def start_chord(run):
     number = app.backend.client.rpush(f"clusterkit:executions:{{run}}:chords", "")
     if number <= {CHORDS}:
         members = [work.s(f"{{run}}:members", number, 0, note="new"), extra.s(number)]
-        members = [one.set(queue="default", ignore_result=False) for one in members]
+        members = [member.set(queue="default", ignore_result=False) for member in members]
         celery.chord(members, extra.s().set(queue="default")).apply_async(task_id=f"{{run}}-{{number}}")
 """
 
@@ -71,9 +71,13 @@ class Site:
         """Return the process ids of the nodes that consume `default`, once the cluster has no others."""
 
         def settled() -> set[int]:
-            found = [one for one in self.cluster.status()["services"] if one["name"].startswith("worker-cpu")]
+            found = [
+                service
+                for service in self.cluster.status()["services"]
+                if service["name"].startswith("worker-cpu")
+            ]
             is_settled = len(found) == len(self.cluster.model.group("workers"))
-            return {one["pid"] for one in found if is_settled}
+            return {record["pid"] for record in found if is_settled}
 
         return set(eventually(settled, what="each host has one node", cluster=self.cluster, every=3))
 
@@ -192,7 +196,7 @@ def test_release_that_fails_only_after_the_canary_leaves_every_host(site: Site) 
         through = load.sent
         eventually(lambda: has_started(load, through + 20), what="tasks run on", cluster=site.cluster)
     assert_repaired(site, load, error, "stopped on h2, h3: task ledger.app.flaky failed")
-    assert "far" not in {one.version for one in load.executions() if one.number > through}
+    assert "far" not in {execution.version for execution in load.executions() if execution.number > through}
 
 
 def test_ctrl_c_under_load_withdraws_the_canary(site: Site) -> None:
@@ -200,7 +204,7 @@ def test_ctrl_c_under_load_withdraws_the_canary(site: Site) -> None:
     site.write("interrupted")
     with traffic(site) as load:
         error = interrupt_release(
-            site.cluster, lambda: "interrupted" in {one.version for one in load.executions()}
+            site.cluster, lambda: "interrupted" in {execution.version for execution in load.executions()}
         )
     assert_repaired(site, load, error, "interrupted")
     assert site.workers() == before
@@ -224,7 +228,7 @@ def test_renamed_parameter_is_refused_while_calls_wait(site: Site) -> None:
     finally:
         pause.resume(cluster.model, "default", print)
     assert site.workers() == before
-    assert "renamed" not in {one.get(timeout=WAIT_TIMEOUT) for one in calls}
+    assert "renamed" not in {call.get(timeout=WAIT_TIMEOUT) for call in calls}
     site.note("a renamed parameter is refused by plan and release; all 6 waiting calls have their result")
 
 
@@ -237,7 +241,7 @@ def test_correct_release_with_a_new_task_and_keyword_fails_nothing(site: Site) -
         releasing = pool.submit(cluster.make, "cluster-release", "ALLOW_STOPPED=1", "JSON=1")
         while wait([releasing], timeout=counters.INTERVAL / 2).not_done:
             for node, report in counters.read(store).items():
-                deferred[node] = sum(one.incompatible for one in report.tasks.values())
+                deferred[node] = sum(task.incompatible for task in report.tasks.values())
     done, app = releasing.result(), cluster.producer()
     for number in range(1, CHORDS + 1):
         assert app.AsyncResult(f"{load.run}-{number}").get(timeout=WAIT_TIMEOUT) == ["correct", number]

@@ -85,7 +85,7 @@ def test_a_task_in_a_chord_resumes_after_releases_kills_and_a_store_failover(clu
     assert body.get(timeout=WAIT_TIMEOUT) == [ITEMS, 1]
 
     repeats = task.repeats()
-    after_kills = [repeats.pop(one["run"]) for one in (process, node)]
+    after_kills = [repeats.pop(record["run"]) for record in (process, node)]
     MEASUREMENTS.append(
         f"checkpoints: {ITEMS} items; repeated after {len(repeats)} graceful stops: {sum(repeats.values())},"
         f" after a killed process and a killed node: {after_kills}"

@@ -31,7 +31,7 @@ def test_second_run_changes_nothing(forky: LabCluster) -> None:
 def test_queue_policy_sets_consumer_timeout_and_delayed_retry(forky: LabCluster) -> None:
     broker = forky.broker()
     assert broker.version().startswith("4.3.")
-    (policy,) = (one["definition"] for one in broker.declared()["policies"] if one["name"] == "cpu")
+    (policy,) = (policy["definition"] for policy in broker.declared()["policies"] if policy["name"] == "cpu")
     assert policy["consumer-timeout"] == topology.consumer_timeout_ms(forky.model, "cpu")
     assert policy["delayed-retry-type"] == "failed"
 
@@ -53,7 +53,7 @@ def test_priorities_are_strict(forky: LabCluster) -> None:
             found = [reader.next(WAIT_TIMEOUT) for _ in range(reader.ready)]
     finally:
         control.add_consumer("cpu", destination=nodes, reply=True, timeout=WAIT_TIMEOUT)
-    assert [one and one.properties["priority"] for one in found] == [9, 8, 5, 2, 1]
+    assert [message and message.properties["priority"] for message in found] == [9, 8, 5, 2, 1]
 
 
 @pytest.mark.parametrize("fault", ["broker-killed", "worker-killed"])

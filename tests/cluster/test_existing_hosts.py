@@ -65,7 +65,7 @@ def test_deploys_operates_and_destroys_hosts_on_existing_servers(tmp_path: Path)
         # The state on the host has the logins only in encrypted form.
         output += lab.on("h1", "journalctl --namespace '*' --output cat; ps -eww -o args", code=None)
         output += lab.on("h1", f"cat /var/lib/clusterkit-state/{lab.name}/*.json*")
-        assert not [one for one in (*broker.passwords, *store.passwords) if one in output]
+        assert not [password for password in (*broker.passwords, *store.passwords) if password in output]
 
         lab.make("cluster-destroy", "YES=1")
         assert (broker.tenant(), store.tenant()) == before

@@ -75,10 +75,14 @@ def occupy(load: Load, host: str) -> None:
     sent: set[int] = set()
 
     def started() -> bool:
-        runs = [one for one in load.executions() if one.number in sent and one.what == "start"]
+        runs = [
+            execution
+            for execution in load.executions()
+            if execution.number in sent and execution.what == "start"
+        ]
         if host in hosts_in(runs):
             return True
-        if len({one.number for one in runs}) == len(sent):
+        if len({run.number for run in runs}) == len(sent):
             sent.add(load.send(LONG))
         return False
 
@@ -89,7 +93,7 @@ def occupy(load: Load, host: str) -> None:
 def failed_broker(cluster: LabCluster) -> Iterator[None]:
     """Kill the broker that leads the node's queue, and keep it down during the block."""
     queues = cluster.broker().items("queues", "name", "leader")
-    (leader,) = (one["leader"] for one in queues if one["name"] == "box")
+    (leader,) = (queue["leader"] for queue in queues if queue["name"] == "box")
     (host,) = (host for host in cluster.model.group("brokers") if f"@{host}" in leader)
     cluster.on(host, "systemctl kill --signal=KILL clusterkit-rabbitmq; systemctl stop clusterkit-rabbitmq")
     try:
@@ -141,7 +145,7 @@ def test_no_task_is_lost_while_containers_come_and_go_and_a_broker_fails(
         f"external node, {dict(Counter(steps))}: {load.sent} tasks, {len(load.lost())} lost,"
         f" {len(load.twice())} started twice, {load.count('end').total() - load.sent} completed twice"
     )
-    assert {one.version for one in load.executions()} == {"image"}
+    assert {execution.version for execution in load.executions()} == {"image"}
 
     running = set(fleet.running)
     eventually(lambda: hosts_in(listeners(model)) == running, what=f"the control queues: {running}", every=1)
@@ -152,7 +156,7 @@ def test_no_task_is_lost_while_containers_come_and_go_and_a_broker_fails(
     assert hosts_in(checks.check(model, WAIT_TIMEOUT).answers["box"]) == running
     try:
         paused = pause.pause(model, "box", "a test", lambda _: None, WAIT_TIMEOUT)
-        assert hosts_in([one for one in paused.nodes if not one.problem]) == running
+        assert hosts_in([node for node in paused.nodes if not node.problem]) == running
     finally:
         pause.resume(model, "box", lambda _: None, WAIT_TIMEOUT)
     login = metrics.login(model)

@@ -152,7 +152,7 @@ def test_cloud_init_starts_the_unit_which_requeues_a_task_before_the_kill(
         run(f"mkdir -p {seed}; echo 'instance-id: test' >{seed}/meta-data")
         run(f"cat >{seed}/user-data", (examples / "cloud-init.yaml").read_text())
         run(f"cloud-init schema --config-file {seed}/user-data")
-        run(f"cat >/etc/{unit}.secrets.env", "".join(f"{key}={one}\n" for key, one in SECRETS.items()))
+        run(f"cat >/etc/{unit}.secrets.env", "".join(f"{key}={secret}\n" for key, secret in SECRETS.items()))
         images.docker("restart", "--time", "60", machine, deadline=WAIT_TIMEOUT)  # boot with the user data
         task = Held(cluster)
         task.wait_for(1)
@@ -172,17 +172,17 @@ def test_cloud_init_starts_the_unit_which_requeues_a_task_before_the_kill(
 def keda_counts(folder: Path) -> set[int]:
     """Send each trigger's request as KEDA 2.20 does (`getQueueInfoViaHTTP`), and return the queue lengths."""
     secrets = {
-        one["metadata"]["name"]: one["stringData"]
-        for one in yaml.safe_load_all((folder / "secret.yaml").read_text())
+        document["metadata"]["name"]: document["stringData"]
+        for document in yaml.safe_load_all((folder / "secret.yaml").read_text())
     }
     authentication, scaled = yaml.safe_load_all((folder / "keda.yaml").read_text())
     login = {
-        one["parameter"]: secrets[one["name"]][one["key"]]
-        for one in authentication["spec"]["secretTargetRef"]
+        reference["parameter"]: secrets[reference["name"]][reference["key"]]
+        for reference in authentication["spec"]["secretTargetRef"]
     }
     trust = ssl.create_default_context(cadata=login["ca"])
     counts: set[int] = set()
-    for trigger in (one["metadata"] for one in scaled["spec"]["triggers"]):
+    for trigger in (trigger["metadata"] for trigger in scaled["spec"]["triggers"]):
         query = {"page": "1", "use_regex": "true", "pagination": "false", "page_size": "100"}
         response = httpx.get(
             f"{trigger['host']}/api/queues/{trigger['vhostName'].replace('/', '%2F')}",
@@ -192,7 +192,7 @@ def keda_counts(folder: Path) -> set[int]:
             timeout=WAIT_TIMEOUT,
             trust_env=False,
         )
-        counts.add(sum(one.get("messages", 0) for one in response.raise_for_status().json()["items"]))
+        counts.add(sum(item.get("messages", 0) for item in response.raise_for_status().json()["items"]))
     return counts
 
 
@@ -242,18 +242,18 @@ def test_kubernetes_runs_drains_and_scales_the_deployment(
         tasks.wait_for(4)
         assert len(set(tasks.starts())) == 2
         eventually(lambda: keda_counts(folder) == {5}, what="every broker reports 5 tasks to KEDA", every=1)
-        assert sum(one["name"].startswith("box@") for one in cluster.healthy()["nodes"]) == 2
+        assert sum(node["name"].startswith("box@") for node in cluster.healthy()["nodes"]) == 2
 
         # The pods requeue their tasks and exit before they are killed. A finalizer keeps their exit status.
         for pod in pods:
             node.kubectl("patch", "pod", pod, "--patch", '{"metadata": {"finalizers": ["example.com/test"]}}')
         node.kubectl("scale", "deployment", name, "--replicas=0")
         eventually(
-            lambda: all(one["status"]["phase"] != "Running" for one in node.items("pods")),
+            lambda: all(pod["status"]["phase"] != "Running" for pod in node.items("pods")),
             what="the pods have exited",
             every=1,
         )
-        assert [one["status"]["phase"] for one in node.items("pods")] == ["Succeeded"] * 2
+        assert [pod["status"]["phase"] for pod in node.items("pods")] == ["Succeeded"] * 2
         eventually(lambda: cluster.waiting("box") == 5, what="all tasks are back in the queue")
         cluster.healthy()
         assert keda_counts(folder) == {5}

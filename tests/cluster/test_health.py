@@ -43,7 +43,9 @@ def test_a_full_disk_is_reported_without_a_traceback(cluster: LabCluster) -> Non
     with full_tmpfs(cluster, host, "/tmp", free_kib=4):  # noqa: S108 - on the lab's host
         problems = cluster.status()["problems"]
         preflight = printed(cluster.make("cluster-preflight", code=4))  # the doctor runs it too
-    assert any(f"the disk of {host} is full (/tmp has 0 MB free)" in one for one in problems), problems
+    assert any(f"the disk of {host} is full (/tmp has 0 MB free)" in problem for problem in problems), (
+        problems
+    )
     assert f"{host}: the disk is full" in preflight
     assert "Traceback" not in preflight
 
@@ -58,7 +60,7 @@ def test_a_slow_host_is_not_reported_as_unreachable(cluster: LabCluster) -> None
         services = cluster.status()["services"]
     finally:
         cluster.on(host, f"rm {slow}")
-    assert {one["state"] for one in services if one["host"] == host} - {"retiring"} == {"running"}
+    assert {service["state"] for service in services if service["host"] == host} - {"retiring"} == {"running"}
 
 
 def test_the_doctor_reports_a_broker_connection_that_fails_mid_query(cluster: LabCluster) -> None:
@@ -73,7 +75,7 @@ def test_the_doctor_reports_a_broker_connection_that_fails_mid_query(cluster: La
         channel.queue_declare(mailbox, exclusive=True)
         channel.queue_bind(mailbox, "celery.pidbox")
         commands: list[str] = []
-        channel.basic_consume(mailbox, callback=lambda one: commands.append(str(one.body)), no_ack=True)
+        channel.basic_consume(mailbox, callback=lambda mail: commands.append(str(mail.body)), no_ack=True)
         eventually(
             lambda: getattr(broker.queues().get(mailbox), "consumers", 0),
             what="the broker counts the consumer",
@@ -170,7 +172,7 @@ def test_the_status_reports_a_queue_member_that_is_down(cluster: LabCluster) -> 
     control_member(cluster, "stop")
     try:
         (problem,) = eventually(
-            lambda: [one for one in cluster.status()["problems"] if MEMBER_DOWN in one],
+            lambda: [problem for problem in cluster.status()["problems"] if MEMBER_DOWN in problem],
             what="the status reports the member",
             every=3,
         )
@@ -187,7 +189,11 @@ def test_a_queue_member_that_is_down_blocks_other_restarts_until_it_is_repaired(
     def diagnosed() -> list[str]:
         with contextlib.suppress(ClusterUnreachableError):  # a timeout on a busy machine
             found = doctor.judge(doctor.collect(cluster.model, preflight=lambda: None, drift=dict))
-            return [one.fix for one in found if one.rule == "replicas-down" and MEMBER_DOWN in one.what]
+            return [
+                finding.fix
+                for finding in found
+                if finding.rule == "replicas-down" and MEMBER_DOWN in finding.what
+            ]
         return []
 
     try:

@@ -47,7 +47,7 @@ def test_status_shows_the_result_store_master(cluster: LabCluster) -> None:
 def test_metrics_cover_every_worker_node_and_certificate(cluster: LabCluster) -> None:
     def good(name: str, label: str) -> set[str]:
         output = json.loads(cluster.make("cluster-metrics", "JSON=yes").stdout)
-        return {one["labels"][label] for one in output if one["name"] == name and one["value"]}
+        return {record["labels"][label] for record in output if record["name"] == name and record["value"]}
 
     def every(name: str, label: str, wanted: set[str]) -> None:
         eventually(lambda: good(name, label) == wanted, what=f"{name} for each {label}", cluster=cluster)
@@ -154,7 +154,7 @@ def test_delayed_task_is_not_held_up_by_a_later_high_priority_task(app: Celery) 
     first = app.send_task("tasks.probes.echo", [1], countdown=8)
     client.wait(app.send_task("tasks.probes.echo", [2], countdown=5), timeout=WAIT_TIMEOUT)
     urgent = app.send_task("tasks.probes.echo", [3], countdown=8, priority=9)
-    assert [client.wait(one, timeout=WAIT_TIMEOUT) for one in (urgent, first)] == [3, 1]
+    assert [client.wait(result, timeout=WAIT_TIMEOUT) for result in (urgent, first)] == [3, 1]
     assert first.date_done < urgent.date_done
 
 
@@ -343,10 +343,12 @@ def test_detects_manual_changes_and_repairs_them_while_removing_a_worker_host(
         changes = before.changes(*baseline.query_hosts(cluster.model))
         assert re.match(expected, f"{host}: {changes.get(host)}"), changes
     findings = json.loads(cluster.make("cluster-doctor", "DRIFT=yes", "JSON=yes", code=7).stdout)["findings"]
-    seen = {one["what"].split()[0]: one["seen"] for one in findings if one["rule"] == "drift"}
+    seen = {finding["what"].split()[0]: finding["seen"] for finding in findings if finding["rule"] == "drift"}
     assert sorted(seen) == ["h1", "h2", "h3", "h4"]
     assert (seen["h4"], seen["h3"]) == ("packages (changed)", "firewall (changed)")
-    assert "CVE-2026-66079" in str([one for one in findings if one["rule"] == "exposed-server-vulnerable"])
+    assert "CVE-2026-66079" in str(
+        [finding for finding in findings if finding["rule"] == "exposed-server-vulnerable"]
+    )
     fourth_host()
     result = up_result(cluster.make("cluster-up", "JSON=1"))
     assert "cpu@h4" not in result["probes_ms"]["cpu"]

@@ -200,7 +200,7 @@ def assert_delayed(move: Move, cluster: LocalCluster) -> None:
         transport.Reader(connection, "celery_delayed_16") as reader,
     ):
         found = [reader.next(WAIT_TIMEOUT) for _ in range(reader.ready)]
-    (message,) = (one for one in found if one and one.headers["id"] == move.ids["delayed"])
+    (message,) = (letter for letter in found if letter and letter.headers["id"] == move.ids["delayed"])
     *bits, queue = message.routing_key.split(".")
     left = datetime.fromisoformat(message.headers["eta"]).timestamp() - time.time()
     assert left <= int("".join(bits), 2) < DELAY

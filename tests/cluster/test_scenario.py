@@ -138,7 +138,7 @@ def test_rolling_release_leaves_no_gap_in_capacity(cluster: LabCluster) -> None:
     )
     assert (load.lost(), load.twice()) == ([], [])
     assert lowest >= of - 1, MEASUREMENTS[-1]
-    assert {one.version for one in executions if one.number > through} == {"two"}
+    assert {execution.version for execution in executions if execution.number > through} == {"two"}
     # Its new nodes would have exited if the old ones still held the GPU (`labapp`).
     assert re.search(r"left out io\S*@h1: it has stop_first", done.stderr)
     assert monitoring
@@ -194,8 +194,12 @@ def test_second_operator_releases_from_a_fresh_clone(cluster: LabCluster, tmp_pa
 def test_release_that_fails_to_start_stops_at_the_canary(cluster: LabCluster) -> None:
     def pids() -> dict[tuple[str, str], int]:
         services = cluster.healthy()["services"]  # any other status may lack a slow host
-        running = (one for one in services if one["name"].startswith("worker-") and one["state"] == "running")
-        return {(one["host"], one["name"]): one["pid"] for one in running}
+        running = (
+            service
+            for service in services
+            if service["name"].startswith("worker-") and service["state"] == "running"
+        )
+        return {(task["host"], task["name"]): task["pid"] for task in running}
 
     before = pids()
     labapp.new_version(
@@ -244,14 +248,18 @@ def test_draining_a_host_under_load_runs_every_task_exactly_once(cluster: LabClu
 
 def test_killed_broker_restarts_and_rejoins(cluster: LabCluster, ledger: Ledger) -> None:
     broker = cluster.broker()
-    (leader,) = (one["leader"] for one in broker.items("queues", "name", "leader") if one["name"] == "cpu")
+    (leader,) = (
+        queue["leader"] for queue in broker.items("queues", "name", "leader") if queue["name"] == "cpu"
+    )
     before = cluster.broker_pids()
     (host,) = (host for host in before if f"@{host}" in leader)
     cluster.on(host, "systemctl kill --signal=KILL clusterkit-rabbitmq")
     ledger.settle()
     eventually(lambda: cluster.broker_pids()[host] not in {0, before[host]}, what="it restarts", every=1)
     cluster.healthy()
-    assert [one for one, pid in cluster.broker_pids().items() if pid != before[one]] == [host]
+    assert [
+        broker_host for broker_host, pid in cluster.broker_pids().items() if pid != before[broker_host]
+    ] == [host]
 
 
 def test_expiring_certificate_fails_the_status_and_is_renewed_when_due(
@@ -262,7 +270,7 @@ def test_expiring_certificate_fails_the_status_and_is_renewed_when_due(
 
     def days_left() -> dict[tuple[str, str], int]:
         found = cluster.status()["certificates"]["hosts"]
-        days = {(one["host"], one["server"]): one["days_left"] for one in found}
+        days = {(record["host"], record["server"]): record["days_left"] for record in found}
         return days if days["h1", "amqp"] and days["h2", "amqp"] else {}
 
     def printed() -> str:
@@ -335,9 +343,11 @@ def capacity(executions: list[Execution], hosts: int) -> tuple[int, int]:
     A host whose slots all run long tasks starts none, but counts as busy. The window is not a time span,
     because the producer may stall too.
     """
-    starts = {one.number: one for one in executions if one.what == "start"}
+    starts = {execution.number: execution for execution in executions if execution.what == "start"}
     spans = [
-        (starts[one.number].at, one.at, one.node.partition("@")[2]) for one in executions if one.what == "end"
+        (starts[execution.number].at, execution.at, execution.node.partition("@")[2])
+        for execution in executions
+        if execution.what == "end"
     ]
     times = sorted(start for start, _, _ in spans)
     windows = [
@@ -349,5 +359,5 @@ def capacity(executions: list[Execution], hosts: int) -> tuple[int, int]:
 
 def longest_pause(executions: list[Execution]) -> float:
     """Return the longest interval between two task starts, in seconds."""
-    starts = sorted(one.at for one in executions if one.what == "start")
+    starts = sorted(execution.at for execution in executions if execution.what == "start")
     return max(later - earlier for earlier, later in itertools.pairwise(starts))

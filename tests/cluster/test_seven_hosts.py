@@ -118,8 +118,14 @@ def test_finds_a_task_retried_on_several_hosts_by_id_in_logs_and_trace(
 
     def runs() -> list[str]:
         spans = collector.of(request.get_span_context().trace_id).values()
-        attributes = (one for span in spans if span.name == f"run/{TASK}" for one in span.attributes)
-        return [one.value.string_value for one in attributes if one.key == "messaging.message.id"]
+        attributes = (
+            attribute for span in spans if span.name == f"run/{TASK}" for attribute in span.attributes
+        )
+        return [
+            attribute.value.string_value
+            for attribute in attributes
+            if attribute.key == "messaging.message.id"
+        ]
 
     eventually(lambda: runs() == [result.id] * 4, what="its trace has four runs", cluster=lab)
     lines = lab.make("cluster-logs", f"TASK={result.id}").stdout.splitlines()

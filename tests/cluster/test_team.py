@@ -49,7 +49,7 @@ def test_two_operators_release_in_turn_and_lose_no_task(ann: Operator, tmp_path:
         with contextlib.ExitStack() as later:
             with ben.started("release") as killed:
                 eventually(
-                    lambda: any(one.version == "held" for one in load.executions()),
+                    lambda: any(execution.version == "held" for execution in load.executions()),
                     what="the canary switches",
                     every=2,
                 )

@@ -52,7 +52,7 @@ sent = {{
 sent["failed"].get(timeout={WAIT_TIMEOUT}, propagate=False)
 answer({{name: result.id for name, result in sent.items()}})
 """
-READ = f"{CONNECT}\nanswer([app.AsyncResult(one).get(timeout={WAIT_TIMEOUT}) for one in sys.argv[2:]])"
+READ = f"{CONNECT}\nanswer([app.AsyncResult(id_).get(timeout={WAIT_TIMEOUT}) for id_ in sys.argv[2:]])"
 STATE = f"{CONNECT}\nanswer(app.AsyncResult(sys.argv[2]).state)"
 VERSION = (
     "/opt/clusterkit/releases/current/venv/bin/python -c"
@@ -135,7 +135,7 @@ def test_upgrade_rollback_and_release_lose_no_task(clone: Path, tmp_path: Path) 
     assert ledger["lost"] == []
     assert old_producer(READ, *(sent[name] for name in RESULTS)) == list(RESULTS.values())
     kit("cluster status --probe")
-    assert [one["id"] for one in json.loads(kit("failed list --json"))["failed"]] == [sent["failed"]]
+    assert [failure["id"] for failure in json.loads(kit("failed list --json"))["failed"]] == [sent["failed"]]
     assert json.loads(kit("failed list --dead --json"))["failed"] == []
     kit(f"queue dump celery.delayed {tmp_path / 'delayed'}")
     assert sent["tomorrow"] in (tmp_path / "delayed").read_text()

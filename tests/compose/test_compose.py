@@ -86,7 +86,9 @@ def test_metrics_cover_every_worker_node(compose: Any) -> None:
         done = subprocess.run(command, cwd=ROOT, env=ENVIRONMENT, capture_output=True, check=True)
         output = json.loads(done.stdout)
         return {
-            one["labels"]["node"] for one in output if one["name"] == "clusterkit_node_up" and one["value"]
+            record["labels"]["node"]
+            for record in output
+            if record["name"] == "clusterkit_node_up" and record["value"]
         }
 
     nodes = {f"{name}@worker" for name in ("cpu", "io", "default")}
@@ -150,8 +152,10 @@ def test_containers_are_confined_and_reachable_on_loopback_only(compose: Any) ->
         assert host["ReadonlyRootfs"], service
         assert host["CapDrop"] == ["ALL"], service
         assert container["Config"]["User"].startswith("clusterkit-"), service
-        published = [one for many in container["NetworkSettings"]["Ports"].values() for one in many or ()]
-        assert {one["HostIp"] for one in published} <= {"127.0.0.1"}, service
+        published = [
+            binding for many in container["NetworkSettings"]["Ports"].values() for binding in many or ()
+        ]
+        assert {binding["HostIp"] for binding in published} <= {"127.0.0.1"}, service
 
 
 @pytest.mark.long

@@ -207,11 +207,11 @@ def test_no_alert_fires_during_routine_operations_or_when_idle(
         lambda: time.time() > idle + IDLE_SECONDS, what="it has rested", within=2 * IDLE_SECONDS, every=10
     )
     found = server.find("ALERTS", start=started, end=time.time())
-    pending = {one["metric"]["alertname"]: 30 * len(one["values"]) for one in found}
+    pending = {series["metric"]["alertname"]: 30 * len(series["values"]) for series in found}
     MEASUREMENTS.append(
         f"operated for {idle - started:.0f} s; alerts that were pending, and for how many seconds: {pending}"
     )
-    assert [one["metric"] for one in found if one["metric"]["alertstate"] == "firing"] == []
+    assert [series["metric"] for series in found if series["metric"]["alertstate"] == "firing"] == []
 
 
 def test_prometheus_scrapes_100_more_worker_nodes_in_time(
@@ -220,9 +220,9 @@ def test_prometheus_scrapes_100_more_worker_nodes_in_time(
     """Each simulated node reports counters for 20 task names every 10 s, like a real node."""
     own, nodes = counters.Counters(), [f"many@n{number}" for number in range(100)]
     (watching,) = (
-        one
-        for one in psutil.process_iter(["cmdline"])
-        if f"{folder}/data" in " ".join(one.info["cmdline"] or ())
+        process
+        for process in psutil.process_iter(["cmdline"])
+        if f"{folder}/data" in " ".join(process.info["cmdline"] or ())
     )
     processes = {"metrics": psutil.Process(cluster.pid_of("metrics")), "Prometheus": watching}
 

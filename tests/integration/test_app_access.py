@@ -69,7 +69,8 @@ def app_of(live: LiveCluster, role: str) -> Celery:
 def test_a_task_consumes_what_a_producer_puts_in_the_apps_queue(live: LiveCluster, workers: Workers) -> None:
     assert run_as(workers, live, "web", "queue_for_indexing(7)") == ""
     queue = eventually(
-        lambda: (one := live.broker().queues().get("indexer")) and one.ready and one, what="it is counted"
+        lambda: (queue := live.broker().queues().get("indexer")) and queue.ready and queue,
+        what="it is counted",
     )
     ClusterImport(live.model, live.model)._survey_queues({"indexer": queue}, report := Report())
     assert (report.problems, "indexer holds 1 messages" in str(report.warnings)) == ([], True)
@@ -153,7 +154,11 @@ def test_saved_entries_and_a_second_scheduler_run_once_and_survive_a_takeover(
 
 def test_the_status_reports_a_crashed_scheduler_until_one_works(live: LiveCluster, workers: Workers) -> None:
     def crashes() -> list[str]:
-        return [one.what for one in schedule_problems.check(live.model, store) if "crashed" in one.what]
+        return [
+            problem.what
+            for problem in schedule_problems.check(live.model, store)
+            if "crashed" in problem.what
+        ]
 
     with closing(store_client(live.file("scheduler"), retry_for=0)) as store:
         with beat(live, workers, "broken", NEEDS_CONTEXT="1") as broken:

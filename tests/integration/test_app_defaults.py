@@ -79,7 +79,7 @@ def test_every_task_gets_a_new_process(cluster: LocalCluster) -> None:
     producer = cluster.producer()
     for _ in range(2):  # the second time, the node knows that the task is short enough for batches
         sent = [producer.send_task("pid") for _ in range(15)]
-        assert len({one.get(WAIT_TIMEOUT) for one in sent}) == len(sent)
+        assert len({result.get(WAIT_TIMEOUT) for result in sent}) == len(sent)
 
 
 def test_a_release_may_lower_the_time_limit_but_only_up_raises_it(

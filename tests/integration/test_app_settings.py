@@ -82,7 +82,7 @@ def test_a_pickled_dead_letter_fails_its_chain_and_can_be_replayed(
     listed = json.loads(cluster.make("failed-list", "DEAD=1", "JSON=yes", "TASK=atelier.reject").stdout)[
         "failed"
     ]
-    assert [one["arguments"] for one in listed] == ["(1/3,)"]
+    assert [queue["arguments"] for queue in listed] == ["(1/3,)"]
     (folder / last.parent.id).touch()
     cluster.make("failed-retry", "DEAD=1", f"ID={last.parent.id}")
     eventually(lambda: app.AsyncResult(last.id).result == THIRD, what="the chain finishes", cluster=cluster)

@@ -25,7 +25,7 @@ app = Celery("versions")
 
 @app.task
 def installed():
-    return {one.name.lower(): one.version for one in distributions()}
+    return {package.name.lower(): package.version for package in distributions()}
 """
 
 

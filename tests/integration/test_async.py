@@ -85,10 +85,12 @@ def test_an_open_chord_counts_a_success_after_a_hard_limit(app: Celery, workers:
 @pytest.mark.parametrize("workers", ["asyncio"], indirect=True)
 def test_a_killed_node_loses_none_of_its_running_tasks(app: Celery, workers: Workers) -> None:
     sent = [app.send_task("hang", queue=QUEUE) for _ in range(10)]
-    eventually(lambda: all((workers.folder / f"started-{one.id}").exists() for one in sent), what="all run")
+    eventually(
+        lambda: all((workers.folder / f"started-{result.id}").exists() for result in sent), what="all run"
+    )
     workers.kill(*workers.nodes)
     start(workers, "asyncio")
-    assert [one.get(timeout=WAIT_TIMEOUT) for one in sent] == ["delivered again"] * len(sent)
+    assert [result.get(timeout=WAIT_TIMEOUT) for result in sent] == ["delivered again"] * len(sent)
 
 
 @pytest.mark.long

@@ -76,7 +76,7 @@ class Workload:
     def mapping(self) -> Signature:
         """Return a `map` or `starmap`. It fails at the item 0."""
         name, numbers = self.random.choice(["celery.map", "celery.starmap"]), self.random.sample(range(9), 3)
-        items = numbers if name == "celery.map" else [[one, 100] for one in numbers]
+        items = numbers if name == "celery.map" else [[number, 100] for number in numbers]
         return self.tracked(self.signature(name, task=self.signature("item"), it=items).set(immutable=True))
 
     def part(self) -> Signature:
@@ -122,16 +122,16 @@ def observe(workers: Workers, workload: Workload, canvases: list[Signature]) -> 
 
     def is_idle() -> bool:  # a task publishes its messages before it finishes
         found = records()
-        published = Counter(sent + [one[1] for one in found if one[0] == "published"])
-        return published <= Counter(one[1] for one in found if one[0] == "finished")
+        published = Counter(sent + [record[1] for record in found if record[0] == "published"])
+        return published <= Counter(record[1] for record in found if record[0] == "finished")
 
     eventually(is_idle, what="every published task has finished", every=0.5)
-    found = [one for one in records() if one[0] not in {"published", "finished"}]
+    found = [record for record in records() if record[0] not in {"published", "finished"}]
     for task_id in workload.ids:
         meta = workload.app.backend.get_task_meta(task_id)
         result = type(meta["result"]).__name__ if isinstance(meta["result"], Exception) else meta["result"]
         found.append(["state", task_id, meta["status"], result])
-    return Counter(json.dumps(one).replace(workload.prefix, "#") for one in found)
+    return Counter(json.dumps(record).replace(workload.prefix, "#") for record in found)
 
 
 @pytest.mark.parametrize("seed", [SHORT, *(pytest.param(seed, marks=pytest.mark.long) for seed in (2, 3))])

@@ -29,9 +29,9 @@ def send(app: Celery, seconds: float) -> list[str]:
 
 def results(app: Celery, ids: list[str]) -> list[dict[str, Any]]:
     """Wait until all these tasks have a result, and return the results."""
-    keys = [app.backend.get_key_for_task(one) for one in ids]
+    keys = [app.backend.get_key_for_task(task_id) for task_id in ids]
     eventually(lambda: all(app.backend.mget(keys)), what="all tasks have a result", every=2)
-    return [json.loads(one) for one in app.backend.mget(keys)]
+    return [json.loads(encoded) for encoded in app.backend.mget(keys)]
 
 
 def test_one_process_runs_a_thousand_tasks_of_a_second(cluster: LocalCluster, app: Celery) -> None:
@@ -45,8 +45,8 @@ def test_one_process_runs_a_thousand_tasks_of_a_second(cluster: LocalCluster, ap
         started = time.time()
         assert control.add_consumer("io", **options)
         found = results(app, ids)
-        assert {(one["status"], one["worker"]) for one in found} == {("SUCCESS", node)}
-        seconds = max(dt.datetime.fromisoformat(one["date_done"]).timestamp() for one in found) - started
+        assert {(meta["status"], meta["worker"]) for meta in found} == {("SUCCESS", node)}
+        seconds = max(dt.datetime.fromisoformat(meta["date_done"]).timestamp() for meta in found) - started
         rounds.append(f"{seconds:.2f}")
     memory = psutil.Process(cluster.pid_of("worker-io")).memory_info().rss / 2**20
     MEASUREMENTS.append(f"{COUNT} async tasks of 1 s on one process: {', '.join(rounds)} s, {memory:.0f} MiB")
@@ -54,12 +54,12 @@ def test_one_process_runs_a_thousand_tasks_of_a_second(cluster: LocalCluster, ap
 
 def test_killing_the_node_loses_none_of_its_running_tasks(cluster: LocalCluster, app: Celery) -> None:
     def running() -> int:
-        return int(next(one for one in cluster.status()["nodes"] if one["pool"] == "asyncio")["running"])
+        return int(next(node for node in cluster.status()["nodes"] if node["pool"] == "asyncio")["running"])
 
     ids = send(app, 60)
     eventually(lambda: running() == COUNT, what="all tasks run at once", cluster=cluster)
     psutil.Process(cluster.pid_of("worker-io")).kill()
-    assert {one["status"] for one in results(app, ids)} == {"SUCCESS"}
+    assert {result["status"] for result in results(app, ids)} == {"SUCCESS"}
     cluster.healthy()
 
 

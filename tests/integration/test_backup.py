@@ -50,10 +50,10 @@ def make_overdue(file: Path, password: Path) -> None:
     last = datetime.now(UTC) - timedelta(days=800)
     meta = json.dumps({"last_run_at": last, "total_run_count": 1}, cls=RedBeatJSONEncoder)
     entries = tuple(
-        replace(one, fields=one.fields | {"meta": meta}, due=last.timestamp())
-        if one.name == "yearly"
-        else one
-        for one in saved.schedule
+        replace(entry, fields=entry.fields | {"meta": meta}, due=last.timestamp())
+        if entry.name == "yearly"
+        else entry
+        for entry in saved.schedule
     )
     file.write_bytes(vault.encrypt(replace(saved, schedule=entries).to_bytes()))
 

@@ -219,7 +219,7 @@ def test_each_task_is_logged_once_although_its_process_dies_later(workers: Batch
     workers.stop(node)
     workers.join(node)
     lines = Counter(re.findall(r"Task step\[(\S+)\] (received,|succeeded)", workers.log(node)))
-    assert {lines[one, what] for one in workers.ids for what in ("received,", "succeeded")} == {1}
+    assert {lines[task_id, what] for task_id in workers.ids for what in ("received,", "succeeded")} == {1}
 
 
 #: Action of `observedapp` -> number of calls, and their options.
@@ -297,9 +297,10 @@ def observe(
     stats = workers.inspect(node, "stats")
     workers.stop(node)
     workers.join(node)
-    entries = [*workers.runs(), *([one, "state", app.AsyncResult(one).state] for one in tasks)]
+    entries = [*workers.runs(), *([task, "state", app.AsyncResult(task).state] for task in tasks)]
     entries += [
-        [one.get("uuid"), "event", one | {"clock": 0, "pid": one["pid"] == stats["pid"]}] for one in events
+        [event.get("uuid"), "event", event | {"clock": 0, "pid": event["pid"] == stats["pid"]}]
+        for event in events
     ]
     seen: dict[str, list[str]] = defaultdict(list)
     for task_id, *entry in entries:
@@ -320,7 +321,7 @@ def test_the_fast_path_and_celerys_path_are_indistinguishable(workers: BatchWork
     assert all(name.startswith("clusterkit.drill.") for name in obstacles)
     assert "clusterkit_fast_path" not in usual_stats
     assert fast.keys() == usual.keys()
-    assert all('"user_id": 7' in "".join(fast[one]) for one in fast if "custom-options" in one)
+    assert all('"user_id": 7' in "".join(fast[key]) for key in fast if "custom-options" in key)
     for task_id in usual:
         assert fast[task_id] == usual[task_id], task_id
     assert fast_stats["total"] == usual_stats["total"]

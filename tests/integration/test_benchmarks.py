@@ -66,7 +66,7 @@ def test_every_workload_runs_on_every_system_and_leaves_no_processes(bench: Loca
 
 def test_everyday_runs_and_verifies_every_workload_on_both_systems(bench: LocalCluster) -> None:
     (found,) = quick(bench, "everyday", "--port-base", str(PORT_BASE + 2_000))
-    assert [(one["work"], one["system"]) for one in found["results"]] == [
+    assert [(result["work"], result["system"]) for result in found["results"]] == [
         (work, system) for work in USUAL for system in ("clusterkit", "stock Celery")
     ]
-    assert all(one["seconds"] and one["cpu"]["workers"] for one in found["results"])
+    assert all(result["seconds"] and result["cpu"]["workers"] for result in found["results"])

@@ -78,7 +78,7 @@ def variables(cluster: LocalCluster) -> list[list[str]]:
     """Return the app's environment variables as a task on each worker node sees them."""
     app = client.connect(path=cluster.home / "client.json")
     sent = [app.send_task("shop.orders.variables", queue=queue) for queue in APP["queues"]]
-    return [one.get(timeout=WAIT_TIMEOUT) for one in sent]
+    return [result.get(timeout=WAIT_TIMEOUT) for result in sent]
 
 
 def test_environment_variables_are_set_at_import_time(cluster: LocalCluster) -> None:
@@ -91,22 +91,22 @@ def test_secrets_are_stored_only_in_private_service_files(cluster: LocalCluster)
         packed({"SHOP_CITY": "Århus #1", "SHOP_LICENCE": LICENCE}).encode(),
     )
     for command in map(" ".join, cluster.command_lines().values()):
-        assert not {one for one in (secret, hidden) if one in command.encode()}
+        assert not {value for value in (secret, hidden) if value in command.encode()}
     files = [path for path in cluster.home.rglob("*") if path.is_file() and not path.is_symlink()]
     containing = set()
     for path in files:
         with contextlib.suppress(FileNotFoundError):  # RabbitMQ deletes the files of expired queues
-            if any(one in path.read_bytes() for one in (secret, hidden)):
+            if any(value in path.read_bytes() for value in (secret, hidden)):
                 containing.add(path)
     assert {path.relative_to(cluster.home).parts[0] for path in containing} == {"supervisor"}
     assert not [path for path in containing if path.stat().st_mode & 0o077]
     assert "hunter2" not in json.dumps(cluster.status())
     listed = cluster.make("secrets-list", "JSON=yes").stdout
-    key, one = json.loads(listed)
+    key, entry = json.loads(listed)
     assert (key["name"], key["services"]) == ("SHOP_KEY", ["worker-shop"])
-    assert (one["name"], one["source"]) == ("SHOP_LICENCE", "variable OUR_LICENCE")
-    assert one["services"] == ["scheduler", "worker-shop", "worker-invoices"]
-    assert one["since"]
+    assert (entry["name"], entry["source"]) == ("SHOP_LICENCE", "variable OUR_LICENCE")
+    assert entry["services"] == ["scheduler", "worker-shop", "worker-invoices"]
+    assert entry["since"]
 
 
 def test_changed_variable_restarts_only_the_nodes_that_use_it(cluster: LocalCluster) -> None:
@@ -161,7 +161,7 @@ def test_failed_migration_blocks_the_release_until_it_is_fixed(cluster: LocalClu
     output = cluster.make("cluster-release").stderr
     assert "invoice-00007" in output
     kept = cluster.make("cluster-audit", "JSON=yes").stdout
-    assert [one["code"] for one in json.loads(kept)[-1]["hooks"]] == [0, 0, 0]
+    assert [hook["code"] for hook in json.loads(kept)[-1]["hooks"]] == [0, 0, 0]
     for text in (refused, output, kept):
         assert DIGEST in text, "the hook has the secret as it is"
         assert "hunter2" not in text

@@ -112,7 +112,7 @@ def test_drain_finishes_running_tasks_and_leaves_new_ones_queued(cluster: LocalC
     assert running.ready(), "the drain waits for what runs"
     assert "scheduler" in done.stdout, "the services that keep running are listed"
     assert not [
-        one for one in cluster.command_lines().values() if "celery" in " ".join(one) and "worker" in one
+        line for line in cluster.command_lines().values() if "celery" in " ".join(line) and "worker" in line
     ]
     status = cluster.status()
     assert [mark["reason"] for mark in status["drained"]] == ["new disk"]

@@ -167,7 +167,9 @@ def test_priority_is_applied_or_ignored_with_a_warning(
             submit(3, priority=5)
             submit(4, priority=9)
         ignored = [
-            str(one.message) for one in caught if "the priority of a task is ignored" in str(one.message)
+            str(warning.message)
+            for warning in caught
+            if "the priority of a task is ignored" in str(warning.message)
         ]
         assert len(ignored) == (0 if levels else 1), "once for all"
         order = [json.loads(message.body)[0][0] for message in parked(5)]
@@ -309,8 +311,8 @@ def test_reports_each_unroutable_task(operator: Celery, parked: Callable[[int], 
     operator.amqp.__dict__.pop("router", None)
     refused: list[Refused] = []
     submission = submit_many(ECHO, range(100), app=operator, on_refused=refused.append)
-    assert [one.number for one in refused] == list(range(3, 100, 10))
-    assert all("nowhere" in one.reason and one.id == submission.id(one.number) for one in refused)
+    assert [call.number for call in refused] == list(range(3, 100, 10))
+    assert all("nowhere" in call.reason and call.id == submission.id(call.number) for call in refused)
     assert (submission.confirmed, submission.refused) == (90, 10)
     assert len(parked(90)) == 90
     with pytest.raises(SubmissionRefusedError, match="nowhere") as refusal:
@@ -335,7 +337,7 @@ def test_retries_and_then_reports_messages_rejected_by_a_full_queue(
         )
         assert time.monotonic() - started > 8
         assert refused
-        assert {one.reason for one in refused} == {"the broker refused it (queue full, or not available)"}
+        assert {call.reason for call in refused} == {"the broker refused it (queue full, or not available)"}
         assert submission.confirmed + submission.refused == 100
         with pytest.raises(PublishTimeoutError, match=r"^the broker refused the message: the queue is full"):
             app.send_task(ECHO, [100], queue=QUEUE, retry=False)

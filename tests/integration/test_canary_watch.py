@@ -76,7 +76,7 @@ def orders(workers: Workers) -> Iterator[None]:
         finally:
             stop.set()
         sending.result()
-    assert [one.get(timeout=WAIT_TIMEOUT) for one in results] == list(range(len(results)))
+    assert [result.get(timeout=WAIT_TIMEOUT) for result in results] == list(range(len(results)))
 
 
 def withdraw(workers: Workers, node: str) -> None:
@@ -95,7 +95,7 @@ def test_stops_a_release_that_hangs_and_gets_its_tasks_back_before_the_stop_time
         settings = Canary(seconds=10, require_evidence=True)
         # On a slow machine, the old node's runs may be nearly as long for a while.
         watch = eventually(
-            lambda: (one := judge(workers, new, "hangs", settings)).regression and one, what="a stop"
+            lambda: (verdict := judge(workers, new, "hangs", settings)).regression and verdict, what="a stop"
         )
         assert watch.regression.startswith("task order did not finish within "), watch.regression
         withdraw(workers, new)
@@ -112,7 +112,7 @@ def test_blames_the_release_that_sent_the_failing_calls(workers: Workers) -> Non
 
     def releases() -> set[str]:
         selection = Selection(source=FAILURES, release="sends-nonsense")
-        return {one.release for _, one in dead_letters.read(workers.cluster.model, selection, print)}
+        return {letter.release for _, letter in dead_letters.read(workers.cluster.model, selection, print)}
 
     eventually(lambda: "old" in releases(), what="--release selects the failures on the old node", every=1)
 

@@ -44,10 +44,10 @@ def test_sigterm_hands_a_task_over_on_every_pool_even_without_the_store(
             workers.wait_until_ready(node)
             if pool == "asyncio":
                 running.append(app.send_task("count_async", queue=QUEUE))
-            for one in running:
-                workers.wait_for_item(one.id, node)
+            for result in running:
+                workers.wait_for_item(result.id, node)
             with suspended(
-                [psutil.Process(one.pid) for one in store.processes.values() if pool == "prefork"]
+                [psutil.Process(process.pid) for process in store.processes.values() if pool == "prefork"]
             ):
                 workers.stop(node)
                 workers.join(node)
@@ -55,11 +55,11 @@ def test_sigterm_hands_a_task_over_on_every_pool_even_without_the_store(
 
         admin.delete(*admin.keys("clusterkit:executions:checkpoint:*"))  # the messages have the positions
         workers.start("prefork")
-        for one in running:
-            workers.finish(one)
+        for result in running:
+            workers.finish(result)
         assert body.get(timeout=WAIT_TIMEOUT) == ["kept", 1]
         assert workers.events(body.id) == ["run"]
         assert workers.events(running[0].id).count("run") == 7
         with store_client(store.file("flower"), retry_for=0) as reader:
             attempts = task_info.describe(reader, store.file("flower"), running[0].id)["attempts"]
-        assert ("INTERRUPTED", "") in [(one["state"], one["error"]) for one in attempts]
+        assert ("INTERRUPTED", "") in [(attempt["state"], attempt["error"]) for attempt in attempts]

@@ -38,7 +38,7 @@ def kept(cluster: LocalCluster, task_id: str, source: Source) -> Any:
 
     def find() -> object:
         found = dead_letters.read(cluster.model, Selection(source=source), print)
-        return {one.id: one for _, one in found}.get(task_id)
+        return {letter.id: letter for _, letter in found}.get(task_id)
 
     return eventually(find, what="the task is kept")
 
@@ -129,8 +129,8 @@ def test_keeps_a_task_whose_guard_or_cleanup_would_skip_work_and_retries_it_from
     (workers.folder / "unclaimed").touch()
     node = workers.start("prefork")
     guarded, untidy = (app.send_task(name, queue=QUEUE, expires=3_600) for name in ("guarded", "untidy"))
-    for one in (guarded, untidy):
-        workers.wait_for_item(one.id)
+    for result in (guarded, untidy):
+        workers.wait_for_item(result.id)
     workers.stop(node)
     workers.join(node)
     workers.start("threads")
@@ -138,22 +138,22 @@ def test_keeps_a_task_whose_guard_or_cleanup_would_skip_work_and_retries_it_from
     assert isinstance(untidy.get(timeout=WAIT_TIMEOUT, propagate=False), ConnectionError)
 
     (workers.folder / "unclaimed").touch()
-    for one, options, firsts in ((guarded, ["FROM_START=1"], 2), (untidy, [], 1)):
-        assert kept(cluster, one.id, FAILURES).expires is None
-        before = workers.items(one.id)
-        workers.release(one.id)
-        cluster.make("failed-retry", f"ID={one.id}", "FORCE=1", *options)  # the release lacks these tasks
-        cluster.producer().AsyncResult(one.id).get(timeout=WAIT_TIMEOUT)
-        assert workers.items(one.id) == [*before, *range(ITEMS)]
-        assert workers.events(one.id).count("first") == firsts
+    for result, options, firsts in ((guarded, ["FROM_START=1"], 2), (untidy, [], 1)):
+        assert kept(cluster, result.id, FAILURES).expires is None
+        before = workers.items(result.id)
+        workers.release(result.id)
+        cluster.make("failed-retry", f"ID={result.id}", "FORCE=1", *options)  # the release lacks these tasks
+        cluster.producer().AsyncResult(result.id).get(timeout=WAIT_TIMEOUT)
+        assert workers.items(result.id) == [*before, *range(ITEMS)]
+        assert workers.events(result.id).count("first") == firsts
 
 
 def test_a_crashed_task_with_progress_expires_neither_in_the_broker_nor_in_the_worker(
     cluster: LocalCluster, app: Celery, workers: CheckpointWorkers
 ) -> None:
     node, sent = workers.start("threads"), [app.send_task("count", queue=QUEUE) for _ in range(2)]
-    for one in sent:
-        workers.wait_for_item(one.id)
+    for result in sent:
+        workers.wait_for_item(result.id)
     workers.kill(node)
     with transport.connected(cluster.model) as connection, connection.channel() as channel:
         # Backdates the messages. With a short `expires`, a slow machine might never start the tasks.
@@ -164,10 +164,10 @@ def test_a_crashed_task_with_progress_expires_neither_in_the_broker_nor_in_the_w
             channel.basic_publish_confirm(message, "", QUEUE)
     expired = kept(cluster, requeued[0].headers["id"], DEAD)
     workers.start("threads")
-    for one in sent:
-        workers.release(one.id)
-        assert one.get(timeout=WAIT_TIMEOUT) == "kept"
-        assert set(workers.items(one.id)) == set(range(ITEMS))
+    for result in sent:
+        workers.release(result.id)
+        assert result.get(timeout=WAIT_TIMEOUT) == "kept"
+        assert set(workers.items(result.id)) == set(range(ITEMS))
     cluster.make("failed-drop", f"ID={expired.id}", "DEAD=1", "YES=1")
 
 
@@ -199,11 +199,15 @@ def test_status_and_a_metric_name_a_stalled_task(
     workers.start("solo")  # reports although its loop is blocked
     sent = app.send_task("stuck", queue=QUEUE)
     store = operator_app(cluster.model).backend.client
-    eventually(lambda: any(one.stalled for one in counters.read(store).values()), what="a report", every=1)
+    eventually(
+        lambda: any(report.stalled for report in counters.read(store).values()), what="a report", every=1
+    )
     metric = re.compile(rf'^clusterkit_task_stalled_seconds\{{id="{sent.id}",.*step="numbers"', re.MULTILINE)
     login = metrics.login(cluster.model)
     eventually(lambda: metric.search(metrics.read(cluster.model, login)), what="a metric", every=1)
-    eventually(lambda: any(sent.id in one for one in cluster.status()["remarks"]), what="a remark", every=1)
+    eventually(
+        lambda: any(sent.id in remark for remark in cluster.status()["remarks"]), what="a remark", every=1
+    )
     workers.release(sent.id)
     sent.get(timeout=WAIT_TIMEOUT)
     (node,) = workers.nodes

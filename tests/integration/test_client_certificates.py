@@ -68,9 +68,9 @@ def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Broker]:
     with log.open("w") as output:
         processes = [
             subprocess.Popen(
-                one, env=environment, cwd=root, stdout=output, stderr=output, start_new_session=True
+                command, env=environment, cwd=root, stdout=output, stderr=output, start_new_session=True
             )
-            for one in commands
+            for command in commands
         ]
     try:
         eventually(
@@ -166,7 +166,9 @@ def test_the_node_example_succeeds_only_if_a_queue_has_its_task(broker: Broker, 
 def test_the_status_reads_the_brokers_certificate_without_one_of_its_own(broker: Broker) -> None:
     def expiry() -> object:
         found = certificates.check(broker[0])
-        return found and next(one.expiry for one in found.served if one.server == "amqp")
+        return found and next(
+            certificate.expiry for certificate in found.served if certificate.server == "amqp"
+        )
 
     eventually(expiry, what="the broker presents its certificate")
 

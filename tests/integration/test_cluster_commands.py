@@ -83,7 +83,7 @@ def tenant(cluster: LocalCluster) -> Iterator[Callable[[], dict[str, Any]]]:
     def read() -> dict[str, Any]:
         found = broker.definitions()
         return {
-            kind: [one for one in found[kind] if one.get("vhost") == "other" or one.get("name") == user]
+            kind: [item for item in found[kind] if item.get("vhost") == "other" or item.get("name") == user]
             for kind in added
         }
 
@@ -137,7 +137,7 @@ def test_detects_manual_changes_and_up_reverts_them(cluster: LocalCluster) -> No
     after = Baseline.load(cluster.model)
     assert after
     assert after.broker == before.broker
-    assert {one["name"] for one in broker.get("users")}.intersection(added) == {"stranger"}
+    assert {user["name"] for user in broker.get("users")}.intersection(added) == {"stranger"}
     assert broker.get("users/stranger/permissions") == []
     broker.remove_user("stranger")
     assert (home / "scheduler/cluster.json").stat().st_mode & 0o777 == 0o600
@@ -175,7 +175,9 @@ def test_status_waits_for_slow_servers_and_advises_no_outage(cluster: LocalClust
     with suspended(servers):
         impatient = checks.status_of(cluster.model, deadline=0)
     assert impatient.unknown == ("brokers", "worker nodes", "queues")
-    assert ["--deadline 300" in one and "cluster down" not in one for one in impatient.problems] == [True] * 2
+    assert [
+        "--deadline 300" in problem and "cluster down" not in problem for problem in impatient.problems
+    ] == [True] * 2
     with contextlib.ExitStack() as frozen:  # until the first attempt has failed
         frozen.enter_context(suspended(servers))
         patient = checks.status_of(cluster.model, deadline=WAIT_TIMEOUT, report=lambda _: frozen.close())
@@ -284,7 +286,11 @@ def test_everything_listens_on_loopback_only(cluster: LocalCluster) -> None:
     listening = []
     for process in cluster.processes():
         with contextlib.suppress(psutil.NoSuchProcess):  # RabbitMQ runs short commands, such as `df`
-            listening += [one.laddr for one in process.net_connections("inet") if one.status == "LISTEN"]
+            listening += [
+                connection.laddr
+                for connection in process.net_connections("inet")
+                if connection.status == "LISTEN"
+            ]
     expected = list(network.listeners(cluster.model, cluster.model.hosts["localhost"]))
     assert len(listening) >= len(expected) >= 6
     assert {address.ip for address in listening} <= {"127.0.0.1", "::1"}

@@ -77,7 +77,7 @@ def wait_for_queues(operator: Celery, node: str, queues: set[str]) -> None:
 def test_a_producer_inspects_every_pool(cluster: LocalCluster) -> None:
     web = client.connect(path=cluster_files.path_of(cluster.model, "web"), timeout=WAIT_TIMEOUT)
     for command in ("ping", "stats", "active", "reserved", "scheduled"):
-        assert [one for one in broadcast(web, command).values() if "error" in one] == []
+        assert [reply for reply in broadcast(web, command).values() if "error" in reply] == []
 
 
 def test_control_client_gets_replies_after_its_reply_queue_expired(operator: Celery) -> None:
@@ -186,7 +186,7 @@ def test_full_node_answers_commands_and_requeues_prefetched_tasks_on_shutdown(
             eventually(lambda: cluster.waiting("default") == 2, what="they are back while the others run")
         finally:
             store.set(f"clusterkit:executions:{gate}", 1)
-    assert [(one.get(timeout=WAIT_TIMEOUT), runs(store, one)) for one in running + waiting] == [
+    assert [(result.get(timeout=WAIT_TIMEOUT), runs(store, result)) for result in running + waiting] == [
         ("finished", 1)
     ] * 4
     cluster.healthy()
@@ -234,15 +234,17 @@ def test_full_node_requeues_tasks_of_its_other_queue_for_another_node(
             lambda: "requeued to queue solo" in log.read_text(), what="it took them, and gave them back"
         )
         end("other")
-        assert [one.get(timeout=WAIT_TIMEOUT) for one in short] == [0, 1]
+        assert [result.get(timeout=WAIT_TIMEOUT) for result in short] == [0, 1]
         long.append(hold("solo", "again"))
         end("own")  # now only this node has a free slot
-        assert [one.get(timeout=WAIT_TIMEOUT) for one in echoes()] == [0, 1]
+        assert [echo.get(timeout=WAIT_TIMEOUT) for echo in echoes()] == [0, 1]
     finally:
         for gate in ("own", "other", "again"):
             end(gate)
         broadcast(operator, "cancel_consumer", node, queue="solo")
-    assert [(one.get(timeout=WAIT_TIMEOUT), runs(store, one)) for one in long] == [("finished", 1)] * 4
+    assert [(result.get(timeout=WAIT_TIMEOUT), runs(store, result)) for result in long] == [
+        ("finished", 1)
+    ] * 4
     wait_for_queues(operator, node, {node})
 
 

@@ -36,7 +36,9 @@ def live_state(cluster: LocalCluster) -> dict[str, Any]:
         "broker": sorted(baseline._broker_state(model)),
         "result store": session.operator_app(model).backend.client.acl_list(),
         "nodes": [
-            (one["name"], one["concurrency"], one["queues"]) for one in status["nodes"] if not one["retiring"]
+            (node["name"], node["concurrency"], node["queues"])
+            for node in status["nodes"]
+            if not node["retiring"]
         ],
         "services": {
             name: [found.get(key) for key in ("CLUSTERKIT_FINGERPRINT", "CLUSTERKIT_RELEASE", "MODE")]

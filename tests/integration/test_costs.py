@@ -63,7 +63,7 @@ def rows(cluster: LiveCluster, app: Celery, tmp_path_factory: pytest.TempPathFac
 
     def is_counted() -> bool:
         reports = counters.read(store).values()
-        ended = sum(one.succeeded + one.failed for report in reports for one in report.tasks.values())
+        ended = sum(task.succeeded + task.failed for report in reports for task in report.tasks.values())
         return ended == sum(sum(calls.values()) for calls in CALLS.values())
 
     with (
@@ -112,7 +112,9 @@ def test_peak_growth_shows_a_leak_that_the_samples_miss(rows: Rows) -> None:
 
 def test_counts_every_run_and_its_cpu_time(rows: Rows) -> None:
     for queue, pool in (("default", "prefork"), ("io", "threads")):
-        assert {task: row["runs"] for (task, one), row in rows.items() if one == pool} == CALLS[queue]
+        assert {task: row["runs"] for (task, row_pool), row in rows.items() if row_pool == pool} == CALLS[
+            queue
+        ]
         assert rows["price", pool]["mean_cpu"] >= BUSY
     assert rows["convert", "prefork"]["mean_cpu"] >= BUSY, "its subprocess counts"
     assert rows["charge", "prefork"]["failed"] == CALLS["default"]["charge"]
@@ -147,7 +149,9 @@ def test_page_and_command_show_the_same_sorted_table(cluster: LiveCluster, page:
 def test_queues_page_charts_throughput_and_failures(page: Page) -> None:
     def totals() -> dict[str, tuple[int, int]]:
         charts = page.request.get("/queues?format=json").json()["charts"]
-        return {name: (one["processed"]["total"], one["failed"]["total"]) for name, one in charts.items()}
+        return {
+            name: (chart["processed"]["total"], chart["failed"]["total"]) for name, chart in charts.items()
+        }
 
     expected = {queue: (sum(calls.values()), calls.get("charge", 0)) for queue, calls in CALLS.items()}
     eventually(lambda: totals() == expected | {"cpu": (0, 0)}, what=f"the charts have {expected}", every=1)

@@ -53,7 +53,7 @@ def wait_for_dead_letter(cluster: LocalCluster, name: str) -> dict[str, Any]:
     """Wait for the dead-lettered message with this name, and return it."""
 
     def find() -> dict[str, Any] | None:
-        return next((one for one in listed(cluster) if one["id"] == name), None)
+        return next((letter for letter in listed(cluster) if letter["id"] == name), None)
 
     eventually(lambda: cluster.waiting(DEAD_LETTERS), what="a dead letter", cluster=cluster)  # a cheaper poll
     found: dict[str, Any] = eventually(find, what=f"dead letter {name}", cluster=cluster, every=0.5)
@@ -128,14 +128,14 @@ def test_lists_rejected_messages_with_the_workers_reason(cluster: LocalCluster) 
     for body, headers, _ in BAD.values():
         put(cluster, "default", body, **headers, **({"id": str(uuid.uuid4())} if headers else {}))
     eventually(  # the reason is recorded later if the result store is slow
-        lambda: [bool(one["node"]) for one in listed(cluster)] == [True] * len(BAD),
+        lambda: [bool(letter["node"]) for letter in listed(cluster)] == [True] * len(BAD),
         what="all are dead, with a reason",
         every=0.5,
     )
     found = listed(cluster)
-    assert {one["node"] for one in found} == {"default@localhost"}
-    assert sorted(one["kind"] for one in found) == sorted(kind for *_, kind in BAD.values())
-    assert {(one["queue"], one["reason"]) for one in found} == {("default", "rejected")}
+    assert {letter["node"] for letter in found} == {"default@localhost"}
+    assert sorted(letter["kind"] for letter in found) == sorted(kind for *_, kind in BAD.values())
+    assert {(letter["queue"], letter["reason"]) for letter in found} == {("default", "rejected")}
     shown = clusterkit(cluster, "failed", "show", "--dead", "old", "--redact")
     assert "MalformedTaskError" not in shown.stdout
     assert "tasks.nobody.knows" in shown.stdout
@@ -202,7 +202,7 @@ def test_refuses_ambiguous_or_unknown_selections(cluster: LocalCluster) -> None:
 
 def test_killed_listing_loses_no_message_and_keeps_the_order(cluster: LocalCluster) -> None:
     put(cluster, DEAD_LETTERS, *(b"[[%d],{},{}]" % number for number in range(MANY)))
-    before = [one["arguments"] for one in listed(cluster)]
+    before = [letter["arguments"] for letter in listed(cluster)]
     assert before == [f"[{number}]" for number in range(MANY)]
     arguments = ("failed", "list", "--dead", "--cluster", str(cluster.directory))
     with transport.connected(cluster.model) as connection:
@@ -217,7 +217,7 @@ def test_killed_listing_loses_no_message_and_keeps_the_order(cluster: LocalClust
     listing.wait()
     eventually(lambda: cluster.waiting(DEAD_LETTERS) == MANY, what="the broker has noticed")
     put(cluster, DEAD_LETTERS, b'[["new"],{},{}]')
-    assert [one["arguments"] for one in listed(cluster)] == [*before, '["new"]']
+    assert [letter["arguments"] for letter in listed(cluster)] == [*before, '["new"]']
 
 
 def test_dropped_message_can_be_restored_from_its_file(cluster: LocalCluster) -> None:
@@ -268,7 +268,7 @@ def test_reports_a_full_dead_letter_queue_and_loses_no_message(
     cluster: LocalCluster,
 ) -> None:
     broker = cluster.administrator()
-    (policy,) = (one for one in broker.declared()["policies"] if one["name"] == DEAD_LETTERS)
+    (policy,) = (policy for policy in broker.declared()["policies"] if policy["name"] == DEAD_LETTERS)
     small = {**policy, "definition": {**policy["definition"], "max-length": 1}}
     broker.add_definitions({"policies": [small]})
     try:
@@ -363,7 +363,7 @@ def test_killed_load_resumes_where_it_stopped(cluster: LocalCluster, tmp_path: P
     done = json.loads(clusterkit(cluster, "queue", "load", str(file), "--json").stdout)
     assert 0 < done["before"] < MANY
     assert done["before"] + done["messages"] == MANY
-    loaded = [one["arguments"] for one in listed(cluster)]
+    loaded = [letter["arguments"] for letter in listed(cluster)]
     assert set(loaded) == {f"[{number}]" for number in range(MANY)}, "none is lost"
     assert len(loaded) - MANY in (0, 1), "only the one under way may be there twice"
     clusterkit(cluster, "failed", "drop", "--dead", "--all", "--yes")  # later drills would read them all

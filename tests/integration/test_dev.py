@@ -102,7 +102,9 @@ def test_dev_restarts_warmly_on_save_recovers_from_a_syntax_error_and_restores_t
         waiting = app.send_task("tasks.probes.version")
         save("VERSION = 4")
         assert waiting.get(timeout=WAIT_TIMEOUT) == 4
-        children = [one["pid"] for one in cluster.healthy()["services"] if "worker-" in one["name"]]
+        children = [
+            service["pid"] for service in cluster.healthy()["services"] if "worker-" in service["name"]
+        ]
 
     assert (
         "the deployed release is running again, without your edits; `clusterkit cluster up"

@@ -82,7 +82,11 @@ class Run:
 
     def differences(self, patterns: list[str]) -> list[str]:
         """Return the differences that start with one of ``patterns``."""
-        return [one for one in self._differences if any(re.match(pattern, one) for pattern in patterns)]
+        return [
+            difference
+            for difference in self._differences
+            if any(re.match(pattern, difference) for pattern in patterns)
+        ]
 
     @functools.cached_property
     def _differences(self) -> list[str]:
@@ -107,21 +111,23 @@ def run(cluster: LiveCluster, tmp_path_factory: pytest.TempPathFactory) -> Run:
 @pytest.mark.parametrize("aspect", ASPECTS)
 def test_the_app_behaves_as_on_stock_celery_unless_a_finding_says_otherwise(run: Run, aspect: str) -> None:
     assert any(name.startswith(f"{aspect} ") for name in run.of_stock)
-    reported = {one for patterns in REPORTED.values() for one in run.differences(patterns)}
-    found = [one for one in run.differences([f"{aspect} "]) if one not in reported]
+    reported = {difference for patterns in REPORTED.values() for difference in run.differences(patterns)}
+    found = [difference for difference in run.differences([f"{aspect} "]) if difference not in reported]
     assert not found, "\n".join(found[:40])
 
 
 def test_check_reports_each_listed_difference_and_each_still_occurs(cluster: LiveCluster, run: Run) -> None:
     # The variant "rare" differs from these in no finding that is listed.
     report = [
-        one for name in ("usual", "old") for one in rules.findings(cluster.model, run.kit.manifest(name))
+        finding
+        for name in ("usual", "old")
+        for finding in rules.findings(cluster.model, run.kit.manifest(name))
     ]
     lines = [f"{finding.id} {subject}" for finding in report for subject in finding.subjects]
     assert [key for key in REPORTED if not any(line.startswith(" ".join(key)) for line in lines)] == []
     # These depend on RabbitMQ's version or on timing.
     occasional = {"RabbitMQ 4.0 to 4.2", "Flower", "prefetch"}
-    assert {line for (_, line), one in REPORTED.items() if not run.differences(one)} <= occasional
+    assert {line for (_, line), case in REPORTED.items() if not run.differences(case)} <= occasional
 
 
 def test_every_kept_setting_takes_effect_on_both_sides(run: Run) -> None:

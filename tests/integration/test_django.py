@@ -53,7 +53,7 @@ def test_task_is_sent_on_commit_and_results_are_copied_to_the_database(app: Cele
     eventually(lambda: run(app, "shipped") == ["tea"], what="the order is shipped")
 
     def listed() -> list[list[str]]:
-        return sorted(one for one in run(app, "results") if one[0] in {"place", "ship"})
+        return sorted(record for record in run(app, "results") if record[0] in {"place", "ship"})
 
     eventually(lambda: len(listed()) >= 3, what="the results are copied")  # `ship` commits before it returns
     assert listed() == [["place", "FAILURE"], ["place", "SUCCESS"], ["ship", "SUCCESS"]]
@@ -99,7 +99,7 @@ def test_database_schedule_is_listed_and_runs_on_request(cluster: LocalCluster, 
     with session.store(cluster.model) as store:
 
         def ran() -> dict[str, Any] | None:
-            entries = {one["name"]: one for one in timetable.read(store)["entries"]}
+            entries = {entry["name"]: entry for entry in timetable.read(store)["entries"]}
             return (
                 entries["repeat juice"]
                 if entries.get("repeat juice", {}).get("outcome") == "SUCCESS"
@@ -109,7 +109,7 @@ def test_database_schedule_is_listed_and_runs_on_request(cluster: LocalCluster, 
         before = eventually(ran, what="the overdue entry has run", cluster=cluster, every=0.5)
         task_id = timetable.run(store, "repeat juice", WAIT_TIMEOUT)
         after = eventually(ran, what="it has run again", cluster=cluster, every=0.5)
-        rules = {one["name"]: one["rule"] for one in timetable.read(store)["entries"]}
+        rules = {entry["name"]: entry["rule"] for entry in timetable.read(store)["entries"]}
     run(app, "stop_repeating", "juice")
     assert (rules["repeat juice"], rules["celery.backend_cleanup"]) == ("every hour", "at 04:00 every day")
     assert before["last_id"] != after["last_id"] == task_id
@@ -211,5 +211,5 @@ def test_async_tasks_query_in_parallel_up_to_the_limit_of_connections(
     assert sessions(admin).count("advisory") == CONNECTIONS
 
     admin.execute("SELECT pg_advisory_unlock(1)")
-    assert [one.get(timeout=WAIT_TIMEOUT) for one in sent] == [1] * len(sent)
+    assert [result.get(timeout=WAIT_TIMEOUT) for result in sent] == [1] * len(sent)
     eventually(lambda: not sessions(admin), what="all connections are closed")

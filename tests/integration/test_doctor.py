@@ -79,14 +79,16 @@ def limit(app: Celery, seconds: int | None) -> None:
 
 def findings(cluster: LocalCluster, code: int = 0) -> list[dict[str, Any]]:
     report = json.loads(cluster.make("cluster-doctor", "JSON=1", code=code).stdout)
-    return [one for one in report["findings"] if one["rule"] != "advisories-outdated"]  # depends on the date
+    return [
+        finding for finding in report["findings"] if finding["rule"] != "advisories-outdated"
+    ]  # depends on the date
 
 
 def test_doctor_finds_only_the_advisories_of_the_pinned_servers_on_a_healthy_cluster(
     cluster: LocalCluster,
 ) -> None:
     found = findings(cluster)
-    assert [(one["rule"], one["severity"], one["what"]) for one in found] == [
+    assert [(finding["rule"], finding["severity"], finding["what"]) for finding in found] == [
         ("server-vulnerable", "note", f"{server} has known vulnerabilities")
         for server in ("RabbitMQ 4.2.5", "Valkey 9.1.0")
     ]
@@ -105,7 +107,7 @@ def test_doctor_reports_each_misconfiguration(misconfigured: LocalCluster) -> No
         "unknown-node",
         "unsafe-server",
     }
-    assert [one["seen"] for one in found if one["rule"] == "unsafe-server"] == [
+    assert [finding["seen"] for finding in found if finding["rule"] == "unsafe-server"] == [
         "policies: refused",
         "no-eviction: refused",
     ]

@@ -156,7 +156,7 @@ def test_cancels_a_call_that_has_not_started(cluster: LocalCluster, app: Celery)
     with ClusterExecutor(app=app, queue="cpu") as executor:
         cores = os.cpu_count() or 1
         seconds = [8] * cores + [0] * cores  # keeps `last` queued until it is cancelled
-        busy = [executor.submit(probes.sleep, one) for one in seconds]
+        busy = [executor.submit(probes.sleep, duration) for duration in seconds]
         last = executor.submit(probes.fail, "it was not to run")
         eventually(busy[0].running, what="the first call has started", cluster=cluster)
         assert not busy[0].cancel()
@@ -266,7 +266,7 @@ class Sleepy(ClusterExecutor):
 
 
 def _longer(seconds: Iterable[float]) -> list[float]:
-    return [one + 4 if one else one for one in seconds]
+    return [duration + 4 if duration else duration for duration in seconds]
 
 
 def cpython_cases() -> list[Any]:

@@ -61,8 +61,8 @@ class Site:
         directory = self.folder / project / "deploy" / "clusters" / "production"
         (directory / "group_vars").mkdir(parents=True, exist_ok=True)
         groups = ["workers", "schedulers", "monitors"]
-        groups += [f"{one}s" for one in ("broker", "result") if f"{one}_url" not in keys]
-        (directory / "hosts.yml").write_text("".join(f"{one}: {{hosts: {{h: }}}}\n" for one in groups))
+        groups += [f"{server}s" for server in ("broker", "result") if f"{server}_url" not in keys]
+        (directory / "hosts.yml").write_text("".join(f"{group}: {{hosts: {{h: }}}}\n" for group in groups))
         settings = {"celery_app": "shop", "service_backend": "supervisor", "queues": {"default": {}}} | keys
         (directory / "group_vars" / "all.yml").write_text(yaml.safe_dump(settings))
         return loader.load("production", self.folder / project)
@@ -71,13 +71,15 @@ class Site:
         with pytest.raises(kind) as caught:
             existing_servers.resolved(cluster)
         text = f"{caught.value} {caught.value.next_step}"
-        assert not [one for one in (*self.broker.passwords, *self.store.passwords) if one in text]
+        assert not [
+            password for password in (*self.broker.passwords, *self.store.passwords) if password in text
+        ]
         return text
 
     def names(self, kind: str) -> set[str]:
         """Return the names of the newest virtual host's objects, except RabbitMQ's own."""
         found = self.broker.api.request("GET", f"{kind}/{self.broker.vhosts[-1]}")
-        return {one["name"] for one in found if one["name"] and not one["name"].startswith("amq.")}
+        return {item["name"] for item in found if item["name"] and not item["name"].startswith("amq.")}
 
 
 @pytest.fixture(scope="module")
@@ -104,7 +106,7 @@ def up(cluster: Cluster, *, force: bool = False) -> tuple[int, str]:
 
 
 def diagnosis(cluster: Cluster) -> set[str]:
-    return {one.rule for one in doctor.judge(doctor.collect(cluster, dict, dict))}
+    return {finding.rule for finding in doctor.judge(doctor.collect(cluster, dict, dict))}
 
 
 def destroy(cluster: Cluster) -> str:
@@ -119,13 +121,13 @@ def test_an_administrator_creates_users_and_its_virtual_host_and_removes_them(si
     keys |= site.store.settings(5) | {"broker_url": keys["broker_url"] + "-new"}
     cluster = site.cluster("shop", **keys, producers=[{"name": "web"}])
     assert "queue default in" in "".join(existing_servers.pending(existing_servers.resolved(cluster)))
-    assert vhost not in {one["name"] for one in api.request("GET", "vhosts")}
+    assert vhost not in {vhost["name"] for vhost in api.request("GET", "vhosts")}
     assert "no administrator" not in up(cluster)[1]
     own = Servers(cluster, secrets.of(cluster))
 
     def users() -> dict[str, list[str]]:
         prefix = own.secrets.scope.user_prefix
-        return {one["name"]: one["tags"] for one in api.request("GET", "users") if prefix in one["name"]}
+        return {user["name"]: user["tags"] for user in api.request("GET", "users") if prefix in user["name"]}
 
     assert own.user("producer-web") in users()
     assert not any("administrator" in tags for tags in users().values())
@@ -146,7 +148,7 @@ def test_an_administrator_creates_users_and_its_virtual_host_and_removes_them(si
 
     destroy(cluster)
     assert not users()
-    assert vhost not in {one["name"] for one in api.request("GET", "vhosts")}
+    assert vhost not in {vhost["name"] for vhost in api.request("GET", "vhosts")}
 
 
 def test_one_login_serves_every_role_and_destroy_keeps_what_others_have_added(site: Site) -> None:
@@ -167,13 +169,15 @@ def test_one_login_serves_every_role_and_destroy_keeps_what_others_have_added(si
     endpoint = Servers(cluster, secrets.of(cluster)).api("flower")
     down = endpoint.url.replace(str(site.broker.api_port), "1")
     metrics = exporter.Broker(f"{down};{endpoint.url}", vhost, 30, endpoint.ca_file)
-    eventually(lambda: [one["running"] for one in metrics.nodes()] == [True], what="the metrics have a node")
-    assert [one.running for one in session.monitor(cluster).nodes()] == [True]
+    eventually(
+        lambda: [node["running"] for node in metrics.nodes()] == [True], what="the metrics have a node"
+    )
+    assert [node.running for node in session.monitor(cluster).nodes()] == [True]
     assert session.monitor(cluster).alarms() == ()
     assert "foreign-permissions" not in diagnosis(cluster)
 
     for key, part in (("broker", "virtual host"), ("result", "database")):
-        other = site.cluster("blog", **{name: one for name, one in keys.items() if name.startswith(key)})
+        other = site.cluster("blog", **{name: value for name, value in keys.items() if name.startswith(key)})
         assert f"another cluster, called 'production', uses the {part}" in site.refusal(other)
 
     api.request("PUT", f"policies/{vhost}/new", {"pattern": "^y$", "definition": {"max-length": 1}})
@@ -183,7 +187,7 @@ def test_one_login_serves_every_role_and_destroy_keeps_what_others_have_added(si
     api.request("PUT", f"queues/{vhost}/reports", {"durable": True})
     store.mset({"celery-task-meta-1": "{}", "clusterkit:revoked": ""})
     assert "keeps what clusterkit has not created: queue reports" in destroy(cluster)
-    assert [site.names(one) for one in ("queues", "exchanges", "policies")] == [
+    assert [site.names(kind) for kind in ("queues", "exchanges", "policies")] == [
         {"reports"},
         set(),
         {"theirs", "new"},

@@ -76,7 +76,7 @@ def value_after_retry(result: AsyncResult) -> Any:
 
 def kept(cluster: LocalCluster, gate: str, source: Source = FAILURES) -> list[DeadLetter]:
     found = dead_letters.read(cluster.model, Selection(source=source), print)
-    return [one for _, one in found if gate in one.error]
+    return [letter for _, letter in found if gate in letter.error]
 
 
 def wait_for(cluster: LocalCluster, gate: str, number: int, source: Source = FAILURES) -> list[DeadLetter]:
@@ -85,7 +85,7 @@ def wait_for(cluster: LocalCluster, gate: str, number: int, source: Source = FAI
 
 
 def retry(cluster: LocalCluster, gate: str, source: Source = FAILURES) -> int:
-    selection = Selection(tuple(one.name for one in kept(cluster, gate, source)), source=source)
+    selection = Selection(tuple(letter.name for letter in kept(cluster, gate, source)), source=source)
     return dead_letters.replay(cluster.model, selection, report=print).number
 
 
@@ -97,21 +97,21 @@ def test_every_pool_records_attempts_and_a_running_task(
     def recorded(result: AsyncResult, *states: str) -> Any:
         def read() -> Any:
             found = task_info.describe(store, file, result.id)["attempts"]
-            return tuple(one["state"] for one in found if one["release"]) == states and found
+            return tuple(letter["state"] for letter in found if letter["release"]) == states and found
 
         return eventually(read, what=f"the attempts are {states}", cluster=cluster)
 
     for retried in [app.send_task("promises.app.again", [2], queue=queue) for queue in POOLS]:
         *retries, last = recorded(retried, "RETRY", "RETRY", "SUCCESS")
-        assert all(one["due"] for one in retries)
+        assert all(retry["due"] for retry in retries)
         assert last["wait"] is not None
     held = [app.send_task("promises.app.hold", [gate], queue=queue) for queue in POOLS]
     try:
-        assert [recorded(one, "STARTED")[0]["queue"] for one in held] == list(POOLS)
+        assert [recorded(held_result, "STARTED")[0]["queue"] for held_result in held] == list(POOLS)
     finally:
         open_gate(store, gate)
-    for one in held:
-        recorded(one, "SUCCESS")
+    for held_result in held:
+        recorded(held_result, "SUCCESS")
 
 
 def test_failures_on_every_pool_are_kept_and_a_retry_runs_each_once(
@@ -123,11 +123,11 @@ def test_failures_on_every_pool_are_kept_and_a_retry_runs_each_once(
         for queue in POOLS
     }
     found = wait_for(cluster, gate, len(sent))
-    assert Counter((one.task, one.queue, one.id) for one in found) == Counter(
+    assert Counter((letter.task, letter.queue, letter.id) for letter in found) == Counter(
         (*key, result.id) for key, result in sent.items()
     )
-    assert {one.kind for one in found} == {"LookupError"}
-    assert all("in fail_until" in one.traceback for one in found)
+    assert {letter.kind for letter in found} == {"LookupError"}
+    assert all("in fail_until" in letter.traceback for letter in found)
     open_gate(store, gate)
     done = json.loads(cluster.make("failed-retry", f"ERROR={gate}", "SINCE=1d", "JSON=1").stdout)
     assert done["replayed"] == len(sent)
@@ -148,8 +148,11 @@ def test_keeps_only_final_unexpected_failures_that_are_not_dead_letters(
     _, dead = send("expected"), send("dead")
     ignored, retried = send("ignored", ignore_result=True), send("retried")
     found = wait_for(cluster, gate, 2)
-    assert [(one.id, one.message.headers["retries"]) for one in found] == [(ignored.id, 0), (retried.id, 1)]
-    assert [one.id for one in wait_for(cluster, gate, 1, DEAD)] == [dead.id]
+    assert [(letter.id, letter.message.headers["retries"]) for letter in found] == [
+        (ignored.id, 0),
+        (retried.id, 1),
+    ]
+    assert [letter.id for letter in wait_for(cluster, gate, 1, DEAD)] == [dead.id]
     assert retry(cluster, gate) == 2
     wait_for(cluster, gate, 2)
     assert (runs(store, ignored), runs(store, retried)) == (2, 3), "a retry by an operator is one run"
@@ -184,10 +187,10 @@ def test_a_retry_names_the_chords_that_stay_failed(
     bodies = [chord(header, call(echo))() for header in headers]
     app.send_task(TASK, [gate, []], queue="default")
     wait_for(cluster, gate, 3)
-    eventually(lambda: all(one.failed() for one in bodies), what="the chords have failed", cluster=cluster)
+    eventually(lambda: all(body.failed() for body in bodies), what="the chords have failed", cluster=cluster)
     open_gate(store, gate)
     done = cluster.make("failed-retry", f"ERROR={gate}", "JSON=1")
-    assert json.loads(done.stdout)["chords"] == sorted(one.id for one in bodies)
+    assert json.loads(done.stdout)["chords"] == sorted(body.id for body in bodies)
     assert "2 chords had a retried member" in done.stderr
 
 
@@ -225,8 +228,8 @@ def test_commands_group_show_and_drop_without_revealing_hidden_arguments(
     wait_for(cluster, gate, 2)
     listed = cluster.make("failed-list", f"ERROR={gate}", "LIMIT=1", "JSON=1").stdout
     found = json.loads(listed)
-    assert [(one["count"], one["kind"]) for one in found["groups"]] == [(2, "LookupError")]
-    assert [one["arguments"] for one in found["failed"]] == ["(***)"]
+    assert [(group["count"], group["kind"]) for group in found["groups"]] == [(2, "LookupError")]
+    assert [failure["arguments"] for failure in found["failed"]] == ["(***)"]
     shown = cluster.make("failed-show", f"ID={sent[0].id[:13]}").stdout
     assert "raise LookupError" in shown
     assert "s3cret" not in listed + shown
@@ -288,7 +291,7 @@ def test_a_failure_is_copied_through_another_broker_if_one_is_frozen(
             keep("before")
         relay.frozen.add(1)
         keep("meanwhile")
-    assert f"{gate}-meanwhile" in {one.id for one in kept(cluster, gate)}
+    assert f"{gate}-meanwhile" in {letter.id for letter in kept(cluster, gate)}
 
 
 def test_malformed_dead_letters_do_not_stop_a_replay(cluster: LocalCluster, app: Celery) -> None:
@@ -327,7 +330,7 @@ def test_the_status_and_a_metric_show_that_failures_are_being_dropped(
 ) -> None:
     model = cluster.model
     broker = cluster.broker()
-    (policy,) = (one for one in broker.declared()["policies"] if one["name"] == FAILED)
+    (policy,) = (policy for policy in broker.declared()["policies"] if policy["name"] == FAILED)
     failure = Failure("LookupError", gate, "", "default@localhost", "default", "")
 
     def is_reported() -> bool:
@@ -336,7 +339,8 @@ def test_the_status_and_a_metric_show_that_failures_are_being_dropped(
         return all(
             f"\nclusterkit_failed_tasks_{name} 3.0" in metrics for name in ("kept", "capacity")
         ) and any(
-            f"queue {FAILED} is full with 3 failed tasks" in one for one in cluster.status()["problems"]
+            f"queue {FAILED} is full with 3 failed tasks" in problem
+            for problem in cluster.status()["problems"]
         )
 
     broker = session.administrator(model)
@@ -372,7 +376,7 @@ def test_running_tasks_finish_when_their_queue_is_deleted(
         for queue in ("default", "batches", "gevent")
     }
     try:
-        eventually(lambda: all(runs(store, one) for one in sent.values()), what="the tasks run")
+        eventually(lambda: all(runs(store, result) for result in sent.values()), what="the tasks run")
         with transport.connected(model) as connection:
             for queue in sent:
                 connection.default_channel.queue_delete(queue)
@@ -383,15 +387,15 @@ def test_running_tasks_finish_when_their_queue_is_deleted(
             return False
 
         eventually(have_reconnected, what="the nodes have declared their queues again", cluster=cluster)
-        assert "RETRY" not in {one.state for one in sent.values()}
+        assert "RETRY" not in {result.state for result in sent.values()}
     finally:
         open_gate(store, gate)
         broker = session.administrator(model)
         declared = topology.declared(model, broker.vhost)
         broker.add_definitions({kind: declared[kind] for kind in ("queues", "bindings")})
     assert [sent[queue].get(timeout=WAIT_TIMEOUT) for queue in ("default", "gevent")] == ["finished"] * 2
-    assert [one.id for one in wait_for(cluster, gate, 1)] == [sent["batches"].id]
-    assert {runs(store, one) for one in sent.values()} == {1}
+    assert [letter.id for letter in wait_for(cluster, gate, 1)] == [sent["batches"].id]
+    assert {runs(store, result) for result in sent.values()} == {1}
     cluster.healthy()
 
 
@@ -414,8 +418,10 @@ def test_a_failure_during_an_alarm_is_dead_lettered_and_does_not_rerun(
     sent = [app.send_task(TASK, [gate, []], queue=queue) for queue in queues for _ in range(4)]
     with cluster.memory_alarm():
         open_gate(store, f"{gate}-start")
-        assert {one.id for one in wait_for(cluster, gate, len(sent), DEAD)} == {one.id for one in sent}
-    assert {runs(store, one) for one in sent} == {1}
+        assert {letter.id for letter in wait_for(cluster, gate, len(sent), DEAD)} == {
+            result.id for result in sent
+        }
+    assert {runs(store, result) for result in sent} == {1}
     MEASUREMENTS.append(f"alarm: {len(sent)} failures dead-lettered, {len(kept(cluster, gate))} also kept")
     for queue in queues:
         app.send_task(TASK, [f"after {gate}", []], queue=queue)
@@ -457,16 +463,16 @@ def test_50_failures_among_100000_successes_survive_a_restart_of_every_service(
         sent.append(app.send_task(TASK, [gate, ["again"]], queue="batches"))
         wait_for(cluster, gate, len(sent))
     stats = session.operator_app(cluster.model).control.inspect(timeout=10).stats()
-    fast = sum(one.get("clusterkit_fast_path", {}).get("finished", 0) for one in stats.values())
+    fast = sum(stat.get("clusterkit_fast_path", {}).get("finished", 0) for stat in stats.values())
     cluster.make("cluster-down")
     cluster.up()
     listed = json.loads(cluster.make("failed-list", f"ERROR={gate}", "LIMIT=0", "JSON=1").stdout)
-    assert sorted(one["id"] for one in listed["failed"]) == sorted(one.id for one in sent)
+    assert sorted(failure["id"] for failure in listed["failed"]) == sorted(result.id for result in sent)
     MEASUREMENTS.append(f"{fast} tasks on the fast path\n{cluster.make('failed-list', 'LIMIT=3').stdout}")
     open_gate(store, gate)
     cluster.make("failed-retry", f"ERROR={gate}")
-    assert [value_after_retry(one) for one in sent] == [["again"]] * 50
-    assert ({runs(store, one) for one in sent}, kept(cluster, gate)) == ({2}, [])
+    assert [value_after_retry(result) for result in sent] == [["again"]] * 50
+    assert ({runs(store, result) for result in sent}, kept(cluster, gate)) == ({2}, [])
 
 
 @pytest.mark.long
@@ -488,7 +494,7 @@ def test_custom_options_reach_the_task_on_every_pool_and_after_a_replay(
 
     sent = [call(queue).delay() for queue in POOLS]
     sent += [call().apply_async(countdown=1), (call() | call()).delay(), chord([call()], call())()]
-    assert [one.get(timeout=WAIT_TIMEOUT) for one in sent] == [repr(job)] * len(sent)
+    assert [result.get(timeout=WAIT_TIMEOUT) for result in sent] == [repr(job)] * len(sent)
     assert call(retry=True).delay().get(timeout=WAIT_TIMEOUT) == "None", "as on Redis"
 
     failed = {FAILURES: call(gate=gate).delay(), DEAD: call(suffix="_dead", gate=gate).delay()}

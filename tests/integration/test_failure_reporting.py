@@ -137,9 +137,11 @@ def test_20000_failures_with_large_arguments_fill_neither_the_store_nor_the_brok
         for wave in range(20):
             sent = submit_many("promises.app.sleep", [argument] * 1_000, app=app, queue="default")
             assert app.send_task(ECHO, [wave], queue="threads").get(timeout=WAIT_TIMEOUT) == wave
-            keys = [app.backend.get_key_for_task(one.id) for one in sent]
+            keys = [app.backend.get_key_for_task(result.id) for result in sent]
             eventually(lambda: all(store.mget(keys)), what="the tasks have failed", every=0.5)  # noqa: B023
-            assert {json.loads(one)["result"]["exc_type"] for one in store.mget(keys)} == {"TypeError"}
+            assert {json.loads(encoded)["result"]["exc_type"] for encoded in store.mget(keys)} == {
+                "TypeError"
+            }
             assert not cluster.has_memory_alarm()
         shown_as_failed(cluster, sent[-1])
         grown = {name: round((used - before[name]) / 1e6) for name, used in memory().items()}
@@ -246,15 +248,15 @@ def test_dead_lettered_step_fails_the_last_result_of_a_chain(app: Celery) -> Non
 
 def test_callers_are_notified_after_the_notifier_is_killed(cluster: LocalCluster, app: Celery) -> None:
     notifiers = [
-        one
-        for one, arguments in cluster.command_lines().items()
+        line
+        for line, arguments in cluster.command_lines().items()
         if "clusterkit.runtime.services.deadletter_notifier" in arguments
     ]
     assert len(notifiers) == 1
     notifiers[0].kill()
     result = group([app.signature(UNKNOWN, queue=queue) for queue in POOLS], app=app).apply_async()
-    for one in result.results:
-        assert isinstance(error_of(one), DeadLetterError)
+    for member in result.results:
+        assert isinstance(error_of(member), DeadLetterError)
 
 
 def test_callers_are_notified_after_a_permanent_store_error_is_repaired(

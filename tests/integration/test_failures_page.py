@@ -70,10 +70,12 @@ class Failing:
 
     def runs(self) -> Counter[int]:
         records = map(json.loads, self.store.lrange(drill.key(self.mark), 0, -1))
-        return Counter(one["number"] for one in records if one["what"] == "start")
+        return Counter(record["number"] for record in records if record["what"] == "start")
 
     def kept(self) -> list[DeadLetter]:
-        return [one for _, one in dead_letters.read(self.cluster.model, Selection(source=FAILURES), print)]
+        return [
+            letter for _, letter in dead_letters.read(self.cluster.model, Selection(source=FAILURES), print)
+        ]
 
     def purge(self) -> None:
         model = self.cluster.model
@@ -163,19 +165,19 @@ def test_filters_and_deletes_a_selection_and_a_group(page: Page, failing: Failin
     assert "--since" not in page.content(), "the page has no options"
 
     show(page, "", 5)
-    for one in (first, second):
-        page.get_by_role("checkbox", name=one.id).check()
+    for result in (first, second):
+        page.get_by_role("checkbox", name=result.id).check()
     page.get_by_role("button", name="Delete selected").click()
     browser.confirm(page, "Delete")
     page.get_by_text("Finished. Deleted 2 of 2.").wait_for()
-    assert [one.id for one in failing.kept()] == [one.id for one in rest]
+    assert [letter.id for letter in failing.kept()] == [letter.id for letter in rest]
 
     show(page, "", 3)
     group = page.get_by_role("table", name="Counts by error").locator("tr", has_text="MemoryError")
     group.get_by_role("button", name="Delete group").click()
     browser.confirm(page, "Delete")
     failing.wait_for(1)
-    assert [one.id for one in failing.kept()] == [other.id]
+    assert [letter.id for letter in failing.kept()] == [other.id]
 
 
 def test_a_list_says_that_it_may_be_outdated_after_a_command_or_a_drop_by_the_broker(
@@ -222,7 +224,7 @@ def test_the_background_read_gives_way_to_a_command(
     command: str,
 ) -> None:
     failing.send(range(3))
-    before, summary, reading = [one.id for one in failing.kept()], DeadLetter.summary, threading.Event()
+    before, summary, reading = [letter.id for letter in failing.kept()], DeadLetter.summary, threading.Event()
     token, index = failing.store.get(READERS + FAILED), Index(FAILURES)
 
     def held(*arguments: Any) -> Any:
@@ -238,7 +240,7 @@ def test_the_background_read_gives_way_to_a_command(
     if command == "dump":
         assert dump(failing.cluster.model, FAILED, tmp_path / "failed", lambda _: None) == len(before)
     else:
-        assert [one.id for one in failing.kept()] == before
+        assert [letter.id for letter in failing.kept()] == before
     index._reading.join(WAIT_TIMEOUT)
     assert index.messages is None, "the read was abandoned"
 
@@ -248,7 +250,10 @@ def test_a_job_that_loses_its_connection_leaves_the_rest_in_the_queue(
 ) -> None:
     failing.send(range(3))
     first, *rest = failing.kept()
-    job, publish = Job(is_retry=True, keys=frozenset(one.key for one in (first, *rest))), Publisher.publish
+    job, publish = (
+        Job(is_retry=True, keys=frozenset(letter.key for letter in (first, *rest))),
+        Publisher.publish,
+    )
 
     def once(*arguments: Any, **options: Any) -> None:
         if job.seen:
@@ -258,8 +263,10 @@ def test_a_job_that_loses_its_connection_leaves_the_rest_in_the_queue(
     monkeypatch.setattr(Publisher, "publish", once)
     Index(FAILURES).run(*flower, job)
     assert (job.done.number, "ConnectionResetError" in str(job.error)) == (1, True)
-    eventually(lambda: sum(one.key not in job.keys for one in failing.kept()), what="the first fails again")
-    assert {one.key for one in rest} <= {one.key for one in failing.kept()}
+    eventually(
+        lambda: sum(letter.key not in job.keys for letter in failing.kept()), what="the first fails again"
+    )
+    assert {letter.key for letter in rest} <= {letter.key for letter in failing.kept()}
 
 
 def test_a_slow_reader_reads_ahead_so_that_the_broker_keeps_the_connection(
@@ -268,12 +275,12 @@ def test_a_slow_reader_reads_ahead_so_that_the_broker_keeps_the_connection(
     """Without this, the retry of 5,000 on a busy cluster ended after 3,200."""
     monkeypatch.setattr(messages, "_READ_AHEAD_INTERVAL", 0)
     failing.send(range(10))
-    ids = [one.id for one in failing.kept()]
+    ids = [letter.id for letter in failing.kept()]
     with (
         transport.connected(failing.cluster.model) as connection,
         dead_letters.sole_reader(failing.cluster.model, connection, FAILED) as reader,
     ):
-        read = [(one.headers["id"], len(reader._received)) for one in reader.messages(reader.ready)]
+        read = [(message.headers["id"], len(reader._received)) for message in reader.messages(reader.ready)]
     assert [task_id for task_id, _ in read] == ids
     assert any(ahead for _, ahead in read)
 
@@ -292,7 +299,7 @@ def test_loses_no_failure_if_flower_exits_during_a_retry(
     os.kill(cluster.pid_of("flower"), stop)
     page.goto("about:blank")
     eventually(lambda: cluster.waiting(FAILED) >= number, what="the retried tasks have failed again")
-    eventually(lambda: len({one.id for one in failing.kept()}) == number, what="every task is listed")
+    eventually(lambda: len({letter.id for letter in failing.kept()}) == number, what="every task is listed")
     retried = sum(runs > 1 for runs in failing.runs().values())
     assert 0 < retried < number
     twice = len(failing.kept()) - number

@@ -223,7 +223,8 @@ def test_chord_completes_after_its_pool_processes_are_killed(cluster: LocalClust
     pool = cluster.pool("cpu")
     result = (header | app.signature("tasks.probes.echo", queue="default")).apply_async()
     eventually(
-        lambda: any(one.ready() for one in result.parent.results), what="the first header task has finished"
+        lambda: any(member.ready() for member in result.parent.results),
+        what="the first header task has finished",
     )
     for process in pool:
         process.kill()

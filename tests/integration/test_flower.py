@@ -155,7 +155,7 @@ def _inspected(login: tuple[str, str, str], cluster: LocalCluster) -> None:
         path = f"{url}/api/workers?refresh=1"
         reply = http_get(path, (user, password))
         nodes = reply.raise_for_status().json()
-        known = {logical(name) for name, one in nodes.items() if {"stats", "active_queues"} <= one.keys()}
+        known = {logical(name) for name, node in nodes.items() if {"stats", "active_queues"} <= node.keys()}
         return known >= expected
 
     eventually(knows_all, what="every node has answered Flower", cluster=cluster)
@@ -246,7 +246,7 @@ def test_failures_page_shows_an_escaped_traceback_and_retries_the_task(
 
     def audited() -> list[dict[str, Any]]:
         entries = json.loads(cluster.make("cluster-audit", "JSON=1").stdout)
-        return [one for one in entries if result.id in one["command"]]
+        return [entry for entry in entries if result.id in entry["command"]]
 
     (entry,) = eventually(audited, what="the retry is in the audit log")
     assert (entry["who"].split()[:3], entry["outcome"]) == (["admin", "via", "Flower"], "ok")
@@ -330,7 +330,7 @@ def test_page_command_and_status_count_a_delayed_task(
         eventually(lambda: cluster.broker().queues()["celery_delayed_25"].messages, what="it waits", every=1)
         eventually(delayed, what="the page counts the task", cluster=cluster, every=1)
         listed = json.loads(cluster.make("queue-list", "JSON=1").stdout)
-        assert {one["name"] for one in listed["queues"]} == {"default", "cpu", "io"}
+        assert {queue["name"] for queue in listed["queues"]} == {"default", "cpu", "io"}
         assert listed["delayed"] >= 1
         assert cluster.healthy()["delayed"] >= 1
     finally:
@@ -354,8 +354,8 @@ def test_schedule_page_runs_a_periodic_task(page: Page, cluster: LocalCluster, a
     assert f"as task {task_id}." in again.text(), "a double click sends no second task"
     assert app.AsyncResult(task_id).get(timeout=WAIT_TIMEOUT) == "from the schedule"
     assert any(
-        (one["name"], one["rule"]) == ("echo-every-minute", "every minute")
-        for one in json.loads(cluster.make("schedule-list", "JSON=1").stdout)["entries"]
+        (entry["name"], entry["rule"]) == ("echo-every-minute", "every minute")
+        for entry in json.loads(cluster.make("schedule-list", "JSON=1").stdout)["entries"]
     )
 
 
@@ -455,7 +455,7 @@ def test_the_page_of_a_chords_unsent_body_leads_to_its_one_failed_member(
         assert not page.locator("#injected").count()
         printed = json.loads(cluster.make("task-show", f"ID={body}", "JSON=1").stdout)
         assert printed == viewer.get(f"task/{body}?format=json").json()["task"]
-        assert [one["id"] for one in printed["workflow"][0]["members"][:2]] == [failing, held]
+        assert [member["id"] for member in printed["workflow"][0]["members"][:2]] == [failing, held]
 
         page.get_by_role("list", name="Failed and unfinished members").get_by_role("link").first.click()
         page.wait_for_url(f"**/task/{failing}")
@@ -500,7 +500,7 @@ def test_the_task_page_revokes_a_task_that_it_has_no_record_of(
     shows(page, quote(task_id, safe=""), "REVOKED")
     assert task_id in page.locator("header code").inner_text()
     entries = json.loads(cluster.make("cluster-audit", "JSON=1").stdout)
-    assert f"page: revoke task '{task_id}'" in [one["command"] for one in entries]
+    assert f"page: revoke task '{task_id}'" in [entry["command"] for entry in entries]
 
 
 def test_the_task_page_does_not_revoke_a_shortened_id(page: Page, cluster: LocalCluster) -> None:

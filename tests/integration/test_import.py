@@ -101,7 +101,7 @@ def test_keeps_and_reports_what_it_cannot_forward_and_runs_no_revoked_task(
         app.AsyncResult(revoked).get(timeout=WAIT_TIMEOUT)
     discarded = f"Discarding revoked task: {FIBONACCI}[{revoked}]"
     logs = list((cluster.home / "log").glob("worker-cpu*.log"))
-    eventually(lambda: any(discarded in one.read_text(errors="replace") for one in logs), what=discarded)
+    eventually(lambda: any(discarded in log.read_text(errors="replace") for log in logs), what=discarded)
 
 
 def test_stops_for_an_old_worker_that_starts_and_refuses_a_second_import(
@@ -185,7 +185,7 @@ def test_imports_from_sentinel_and_over_tls(
     tls = tls if kind is TlsStore else {}
     url, options = url_of(store, 2, "rediss"), ""
     if replicated:  # the first Sentinel is down
-        places = [f"{ADDRESSES[0]}:1", *(f"{one}:{store.sentinel_port}" for one in ADDRESSES)]
+        places = [f"{ADDRESSES[0]}:1", *(f"{address}:{store.sentinel_port}" for address in ADDRESSES)]
         url = ";".join(f"sentinel://operator:{PASSWORD}@{place}/2" for place in places)
         options = f"master_name=results&sentinel_username=operator&sentinel_password={PASSWORD}&"
     login = {"username": "operator", "password": PASSWORD, "ssl": bool(tls), **tls}
@@ -208,7 +208,7 @@ def test_imports_from_sentinel_and_over_tls(
         assert (report["waiting"], master.exists("cpu")) == ({"cpu": 1}, 0)
     finally:
         store.stop()
-    assert [app.AsyncResult(one).get(timeout=WAIT_TIMEOUT) for one in (sent, earlier)] == [55, 1]
+    assert [app.AsyncResult(task_id).get(timeout=WAIT_TIMEOUT) for task_id in (sent, earlier)] == [55, 1]
 
 
 @pytest.mark.long
@@ -293,7 +293,7 @@ class Installation:
 
     def wait_for(self, *names: str) -> None:
         eventually(
-            lambda: {one["name"] for one in self.runs()} >= set(names),
+            lambda: {run["name"] for run in self.runs()} >= set(names),
             what=f"runs of {names[:9]}",
             every=0.02,
         )
@@ -383,7 +383,7 @@ def test_stock_app_under_load_loses_no_task_although_the_import_is_killed_twice(
             worker.terminate()
         (tmp_path / "last").touch()
         worker.wait(WAIT_TIMEOUT)
-        assert {one["side"] for one in old.runs()} == {"old"}
+        assert {run["side"] for run in old.runs()} == {"old"}
 
         # Step 5: import, while the producer goes on.
         options = ("--allow-missing", "--queue", QUEUE, "--queue", f"slow={QUEUE}")
@@ -409,12 +409,12 @@ def test_stock_app_under_load_loses_no_task_although_the_import_is_killed_twice(
         for name, task_id, expected in accepted:
             assert app.AsyncResult(task_id).get(timeout=WAIT_TIMEOUT) == expected, name
         runs = old.runs()
-        assert [one for one in runs if one["early"] or one["name"] == "far"] == []
+        assert [run for run in runs if run["early"] or run["name"] == "far"] == []
         assert cluster.waiting(FAR_QUEUE)
         with importing.opened(cluster.model, request) as job:
             left = job.survey()
         assert not left.waiting + left.delayed + left.kept
-        counts = Counter(one["name"] for one in runs if one["side"] == "new" and ".link" not in one["name"])
+        counts = Counter(run["name"] for run in runs if run["side"] == "new" and ".link" not in run["name"])
         twice = counts.total() - len(counts)
         assert kind != "Redis" or twice <= 2, "one for each kill"
         MEASUREMENTS.append(f"import from {kind}, killed twice: {len(runs)} runs, {twice} of them repeated")

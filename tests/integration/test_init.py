@@ -88,7 +88,7 @@ def test_deploys_celerys_django_example(tool: Path, tmp_path: Path) -> None:
     run([*fetch, name.replace("-", "==")], "downloading Celery's source", tmp_path)
     with tarfile.open(tmp_path / f"{name}.tar.gz") as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
-        members = [one for one in archive if "/examples/django/" in one.name]
+        members = [member for member in archive if "/examples/django/" in member.name]
         archive.extractall(tmp_path, members)  # noqa: S202 - Celery's sdist; unfiltered before 3.11.4
     project = Project(tool, tmp_path / name / "examples/django")
 
@@ -107,7 +107,7 @@ def test_deploys_celerys_django_example(tool: Path, tmp_path: Path) -> None:
     findings = json.loads(project.run("check", "--cluster", "production", "--json"))[
         "findings"
     ]  # no such hosts
-    assert [one["id"] for one in findings if one["accepted"]] == ["data-in-release"]
+    assert [finding["id"] for finding in findings if finding["accepted"]] == ["data-in-release"]
     assert not list(project.folder.glob("deploy/clusters/*/vault*"))
 
     with project.deployed():

@@ -48,7 +48,7 @@ QUEUE = "default"
 def test_no_more_tasks_of_a_key_run_at_once_than_its_limit(cluster: LocalCluster, app: Celery) -> None:
     key, queues = uuid.uuid4().hex, itertools.cycle(cluster.model.queues)
     sent = [app.send_task(drill.LIMITED, [key, number], queue=next(queues)) for number in range(6)]
-    assert [one.get(timeout=WAIT_TIMEOUT) for one in sent] == list(range(6))
+    assert [result.get(timeout=WAIT_TIMEOUT) for result in sent] == list(range(6))
     runs = Store(cluster.model.operator_file, key).executions()
     assert len(runs) == 6
     assert most_at_once((run.start, run.end or 0) for run in runs) <= drill.LIMIT
@@ -145,7 +145,7 @@ def test_limits_hold_despite_killed_processes_and_a_store_failover(workers: KeyW
     victims = psutil.Process(nodes[0].pid).children()
     os.killpg(nodes[0].pid, signal.SIGKILL)  # its leases must expire
     killed |= {victim.pid: time.time() for victim in victims}
-    assert all(one.get(timeout=2 * WAIT_TIMEOUT) for one in sent)
+    assert all(result.get(timeout=2 * WAIT_TIMEOUT) for result in sent)
 
     excess, most = [], 0
     for key in keys:
@@ -268,11 +268,11 @@ def test_unique_tasks_that_fail_retry_ignore_results_or_are_debounced(workers: K
     limited = [workers.send("both", f"both{number % 3}", 1) for number in range(9)]
     workers.start(pool, 3)
     assert workers.send("own attribute", "not debounced").get(timeout=WAIT_TIMEOUT)
-    assert [type(one.get(timeout=WAIT_TIMEOUT, propagate=False)) for one in failing] == [ValueError] * 3
+    assert [type(result.get(timeout=WAIT_TIMEOUT, propagate=False)) for result in failing] == [ValueError] * 3
     assert len(workers.runs("fails")) == 3
-    assert all(one.get(timeout=WAIT_TIMEOUT) for one in retried)
-    assert [one.get(timeout=WAIT_TIMEOUT) for one in chained] == [workers.runs("quiet")[0]["start"]] * 3
-    assert len({one.get(timeout=WAIT_TIMEOUT) for one in limited}) == 3
+    assert all(result.get(timeout=WAIT_TIMEOUT) for result in retried)
+    assert [result.get(timeout=WAIT_TIMEOUT) for result in chained] == [workers.runs("quiet")[0]["start"]] * 3
+    assert len({result.get(timeout=WAIT_TIMEOUT) for result in limited}) == 3
     assert most_at_once((run["start"], run["end"]) for run in workers.runs() if "both" in run["key"]) == 1
 
     calls = []
@@ -282,7 +282,7 @@ def test_unique_tasks_that_fail_retry_ignore_results_or_are_debounced(workers: K
         return bool(workers.runs("debounced"))
 
     eventually(has_run, what="the maximum wait is over", every=0.5)
-    served = [(at, one.get(timeout=WAIT_TIMEOUT)) for at, one in calls]  # the result is its run's start
+    served = [(at, call.get(timeout=WAIT_TIMEOUT)) for at, call in calls]  # the result is its run's start
     assert all(start > at for at, start in served)
     # On a busy machine the calls may pause for 5 s, so compare each run with the calls that it served.
     for run in workers.runs("debounced"):
@@ -315,8 +315,10 @@ def test_a_worker_that_reconnects_while_the_store_is_down_still_consumes(
 
     def connections() -> set[str]:
         found = broker.items(broker.scoped("consumers"), "queue", "channel_details")
-        details = [one["channel_details"] for one in found if one["queue"]["name"] == name + PIDBOX]
-        return {one["connection_name"] for one in details if one}
+        details = [
+            consumer["channel_details"] for consumer in found if consumer["queue"]["name"] == name + PIDBOX
+        ]
+        return {detail["connection_name"] for detail in details if detail}
 
     def has_reconnected() -> bool:
         if workers.log(name).count("Connected to amqp") > 1:

@@ -117,7 +117,7 @@ def test_alliance_auth_keeps_its_schedule_and_runs_urgent_tasks_first(
 
         task = "allianceauth.authentication.tasks.check_character_ownership"
         auth.wait(lambda: len(auth.successes(task)) == len(sent), "all tasks succeed")
-        places = [auth.successes(task).index(one) for one in sent[40:]]
+        places = [auth.successes(task).index(task_id) for task_id in sent[40:]]
         sys.stdout.write(f"places of the urgent tasks: {places}\n")
         assert max(places) < 40  # RabbitMQ 4.2 delivers one normal message after every two urgent ones
         auth.successes("esi.tasks.cleanup_token_subset")
@@ -215,7 +215,9 @@ def test_nautobot_finishes_jobs_sent_through_its_api(database: str, cache: str, 
 
         def check_result(query: str) -> None:
             def finished() -> list[Any]:
-                return [one for one in api(f"extras/job-results/?{query}")["results"] if one["date_done"]]
+                return [
+                    result for result in api(f"extras/job-results/?{query}")["results"] if result["date_done"]
+                ]
 
             result = nautobot.wait(finished, f"the job with {query} finishes")[0]
             assert result["status"]["value"] == "SUCCESS", result["traceback"]

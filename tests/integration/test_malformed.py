@@ -129,9 +129,9 @@ def leaked(cluster: LocalCluster) -> dict[str, int]:
     """Return the number of leaked messages and slots that each node has detected."""
     stats = operator_app(cluster.model).control.inspect(timeout=60, limit=len(POOLS)).stats()
     return {
-        logical(name).partition("@")[0]: one["clusterkit_stuck"]["messages"]
-        + one["clusterkit_stuck"]["slots"]
-        for name, one in stats.items()
+        logical(name).partition("@")[0]: stat["clusterkit_stuck"]["messages"]
+        + stat["clusterkit_stuck"]["slots"]
+        for name, stat in stats.items()
     }
 
 
@@ -152,9 +152,9 @@ def test_fuzzed_messages_run_or_are_dead_lettered_without_harming_a_node(
     assert {name: cluster.pid_of(f"worker-{name}") for name in POOLS} == main_pids
     found = dead_letters(cluster)
     for name, pool in POOLS.items():
-        dead = [one for one in found if one["queue"] == name]
+        dead = [letter for letter in found if letter["queue"] == name]
         # A node records at most 1,000 reasons per hour, and none while the result store is unreachable.
-        recorded = [one for one in dead if one["node"]]
+        recorded = [letter for letter in dead if letter["node"]]
         assert all(record["error"].partition(f"{record['kind']}: ")[2] for record in recorded)
         kinds = {record["kind"] for record in recorded}
         assert "MalformedTaskError" in kinds

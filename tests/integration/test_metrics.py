@@ -123,12 +123,14 @@ def test_every_dashboard_query_returns_data(cluster: LocalCluster, app: Celery, 
     series = []
     for family in text_string_to_metric_families(found):
         grows = int(family.type in {"counter", "histogram"})
-        for one in family.samples:
-            labels = {"cluster": cluster.name, **one.labels}.items()
+        for sample in family.samples:
+            labels = {"cluster": cluster.name, **sample.labels}.items()
             matchers = ",".join(f'{name}="{value}"' for name, value in labels)
-            series.append({"series": f"{one.name}{{{matchers}}}", "values": f"{one.value:.0f}+{grows}x20"})
+            series.append(
+                {"series": f"{sample.name}{{{matchers}}}", "values": f"{sample.value:.0f}+{grows}x20"}
+            )
     queries = [target["expr"] for panel in board["panels"] for target in panel.get("targets", [])]
-    choices = [one["query"] for one in board["templating"]["list"] if one["type"] == "query"]
+    choices = [variable["query"] for variable in board["templating"]["list"] if variable["type"] == "query"]
     queries += [re.sub(r"label_values\((.+), (\w+)\)", r"count by (\2) (\1)", choice) for choice in choices]
     chosen = {"cluster": cluster.name, "queue": ".+", "node": ".+", "task": ".+", "__rate_interval": "2m"}
     expected = [
@@ -156,13 +158,15 @@ def test_missing_node_alert_fires_and_resolves(cluster: LocalCluster, tmp_path: 
 
         def firing() -> set[str]:
             alerts = (server.get("alerts") or {"alerts": []})["alerts"]
-            return {one["labels"].get("node") for one in alerts if one["state"] == "firing"}
+            return {alert["labels"].get("node") for alert in alerts if alert["state"] == "firing"}
 
         def read() -> bool:
             targets = server.get("targets?state=active") or {"activeTargets": []}
             groups = (server.get("rules") or {"groups": []})["groups"]
             health = (
-                [one["health"] for one in [*targets["activeTargets"], *groups[0]["rules"]]] if groups else []
+                [item["health"] for item in [*targets["activeTargets"], *groups[0]["rules"]]]
+                if groups
+                else []
             )
             return {"up", "ok"} == {*health}
 

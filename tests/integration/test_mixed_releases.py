@@ -98,10 +98,10 @@ def test_a_correct_release_causes_no_failure_beside_an_old_node(workers: Workers
     sent += [(unknown := call("total", [4]).delay(), 4)]
     names = {*CHANGED, "total", "celery.map"}
     eventually(
-        lambda: counted(workers, "incompatible").keys() >= names or any(one.ready() for one, _ in sent),
+        lambda: counted(workers, "incompatible").keys() >= names or any(result.ready() for result, _ in sent),
         what="the old node has deferred each task",
     )
-    assert [one.result for one, _ in sent if one.ready()] == []
+    assert [result.result for result, _ in sent if result.ready()] == []
     assert "has no parameter times" in ask(workers, "stats")["clusterkit_incompatible"]["retried"]
     assert f"total[{unknown.id}] is deferred for up to {TIMEOUT} s" in workers.log(next(iter(workers.nodes)))
     with operator_app(workers.cluster.model) as operator:
@@ -113,7 +113,7 @@ def test_a_correct_release_causes_no_failure_beside_an_old_node(workers: Workers
 
     workers.wait_until_ready(workers.launch("twoversions", "--pool=threads", CLUSTERKIT_RELEASE="new"))
     orders = [call("order", number).delay() for number in range(20)]
-    totals = [app.AsyncResult(one.get(timeout=WAIT_TIMEOUT)).get(timeout=WAIT_TIMEOUT) for one in orders]
+    totals = [app.AsyncResult(order.get(timeout=WAIT_TIMEOUT)).get(timeout=WAIT_TIMEOUT) for order in orders]
     assert totals == [3 * number for number in range(20)]
     assert [result.get(timeout=WAIT_TIMEOUT) for result, _ in sent] == [value for _, value in sent]
     assert harm() == before
@@ -122,7 +122,7 @@ def test_a_correct_release_causes_no_failure_beside_an_old_node(workers: Workers
     failing = [call("scale", None).apply_async(link_error=call("explain")) for _ in range(4)]
     runs = workers.folder / "runs"
     eventually(
-        lambda: set(runs.read_text().splitlines()) == {f"{one.id} TypeError" for one in failing},
+        lambda: set(runs.read_text().splitlines()) == {f"{result.id} TypeError" for result in failing},
         what="the new errback has run for each failure",
     )
     workers.cluster.take(FAILED, len(failing))

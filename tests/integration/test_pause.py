@@ -84,7 +84,7 @@ def all_slots_busy(cluster: LocalCluster, app: Celery, operator: Celery) -> Iter
         broadcast(operator, "cancel_consumer", *NODES, queue="solo")
         broadcast(operator, "add_consumer", "solo", queue="solo")
         eventually(lambda: all(consuming("solo")) and not any(consuming(*NODES)), what="the queue is back")
-    assert {one.get(timeout=WAIT_TIMEOUT) for one in blockers} == {"finished"}
+    assert {blocker.get(timeout=WAIT_TIMEOUT) for blocker in blockers} == {"finished"}
 
 
 def test_a_pause_returns_prefetched_tasks_without_using_a_delivery(
@@ -99,9 +99,9 @@ def test_a_pause_returns_prefetched_tasks_without_using_a_delivery(
         change(cluster, *NODES, paused=True)
         eventually(lambda: are_all_ready(2), what="the tasks are back in their queues", cluster=cluster)
     assert are_all_ready(2), "the slots are free by now"
-    assert not operator.backend.client.exists(*(f"clusterkit:executions:{one.id}" for one in results))
+    assert not operator.backend.client.exists(*(f"clusterkit:executions:{result.id}" for result in results))
     change(cluster, *NODES, paused=False)
-    assert [one.get(timeout=WAIT_TIMEOUT) for one in results] == [FIRST_DELIVERY] * len(results)
+    assert [result.get(timeout=WAIT_TIMEOUT) for result in results] == [FIRST_DELIVERY] * len(results)
 
 
 def test_a_pause_outlives_a_restart_of_the_node(cluster: LocalCluster, app: Celery, operator: Celery) -> None:
@@ -180,4 +180,4 @@ def test_every_pool_follows_the_record_without_a_command_and_after_a_reconnect(
     eventually(lambda: cluster.status()["healthy"], what="the nodes have reconnected", cluster=cluster)
     assert [cluster.waiting(queue) for queue in POOLS] == [1] * len(POOLS)
     store.delete(*keys)
-    assert [one.get(timeout=WAIT_TIMEOUT) for one in results] == [FIRST_DELIVERY] * len(POOLS)
+    assert [result.get(timeout=WAIT_TIMEOUT) for result in results] == [FIRST_DELIVERY] * len(POOLS)

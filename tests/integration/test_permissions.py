@@ -499,7 +499,7 @@ def test_outdated_password_error_suggests_a_new_export(broker: Broker) -> None:
 def test_a_publishing_role_can_publish(broker: Broker, worker: Path, role: str) -> None:
     app = broker.app(role)
     sent = [app.send_task("app.add", (1, 1)), app.send_task("app.add", (1, 1), countdown=1)]
-    assert [result_of(broker, one.id, worker) for one in sent] == [2, 2]
+    assert [result_of(broker, result.id, worker) for result in sent] == [2, 2]
 
 
 def test_a_producer_pings_and_inspects_workers(broker: Broker, worker: Path) -> None:
@@ -654,7 +654,10 @@ def test_guest_user_cannot_log_in(broker: Broker) -> None:
 
 def test_broker_permissions_match_the_matrix(broker: Broker) -> None:
     exported = broker.exported()
-    stored = {one["user"]: (one["configure"], one["write"], one["read"]) for one in exported["permissions"]}
+    stored = {
+        permission["user"]: (permission["configure"], permission["write"], permission["read"])
+        for permission in exported["permissions"]
+    }
     assert stored == {
         permissions.role: (permissions.configure, permissions.write, permissions.read)
         for permissions in matrix(broker.cluster)

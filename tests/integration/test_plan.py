@@ -111,7 +111,9 @@ def test_predicts_a_release_and_its_new_queue(own: LocalCluster) -> None:
     }
     app.write_text(f"{app.read_text()}\n@app.task(queue='reports')\ndef report(): pass\n")
     # The node's other queues change too: they need a longer consumer timeout.
-    assert {one for one in plan_and_apply(own) if one.startswith("add queue ")} == {"add queue reports"}
+    assert {change for change in plan_and_apply(own) if change.startswith("add queue ")} == {
+        "add queue reports"
+    }
     assert own.waiting("reports") == 0
 
 
@@ -151,4 +153,4 @@ def test_needs_no_lock_runs_no_hook_and_prints_no_secret(own: LocalCluster, tmp_
 @pytest.mark.long
 def test_predicts_the_start_of_a_stopped_cluster(own: LocalCluster) -> None:
     own.make("cluster-down")
-    assert {one.split()[0] for one in plan_and_apply(own)} == {"start"}
+    assert {change.split()[0] for change in plan_and_apply(own)} == {"start"}

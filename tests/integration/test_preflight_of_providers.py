@@ -95,7 +95,7 @@ def preflight(cluster: Cluster, *, probe: bool = True) -> Report:
 
 def test_ends_with_the_guarantees_and_the_budget(describe: Describe, broker: provider.Broker) -> None:
     tenant, report = broker.tenant(), preflight(describe(max_message_size=524_288))
-    assert {(one.name, one.verdict) for one in report.flaws} == {
+    assert {(flaw.name, flaw.verdict) for flaw in report.flaws} == {
         *((name, "weaker") for name in ("quorum-queues", "store-restart", "store-failover", "separation")),
         *((name, "unknown") for name in ("delays-on-restart", "node-limits")),
     }, report.flaws
@@ -115,7 +115,7 @@ def test_up_refuses_before_any_change(
     add_fault(name, broker, store)
     with pytest.raises(PreflightError) as refusal:
         up.up(describe(), QUIET)
-    assert [name in str(one) for one in refusal.value.problems] == [True]
+    assert [name in str(problem) for problem in refusal.value.problems] == [True]
     assert broker.api.query(f"queues/{broker.vhosts[-1]}") == []
     with store.admin(1) as admin:
         assert admin.keys() == []
@@ -136,7 +136,7 @@ def test_status_reports_what_a_provider_sets_later(
     with store.without_replica():
         found = checks.status_of(describe(), lambda: Hosts(())).problems
     for words in (*FAULTS, "lost its last replica"):
-        assert sum(words in one for one in found) == 1, (words, found)
+        assert sum(words in line for line in found) == 1, (words, found)
 
 
 @pytest.mark.parametrize(
@@ -161,7 +161,7 @@ def test_refuses_a_broker_without_room_for_the_exchanges(describe: Describe, bro
 def test_a_store_that_hides_its_settings_is_never_said_to_hold(describe: Describe, tmp_path: Path) -> None:
     with provider.store(tmp_path, denied=("config", "acl", "info", "wait")) as hiding:
         report = preflight(describe(**hiding.settings()), probe=False)
-    verdicts = {one.name: one.verdict for one in report.checks}
+    verdicts = {check.name: check.verdict for check in report.checks}
     assert [verdicts[name] for name in ("no-eviction", "store-restart", "store-failover")] == [
         *("unknown", "unknown", "weaker")
     ]

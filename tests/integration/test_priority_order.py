@@ -50,13 +50,16 @@ import warnings
 
 with warnings.catch_warnings(record=True) as caught:
     import cluster_celery.settings
-print(*(one.message for one in caught))
+print(*(warning.message for warning in caught))
 """
 
 
 def parked(cluster: LocalCluster, number: int) -> dict[str, tuple[int, int]]:
     """Remove the parked messages. Return task name -> the priority for the task, and that for the broker."""
-    return {one.headers["task"]: (one.headers[HEADER], one.priority) for one in cluster.take(PARKED, number)}
+    return {
+        message.headers["task"]: (message.headers[HEADER], message.priority)
+        for message in cluster.take(PARKED, number)
+    }
 
 
 @pytest.fixture(scope="module")
@@ -70,7 +73,7 @@ def workers(cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> 
 def test_the_broker_delivers_a_lower_number_first(cluster: LiveCluster, app: Celery) -> None:
     submit_many("late", range(40), app=app, queue=PARKED, priority=7)
     submit_many("urgent", range(20), app=app, queue=PARKED, priority=3)
-    order = [one.headers["task"] for one in cluster.take(PARKED, 60)]
+    order = [message.headers["task"] for message in cluster.take(PARKED, 60)]
     # With two levels, every third delivery has the lower one.
     within = {0: 60, 2: 31, 32: 20}[capabilities.of(cluster.shared.version).priorities]
     assert order[:within].count("urgent") == 20
@@ -92,7 +95,9 @@ def test_every_producer_keeps_the_order_of_redis(cluster: LiveCluster, app: Cele
 
     with captured(app) as messages:  # as the outbox does
         app.send_task("saved", queue=PARKED, priority=3)
-    assert [(one.content.headers[HEADER], one.to_message(0).priority) for one in messages] == [(3, 6)]
+    assert [(message.content.headers[HEADER], message.to_message(0).priority) for message in messages] == [
+        (3, 6)
+    ]
 
     executor = ClusterExecutor(app=app, queue=PARKED)
     try:
@@ -123,7 +128,7 @@ def test_every_producer_keeps_the_order_of_redis(cluster: LiveCluster, app: Cele
 def test_tasks_see_and_pass_on_the_callers_priority(cluster: LocalCluster, app: Celery) -> None:
     calls: list[tuple[int | None, dict[str, Any]]] = [(None, {}), (7, {}), (2, {"retries": 2})]
     sent = [app.send_task("show", kwargs=kwargs, priority=priority) for priority, kwargs in calls]
-    assert [one.get(timeout=WAIT_TIMEOUT) for one in sent] == [[0, 0], [7, 7], [2, 2]]
+    assert [result.get(timeout=WAIT_TIMEOUT) for result in sent] == [[0, 0], [7, 7], [2, 2]]
 
     app.send_task("pass_on", priority=2)
     assert parked(cluster, 4) == {"inherited": (2, 7), "demoted": (3, 6), "own": (8, 1), "pass_on": (2, 7)}

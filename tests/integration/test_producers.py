@@ -140,7 +140,7 @@ own = {
     "task_queues": [Queue("io", Exchange("media", "topic"), "feed.#")],
 }
 django, late = Celery(), Celery()
-django.config_from_object({f"CELERY_{name.upper()}": one for name, one in own.items()}, namespace="CELERY")
+django.config_from_object({f"CELERY_{name.upper()}": v for name, v in own.items()}, namespace="CELERY")
 late.conf.timezone
 late.conf.update(own)
 old = Celery(config_source={"BROKER_URL": own["broker_url"], "CELERY_QUEUES": own["task_queues"]})
@@ -255,7 +255,7 @@ from celery import Celery
 
 control = Celery().control
 print(len(control.ping(timeout=300, limit=3)))
-print(*sorted(one[0]["name"] for one in control.inspect(timeout=300, limit=3).active_queues().values()))
+print(*sorted(own[0]["name"] for own in control.inspect(timeout=300, limit=3).active_queues().values()))
 try:
     control.inspect().conf()
 except Exception as error:

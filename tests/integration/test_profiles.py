@@ -38,13 +38,13 @@ def values(results: Iterable[AsyncResult]) -> list[Any]:
     """Wait until all tasks have succeeded, and return their values. A `get` for each would take seconds."""
     sent = list(results)
     backend = sent[0].backend
-    keys = [backend.get_key_for_task(one.id) for one in sent]
+    keys = [backend.get_key_for_task(result.id) for result in sent]
 
     def stored() -> list[Any]:
-        found = [json.loads(one) for one in backend.mget(keys) if one]
-        return found if [one["status"] for one in found] == ["SUCCESS"] * len(keys) else []
+        found = [json.loads(encoded) for encoded in backend.mget(keys) if encoded]
+        return found if [meta["status"] for meta in found] == ["SUCCESS"] * len(keys) else []
 
-    return [one["result"] for one in eventually(stored, what="all tasks have succeeded", every=0.5)]
+    return [meta["result"] for meta in eventually(stored, what="all tasks have succeeded", every=0.5)]
 
 
 class Run:

@@ -333,7 +333,9 @@ def test_revoke_stops_queued_tasks_and_lets_running_tasks_finish(
     whole = chord([hold.clone().set(queue=name) for name in slots if name != "default"], echo, app=app)()
     parts = whole.parent.results
     others = [hold.clone().set(queue="default").apply_async() for name in slots if name == "default"]
-    eventually(lambda: all(runs(store, one) for one in parts + others), what="they run", cluster=cluster)
+    eventually(
+        lambda: all(runs(store, result) for result in parts + others), what="they run", cluster=cluster
+    )
 
     kinds: dict[str, dict[str, Any]] = {
         "now": {},
@@ -350,26 +352,26 @@ def test_revoke_stops_queued_tasks_and_lets_running_tasks_finish(
     revoker = client.connect(path=cluster.home / "revoker.json", timeout=WAIT_TIMEOUT)
     with pytest.raises(NotAllowedError, match="revoker"):  # must not break the revokes below
         revoker.control.inspect().ping()
-    for (_, kind), one in waiting.items():
+    for (_, kind), candidate in waiting.items():
         if kind != "stamped":
-            AsyncResult(one.id, app=revoker).revoke()
+            AsyncResult(candidate.id, app=revoker).revoke()
     revoker.control.revoke_by_stamped_headers({"order": [gate]})
     operator.control.revoke([str(uuid.uuid4()) for _ in range(OTHERS)])
     # The `solo` node handles no commands while its task runs. A reply from another node means that it has
     # handled all earlier commands.
     responsive = len(POOLS) - 1
     replies = operator.control.revoke(
-        [one.id for one in parts], reply=True, timeout=WAIT_TIMEOUT, limit=responsive
+        [part.id for part in parts], reply=True, timeout=WAIT_TIMEOUT, limit=responsive
     )
     assert len(replies) == responsive
-    assert {AsyncResult(one.id, app=app).state for one in parts} == {"PENDING", "STARTED"}
-    assert all(store.zscore(revokes.KEY, revokes.RUNS + one.id) for one in parts if one.state == "PENDING")
+    assert {AsyncResult(part.id, app=app).state for part in parts} == {"PENDING", "STARTED"}
+    assert all(store.zscore(revokes.KEY, revokes.RUNS + part.id) for part in parts if part.state == "PENDING")
     # The restarted node has received none of the revoke commands.
     psutil.Process(cluster.pid_of("worker-default")).kill()
 
     open_gate(store, gate)
     assert whole.get(timeout=WAIT_TIMEOUT) == "called back"
-    assert [one.get(timeout=WAIT_TIMEOUT) for one in parts + others] == ["finished"] * len(slots)
+    assert [result.get(timeout=WAIT_TIMEOUT) for result in parts + others] == ["finished"] * len(slots)
     for what, result in waiting.items():
         eventually(result.ready, what=f"{what} has finished", cluster=cluster)
         assert (result.state, runs(store, result)) == ("REVOKED", []), what

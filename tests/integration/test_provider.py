@@ -109,7 +109,7 @@ class App(LocalCluster):
         for number in itertools.count():
             name = f"{self.name}-{number}"
             names = [f"{name}-part{part}" for part in range(3)]
-            header = [app.signature("note", [one]) for one in names]
+            header = [app.signature("note", [name]) for name in names]
             body = chord(header, app=app)(app.signature("gather", [f"{name}-chord"]))
             self.sent[body.id] = f"{name}-chord", [f"{name}-chord", names]
             for kind, options in (("delayed", {"countdown": 3}), ("plain", {})):
@@ -122,7 +122,7 @@ class App(LocalCluster):
 
     def lost(self, store: Any) -> list[str]:
         """Return the confirmed calls that have not run, or whose correct result is not in ``store``."""
-        runs, stored = self.runs(), store.mget([f"celery-task-meta-{one}" for one in self.sent])
+        runs, stored = self.runs(), store.mget([f"celery-task-meta-{task_id}" for task_id in self.sent])
         return [
             name
             for (name, result), found in zip(self.sent.values(), stored, strict=True)
@@ -132,7 +132,9 @@ class App(LocalCluster):
     def logged(self) -> str:
         """Return the commands' output and all log files so far."""
         files = [*self.home.rglob("*.log"), audit.path(self.model)]
-        return "\n".join([*self.output, *(one.read_text(errors="replace") for one in files if one.exists())])
+        return "\n".join(
+            [*self.output, *(file.read_text(errors="replace") for file in files if file.exists())]
+        )
 
 
 @contextlib.contextmanager
@@ -178,7 +180,9 @@ def stays_within_the_limits(app: App, broker: provider.Broker) -> None:
     def prefetch_has_grown() -> bool:  # on its own broker, the node would add a consumer to each queue
         submit_many("ledger.app.spare", [()] * 200, app=producer, queue="default", ignore_result=True)
         consumers = broker.api.request("GET", f"consumers/{app.name}")
-        return any(one["queue"]["name"] == "e" and one["prefetch_count"] > 8 for one in consumers)
+        return any(
+            consumer["queue"]["name"] == "e" and consumer["prefetch_count"] > 8 for consumer in consumers
+        )
 
     eventually(prefetch_has_grown, what="the node prefetches more", cluster=app, every=2)
     policy = broker.api.request("GET", f"queues/{app.name}/default")["effective_policy_definition"]
@@ -187,8 +191,8 @@ def stays_within_the_limits(app: App, broker: provider.Broker) -> None:
 
 def is_left_empty(app: App, broker: provider.Broker, store: Any) -> None:
     found = broker.api.request("GET", f"definitions/{app.name}")
-    assert [one for kind in ("queues", "exchanges", "policies") for one in found[kind]] == []
-    users = {one["user"] for one in broker.api.request("GET", f"vhosts/{app.name}/permissions")}
+    assert [item for kind in ("queues", "exchanges", "policies") for item in found[kind]] == []
+    users = {permission["user"] for permission in broker.api.request("GET", f"vhosts/{app.name}/permissions")}
     assert (users, store.keys()) == ({"provider", f"login-{app.name}"}, [])
 
 
@@ -271,7 +275,7 @@ def test_two_apps_lose_no_task_and_leave_the_other_tenant_alone(nodes: int, tmp_
             passwords = [*broker.passwords, *store.passwords, *secrets.of(app.model).broker.values()]
             logged = app.logged() + str(app.command_lines().values())
             app.make("cluster-destroy", "YES=1")
-            assert [one for one in passwords if one in logged + app.logged()] == []
+            assert [password for password in passwords if password in logged + app.logged()] == []
             assert (broker.tenant(), store.tenant()) == tenant
             with store.admin(database) as results:
                 is_left_empty(app, broker, results)

@@ -20,7 +20,7 @@ import sys
 
 def test_unused(pytestconfig):
     plugin = sys.modules["clusterkit.runtime.testing"]
-    assert [one for _, one in pytestconfig.pluginmanager.list_name_plugin()].count(plugin) == 1
+    assert [loaded for _, loaded in pytestconfig.pluginmanager.list_name_plugin()].count(plugin) == 1
     loaded = {name for name in sys.modules if name.startswith(("celery", "kombu", "clusterkit."))}
     assert loaded == {"clusterkit.runtime", "clusterkit.runtime.testing"}
 """

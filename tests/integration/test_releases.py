@@ -72,7 +72,7 @@ def release(cluster: LocalCluster, *variables: str) -> dict[str, Any]:
 
 def current(cluster: LocalCluster) -> dict[str, Any]:
     listed = json.loads(cluster.make("cluster-releases", "JSON=1").stdout)
-    return next(one for one in listed if one["current"])
+    return next(release for release in listed if release["current"])
 
 
 def environment(cluster: LocalCluster, release_id: str) -> Path:
@@ -224,7 +224,7 @@ def test_release_whose_task_fails_is_stopped_and_the_printed_command_repairs_it(
     eventually(lambda: not load.without_result(), what="every task has its result", cluster=cluster)
     newest, *others = json.loads(cluster.make("cluster-releases", "JSON=1").stdout)
     assert (newest["entry"]["id"], newest["entry"]["failed"], newest["hosts"]) == (stopped[1], True, [])
-    assert [one["entry"]["id"] for one in others if one["current"]] == [deployed]
+    assert [other["entry"]["id"] for other in others if other["current"]] == [deployed]
     assert (
         f"nothing was changed: release {stopped[1]} was stopped" in cluster.make("cluster-up", code=8).stderr
     )
@@ -362,7 +362,7 @@ def test_refuses_a_release_that_renames_a_parameter_while_old_calls_wait(
         assert cluster.running() == before
     finally:
         cluster.make("queue-resume", "QUEUE=default")
-    assert [one.get(timeout=WAIT_TIMEOUT) for one in sent] == [version] * 6
+    assert [result.get(timeout=WAIT_TIMEOUT) for result in sent] == [version] * 6
 
 
 @pytest.mark.long

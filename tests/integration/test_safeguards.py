@@ -45,7 +45,7 @@ def commands_in_session(leader: int) -> str:
 
 # conda-forge builds 3.12 for an old C library, so it lacks functions such as `os.pidfd_open`.
 @pytest.mark.parametrize(
-    "python", [pytest.param(one, marks=() if one == "3.12" else pytest.mark.long) for one in PYTHONS]
+    "python", [pytest.param(python, marks=() if python == "3.12" else pytest.mark.long) for python in PYTHONS]
 )
 def test_a_worker_and_its_safeguards_start_on_a_shipped_python(
     cluster: LocalCluster, app: Celery, workers: Workers, python: str

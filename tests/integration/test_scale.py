@@ -317,7 +317,7 @@ def test_task_exceeding_the_consumer_timeout_is_dead_lettered(
     cluster: LocalCluster, load: Load, tmp_path: Path
 ) -> None:
     """`consumer_timeout` is derived from `time_limit`, so the test has to lower it by hand."""
-    (policy,) = (one for one in cluster.broker().declared()["policies"] if one["name"] == "gevent")
+    (policy,) = (policy for policy in cluster.broker().declared()["policies"] if policy["name"] == "gevent")
 
     def set_consumer_timeout(milliseconds: int, tick: int) -> None:
         own = policy["definition"].get("consumer-timeout")

@@ -22,7 +22,9 @@ def test_the_status_reports_a_stalled_schedule_and_the_scheduler_recovers_it(clu
 
     def reported(text: str) -> None:
         eventually(
-            lambda: any(text in one and "echo-every-minute" in one for one in cluster.status()["problems"]),
+            lambda: any(
+                text in problem and "echo-every-minute" in problem for problem in cluster.status()["problems"]
+            ),
             what=f"a problem: {text}",
             every=1,
         )

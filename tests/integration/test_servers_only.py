@@ -143,10 +143,10 @@ def guests(cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> l
 
 
 def test_app_reaches_neither_another_app_nor_the_owner(cluster: LocalCluster, guests: list[Guest]) -> None:
-    before, own_store = [one.holdings() for one in guests], f"127.0.0.1:{cluster.model.ports.results}"
+    before, own_store = [guest.holdings() for guest in guests], f"127.0.0.1:{cluster.model.ports.results}"
     for guest, other in (guests, guests[::-1]):
         assert guest.holdings()["results"] == {b"celery-task-meta-1": guest.vhost.encode()}
-        assert {one["vhost"] for one in guest.api.request("GET", "queues")} == {guest.vhost}
+        assert {queue["vhost"] for queue in guest.api.request("GET", "queues")} == {guest.vhost}
         for vhost in (other.vhost, cluster.name):
             with pytest.raises(amqp.NotAllowed), guest.channel(vhost):
                 pass
@@ -168,8 +168,8 @@ def test_app_reaches_neither_another_app_nor_the_owner(cluster: LocalCluster, gu
                 store.execute_command(*command.split())
     with pytest.raises(amqp.NotAllowed), as_user(cluster, "worker", guests[0]).channel():
         pass
-    assert [one.holdings() for one in guests] == before
-    assert [one["waiting"] for one in before] == [1, 1]
+    assert [guest.holdings() for guest in guests] == before
+    assert [queue["waiting"] for queue in before] == [1, 1]
 
 
 def as_user(cluster: LocalCluster, role: str, guest: Guest) -> Guest:
@@ -179,7 +179,7 @@ def as_user(cluster: LocalCluster, role: str, guest: Guest) -> Guest:
 
 
 def test_owner_leaves_the_apps_intact(cluster: LocalCluster, guests: list[Guest], tmp_path: Path) -> None:
-    before, billing = [one.holdings() for one in guests], guests[0]
+    before, billing = [guest.holdings() for guest in guests], guests[0]
     cluster.make("app-rotate", "NAME=billing", "REVOKE=1")
     with pytest.raises(amqp.AccessRefused), billing.channel():
         pass
@@ -188,21 +188,21 @@ def test_owner_leaves_the_apps_intact(cluster: LocalCluster, guests: list[Guest]
     guests[0] = Guest.export(cluster, "billing", tmp_path)
     vault, model = Vault(typed="of the backup"), cluster.model
     saved = backup.create(model, tmp_path / "backup", vault, Console(quiet=True)).definitions
-    assert [one["name"] for one in saved["vhosts"] if one["name"] != "/"] == [cluster.name]
+    assert [vhost["name"] for vhost in saved["vhosts"] if vhost["name"] != "/"] == [cluster.name]
     assert "billing" not in json.dumps(saved), "a restore would reset the app's policies"
-    assert [one.holdings() for one in guests] == before
+    assert [guest.holdings() for guest in guests] == before
 
 
 def test_waiting_tasks_of_an_app_are_deleted_only_on_request(
     cluster: LocalCluster, guests: list[Guest]
 ) -> None:
-    before, settings = [one.holdings() for one in guests], yaml.safe_load(cluster.variables.read_text())
+    before, settings = [guest.holdings() for guest in guests], yaml.safe_load(cluster.variables.read_text())
     cluster.variables.write_text(yaml.safe_dump(settings | {"apps": settings["apps"][:1]}))
     assert "clusterkit app remove search" in cluster.make("cluster-up", code=4).stderr
     assert "app search has" in cluster.make("app-remove", "NAME=search", code=4).stderr
     refused = cluster.make("cluster-destroy", "YES=1", code=4).stderr
     assert all(f"app {name} has" in refused for name in APPS)
-    assert [one.holdings() for one in guests] == before
+    assert [guest.holdings() for guest in guests] == before
 
     cluster.make("app-remove", "NAME=search", "DISCARD=1")
     search = guests.pop()
@@ -212,6 +212,6 @@ def test_waiting_tasks_of_an_app_are_deleted_only_on_request(
     assert [path.name for path in (cluster.home / "stores").iterdir()] == ["app-billing"]
     assert secrets.apps(cluster.model) == {"billing"}
     cluster.make("cluster-up", "FULL=1")
-    assert [one.holdings() for one in guests] == before[:1]
+    assert [guest.holdings() for guest in guests] == before[:1]
     with cluster.without("valkey-app-billing"):
-        assert any("service valkey-app-billing" in one for one in cluster.status()["problems"])
+        assert any("service valkey-app-billing" in problem for problem in cluster.status()["problems"])

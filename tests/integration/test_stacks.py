@@ -106,7 +106,7 @@ class Node:
             except ClusterkitError as error:  # the node may not know yet that the task has started
                 print(error)  # noqa: T201 - pytest shows it for a failure
                 return None
-            return found if any(one["source"].endswith(line) for one in found["stack"]) else None
+            return found if any(frame["source"].endswith(line) for frame in found["stack"]) else None
 
         return dict(eventually(attempt, what=f"the stack has the line {line}", within=WAIT_TIMEOUT))
 
@@ -123,7 +123,7 @@ class Node:
         def attempts() -> list[dict[str, Any]]:
             return list(json.loads(self.command("show", task_id, "--json"))["attempts"])
 
-        eventually(lambda: any(one["detail"] for one in attempts()), what="it is recorded", every=0.5)
+        eventually(lambda: any(attempt["detail"] for attempt in attempts()), what="it is recorded", every=0.5)
         return self.command("show", task_id[:13])
 
 
@@ -195,7 +195,7 @@ def test_tells_two_runs_with_one_id_apart(node: Node) -> None:
         return list(running.read(node.operator, node.store, task_id)["tasks"])
 
     eventually(lambda: node.runs()[task_id] == len(runs()) == 2, what="both runs have started")
-    outermost = [running._sample(node.operator, one, 0)["frames"][0]["name"] for one in runs()]
+    outermost = [running._sample(node.operator, run, 0)["frames"][0]["name"] for run in runs()]
     assert outermost == ["deadlock", "wait_in_c"]
     found = node.stack(task_id)
     assert found["name"] == found["stack"][0]["name"] == "deadlock"
@@ -221,7 +221,10 @@ def test_records_the_stack_at_a_hard_time_limit(node: Node) -> None:
 
 def check_hard_time_limits(node: Node) -> None:
     tasks = {node.start(task, time_limit=3): task for task in LIMITED[node.pool]}
-    kept = {one.headers["id"]: one.headers[FAILURE] for one in node.workers.cluster.take(FAILED, len(tasks))}
+    kept = {
+        message.headers["id"]: message.headers[FAILURE]
+        for message in node.workers.cluster.take(FAILED, len(tasks))
+    }
     for task_id, task in tasks.items():
         assert kept[task_id]["kind"] == "TimeLimitExceeded"
         assert marker(task) in kept[task_id]["traceback"]
@@ -237,7 +240,7 @@ def test_records_the_signal_and_last_memory_size_of_a_killed_process(
     task_id = node.start("leak")
 
     def memory() -> int:
-        return sum(one["memory"] or 0 for one in running.read(node.operator, node.store, task_id)["tasks"])
+        return sum(task["memory"] or 0 for task in running.read(node.operator, node.store, task_id)["tasks"])
 
     eventually(lambda: memory() > 200 * 1024, what="the list shows the task's memory", every=0.5)
     os.kill(pid := int((node.workers.folder / "pid").read_text()), number)
@@ -340,8 +343,8 @@ def test_no_task_fails_during_1_000_calls(node: Node) -> None:
             results.append(node.app.send_task("short", queue=QUEUE))
             dumps += running.stack(node.operator, node.store, task_id)["profile"]["holds_gil"]
         node.finish(task_id)
-    assert [one.get(timeout=WAIT_TIMEOUT) for one in results] == ["done"] * 200
+    assert [result.get(timeout=WAIT_TIMEOUT) for result in results] == ["done"] * 200
     runs = node.runs()
-    assert {runs[one.id] for one in results} == {1}
+    assert {runs[result.id] for result in results} == {1}
     assert not re.search("ERROR|CRITICAL|Traceback", node.workers.log(node.name)[earlier:])
     MEASUREMENTS.append(f"{node.pool}: 200 stacks, of which faulthandler dumped {dumps}; no task failed")

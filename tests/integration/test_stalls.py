@@ -42,9 +42,9 @@ def wait_for_report(cluster: LocalCluster, site: Site, text: str, metric: str, l
     """Wait until the banner and the status have the problem ``text``, and the metric is above 0."""
     metrics = Metrics(site.store, site.broker, site.file.queues, Certificates(site.store))
     for what, check in {
-        "the banner": lambda: any(text in one for one in site.problems()),
-        "the status": lambda: any(text in one for one in cluster.status()["problems"]),
-        metric: lambda: any(one[:2] == (metric, (label,)) and one[2][0] for one in metrics.values()),
+        "the banner": lambda: any(text in problem for problem in site.problems()),
+        "the status": lambda: any(text in problem for problem in cluster.status()["problems"]),
+        metric: lambda: any(series[:2] == (metric, (label,)) and series[2][0] for series in metrics.values()),
     }.items():
         eventually(check, what=f"{what} reports it", cluster=cluster, every=3)
 

@@ -53,7 +53,9 @@ def recorded(workers: Workers, task_id: str) -> list[str]:
 
 def take_failed(cluster: LocalCluster, number: int) -> dict[str, str]:
     """Remove the failed tasks. Return task id -> the class of the error."""
-    return {one.headers["id"]: one.headers[FAILURE]["kind"] for one in cluster.take(FAILED, number)}
+    return {
+        message.headers["id"]: message.headers[FAILURE]["kind"] for message in cluster.take(FAILED, number)
+    }
 
 
 def test_a_task_that_exceeds_its_time_limit_fails_once_and_is_kept(workers: Workers, app: Celery) -> None:
@@ -91,7 +93,7 @@ def test_a_task_that_waits_for_a_server_at_its_time_limit_is_requeued(
 @pytest.mark.usefixtures("workers")
 def test_force_acks_late_runs_a_crashed_task_again_whatever_its_options(app: Celery) -> None:
     sent = [app.send_task(name) for name in ("decorated", "inherited", "annotated")]
-    assert [one.get(timeout=WAIT_TIMEOUT) for one in sent] == ["delivered again"] * len(sent)
+    assert [result.get(timeout=WAIT_TIMEOUT) for result in sent] == ["delivered again"] * len(sent)
 
 
 @pytest.mark.parametrize("workers", ["prefork"], indirect=True)
@@ -102,10 +104,10 @@ def test_refuses_calls_that_would_bypass_a_concurrency_limit(workers: Workers, a
     refusal = "cannot run exclusive through chunks, map or starmap, .* clusterkit_concurrency_limit"
     call = app.signature("exclusive")
     sent = [xmap(call, [1], app=app).delay(), xstarmap(call, [[1]], app=app).delay()]
-    for one in sent:  # this producer does not know the task
+    for result in sent:  # this producer does not know the task
         with pytest.raises(BadInputError, match=refusal):
-            one.get(timeout=WAIT_TIMEOUT)
-    assert take_failed(workers.cluster, 2).keys() == {one.id for one in sent}
+            result.get(timeout=WAIT_TIMEOUT)
+    assert take_failed(workers.cluster, 2).keys() == {result.id for result in sent}
     assert xmap(app.signature("act"), [""], app=app).delay().get(timeout=WAIT_TIMEOUT) == ["done"]
 
     by_executor = app.send_task(

@@ -131,7 +131,10 @@ def test_one_host_drills_lose_no_task(combination: str, tmp_path: Path) -> None:
     finally:
         cluster.make("cluster-destroy", "YES=1")
     ledgers = [outcome["ledger"] for outcome in json.loads(done.stdout)["outcomes"]]
-    confirmed, lost = sum(one["confirmed"] for one in ledgers), sum(len(one["lost"]) for one in ledgers)
+    confirmed, lost = (
+        sum(ledger["confirmed"] for ledger in ledgers),
+        sum(len(ledger["lost"]) for ledger in ledgers),
+    )
     MEASUREMENTS.append(f"{combination}: {len(ledgers)} drills, {confirmed} tasks confirmed, {lost} lost")
     assert confirmed
     assert not lost

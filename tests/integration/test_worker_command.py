@@ -155,7 +155,7 @@ def test_runs_as_pid_1_without_a_user_name_or_a_writable_tmp(replicas: Replicas,
     # Both were orphaned at their start, so only PID 1 can reap them.
     def helper(word: str) -> list[psutil.Process]:
         with contextlib.suppress(psutil.Error):
-            return [one for one in init.children() if word in " ".join(one.cmdline())]
+            return [child for child in init.children() if word in " ".join(child.cmdline())]
         return []
 
     eventually(lambda: helper("deadletter_notifier"), what="the dead-letter notifier runs")
@@ -172,7 +172,7 @@ def test_runs_as_pid_1_without_a_user_name_or_a_writable_tmp(replicas: Replicas,
     [
         "prefork",
         "gevent",
-        *(pytest.param(one, marks=pytest.mark.long) for one in ("threads", "asyncio", "eventlet")),
+        *(pytest.param(pool, marks=pytest.mark.long) for pool in ("threads", "asyncio", "eventlet")),
     ],
 )
 def test_a_task_that_outlasts_the_grace_period_is_requeued_without_using_a_delivery(
@@ -184,7 +184,7 @@ def test_a_task_that_outlasts_the_grace_period_is_requeued_without_using_a_deliv
 
     def has_subprocess() -> bool:
         with contextlib.suppress(psutil.Error):
-            return "sleep" in [one.name() for one in main.children(recursive=True)]
+            return "sleep" in [child.name() for child in main.children(recursive=True)]
         return False
 
     eventually(has_subprocess, what="the task started")
@@ -195,7 +195,9 @@ def test_a_task_that_outlasts_the_grace_period_is_requeued_without_using_a_deliv
     eventually(lambda: not any(map(is_running, processes)), what="the pool has exited")
     with transport.connected(cluster.model) as connection, connection.channel() as channel:
         (message,) = (
-            one for one in iter(lambda: channel.basic_get(QUEUE), None) if one.headers["id"] == sent.id
+            message
+            for message in iter(lambda: channel.basic_get(QUEUE), None)
+            if message.headers["id"] == sent.id
         )
     assert not message.headers.get("x-delivery-count")
     assert not message.headers.get(DELIVERIES)
@@ -228,7 +230,8 @@ def test_a_node_without_its_servers_is_alive_but_not_ready(replicas: Replicas) -
 
 
 @pytest.mark.parametrize(
-    "pool", ["prefork", "threads", *(pytest.param(one, marks=pytest.mark.long) for one in ("gevent", "solo"))]
+    "pool",
+    ["prefork", "threads", *(pytest.param(pool, marks=pytest.mark.long) for pool in ("gevent", "solo"))],
 )
 def test_a_busy_replica_whose_passwords_are_revoked_says_so_and_obeys_sigterm(
     cluster: LiveCluster, replicas: Replicas, app: Celery, pool: str
@@ -283,9 +286,9 @@ def test_a_broker_outage_does_not_fail_liveness_but_a_hang_does(
     assert (replicas.probe("alive"), replicas.probe("ready")) == ("", NO_BROKER)
     main = psutil.Process(replicas.nodes[name].pid)
     main.suspend()
-    for one in psutil.process_iter(["cmdline"]):  # otherwise the watchdog would end the hang
-        if f"/watchdog.py {main.pid} " in " ".join(one.info["cmdline"] or ()):
-            one.kill()
+    for process in psutil.process_iter(["cmdline"]):  # otherwise the watchdog would end the hang
+        if f"/watchdog.py {main.pid} " in " ".join(process.info["cmdline"] or ()):
+            process.kill()
     eventually(lambda: "has been unresponsive" in replicas.probe("alive"), what="the node is not alive")
 
 
@@ -364,7 +367,7 @@ def test_the_status_names_a_replica_whose_clock_is_off(cluster: LocalCluster, re
 
     def found() -> list[str]:
         problems = checks.status_of(cluster.model, lambda: Hosts(()), deadline=1).problems
-        return [one for one in problems if one.startswith("the clock of")]
+        return [problem for problem in problems if problem.startswith("the clock of")]
 
     (problem,) = eventually(found, what="the status reports a clock")
     assert re.match(r"the clock of away@\S+ is 3\d\d\d s behind", problem)

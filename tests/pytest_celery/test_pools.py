@@ -37,6 +37,8 @@ def test_node_replies_to_ping_and_runs_a_task_and_a_chord(
     cluster = loader.load("compose", ROOT)
     expected = WorkerNode(name="first", pool=clusterkit_pool, queues=tuple(cluster.queues), hosts=("worker",))
     cluster = cluster.model_copy(update={"worker_nodes": (expected,)})
-    reported = next(one for one in status.nodes(cluster, clusterkit_operator) if one.name == node)
+    reported = next(
+        candidate for candidate in status.nodes(cluster, clusterkit_operator) if candidate.name == node
+    )
     assert (reported.pool, reported.problem) == (clusterkit_pool, "")
     assert "tasks can be lost" not in celery_setup.worker.logs()

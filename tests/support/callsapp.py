@@ -11,6 +11,6 @@ app = Celery("calls")
 app.conf.clusterkit_callables = [
     "builtins",
     "time",
-    *(one.__name__ for one in cpython_tests.modules().values()),
+    *(module.__name__ for module in cpython_tests.modules().values()),
 ]
 configure(app)

@@ -172,7 +172,7 @@ class Host:
     def _deliver(self) -> None:
         """Start the waiting tasks on the nodes with a free slot, in turn."""
         while self._waiting or self._is_overloaded:
-            name = next((name for name, one in self._nodes.items() if len(one.running) < self._slots), None)
+            name = next((name for name, node in self._nodes.items() if len(node.running) < self._slots), None)
             if name is None:
                 return
             node = self._nodes[name] = self._nodes.pop(name)  # its turn comes last

@@ -76,7 +76,9 @@ class Job:
         options = {"acks_late": True, "autoretry_for": (AutoretriedError,), "throws": (ExpectedError,)}
         options |= {"max_retries": None, "shared": False, "lazy": False, "default_retry_delay": 0}
         options["before_start"] = lambda *_: self.before_start()
-        self._tasks = [app.task(one, name=one.__name__, **options) for one in (plain, awaiting)]
+        self._tasks = [
+            app.task(function, name=function.__name__, **options) for function in (plain, awaiting)
+        ]
         coroutines.prepare(app)
         for task in self._tasks:
             task.__trace__ = build_tracer(task.name, task, app=app)
@@ -105,9 +107,11 @@ class Job:
 
     def _receive(self) -> bool:
         with self.app.pool.acquire() as connection:
-            while one := connection.default_channel.basic_get("celery", no_ack=True):
+            while message := connection.default_channel.basic_get("celery", no_ack=True):
                 names = ("body", "content_type", "content_encoding", "headers", "properties", "delivery_info")
-                self._waiting.append((Message(self.app, {name: getattr(one, name) for name in names}), False))
+                self._waiting.append(
+                    (Message(self.app, {name: getattr(message, name) for name in names}), False)
+                )
         return bool(self._waiting)
 
     def _drain(self) -> str:

@@ -63,5 +63,5 @@ class CheckpointWorkers(Workers):
         assert result.get(timeout=WAIT_TIMEOUT) == "kept"
         eventually(lambda: "SUCCESS" in self.events(result.id), what="after_return is called")
         assert self.items(result.id) == list(range(ITEMS))
-        assert [one for one in self.events(result.id) if one != "run"] == ["first", "SUCCESS"]
+        assert [event for event in self.events(result.id) if event != "run"] == ["first", "SUCCESS"]
         assert {retries for *_, retries in self.records(result.id)} == {"0"}

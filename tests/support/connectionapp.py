@@ -114,9 +114,9 @@ def shared_sockets() -> list[int]:
     port = int(DATABASES["default"]["PORT"])
     own, parents = (
         {
-            one.laddr.port
-            for one in psutil.Process(pid).net_connections()
-            if one.laddr and one.raddr and one.raddr.port == port
+            connection.laddr.port
+            for connection in psutil.Process(pid).net_connections()
+            if connection.laddr and connection.raddr and connection.raddr.port == port
         }
         for pid in (os.getpid(), os.getppid())
     )

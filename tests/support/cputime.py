@@ -27,7 +27,7 @@ class CpuTime:
         self.seconds: defaultdict[str, float] = defaultdict(float)
         self.groups: list[Path] = []
         with contextlib.suppress(OSError, StopIteration):
-            mount = next(one for one in _MOUNTS if (one / "cgroup.controllers").exists())
+            mount = next(mount for mount in _MOUNTS if (mount / "cgroup.controllers").exists())
             current = Path("/proc/self/cgroup").read_text().rpartition("0::/")[2].strip()
             (own := mount / current / f"pytest-{os.getpid()}").mkdir()
             (own / "cgroup.procs").write_text("0")

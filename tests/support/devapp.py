@@ -96,7 +96,7 @@ def main() -> None:
         app.control.revoke(revoked.id, reply=True, limit=1, timeout=TIMEOUT)
         outcome["revoked"] = revoked.state
         answers = app.control.ping(limit=1, timeout=TIMEOUT)
-        outcome["ping"] = [answer["ok"] for one in answers for answer in one.values()]
+        outcome["ping"] = [answer["ok"] for reply in answers for answer in reply.values()]
     print(json.dumps(outcome), file=sys.__stdout__)
 
 

@@ -86,8 +86,17 @@ def on_publish(signal: Any, headers: dict[str, Any], body: Any, **_: Any) -> Non
     record("signals", headers.get("id") or body["id"], signal.name, "sent")
 
 
-for one in ("prerun", "postrun", "success", "retry", "failure", "revoked", "unknown", "internal_error"):
-    getattr(signals, f"task_{one}").connect(on_signal)
+for signal_name in (
+    "prerun",
+    "postrun",
+    "success",
+    "retry",
+    "failure",
+    "revoked",
+    "unknown",
+    "internal_error",
+):
+    getattr(signals, f"task_{signal_name}").connect(on_signal)
 if VARIANT == "rare":  # a receiver turns the fast path off
     signals.task_received.connect(
         lambda request, **_: record("signals", request.id, "task_received", "received"), weak=False
@@ -183,7 +192,10 @@ def crash_once(task: Task) -> None:
 
 
 ACTIONS: dict[str, Callable[[Any], Any]] = {
-    **{one.__name__: one for one in (fail, ignore, reject, report_progress, run_eagerly, look_around)},
+    **{
+        function.__name__: function
+        for function in (fail, ignore, reject, report_progress, run_eagerly, look_around)
+    },
     "crash_once": crash_once,
     "hang": lambda _: threading.Event().wait(),
     "retry": lambda task: task.retry(exc=TimeoutError()),
@@ -197,7 +209,7 @@ ACTIONS: dict[str, Callable[[Any], Any]] = {
 def step(task: Task, *inputs: Any, do: str = "") -> Any:
     request = {name: value for name, value in vars(task.request).items() if not name.startswith("_")}
     for name in ("callbacks", "errbacks", "chain"):
-        request[name] = [one["options"].get("task_id") for one in request.get(name) or ()]
+        request[name] = [step["options"].get("task_id") for step in request.get(name) or ()]
     request["chord"] = task.request.chord and task.request.chord["options"]["task_id"]
     request["protocol"] = 2 if request.get("lang") else 1
     record("request", task.request.id, "", request)

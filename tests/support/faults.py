@@ -133,15 +133,17 @@ class Faults:
     def closed_channel(self, exchange: str) -> Iterator[None]:
         """Delete ``exchange``, so that the broker closes the channel of a publisher."""
         path, api = f"exchanges/{self.cluster.name}/{exchange}/bindings", self.cluster.shared.api
-        bindings = [one for end in ("source", "destination") for one in api.request("GET", f"{path}/{end}")]
+        bindings = [
+            binding for end in ("source", "destination") for binding in api.request("GET", f"{path}/{end}")
+        ]
         try:
             self.channel.exchange_delete(exchange)
             yield
         finally:
             self.channel.exchange_declare(exchange, "topic", durable=True, auto_delete=False)
-            for one in bindings:
-                bind = getattr(self.channel, f"{one['destination_type']}_bind")
-                bind(one["destination"], one["source"], one["routing_key"])
+            for binding in bindings:
+                bind = getattr(self.channel, f"{binding['destination_type']}_bind")
+                bind(binding["destination"], binding["source"], binding["routing_key"])
 
     @contextlib.contextmanager
     def missing_route(self, exchange: str) -> Iterator[None]:

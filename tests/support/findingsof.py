@@ -11,7 +11,7 @@ from clusterkit.runtime._checks.findings import RULES, Finding
 def finding(name: str, cluster: Any, manifest: Any) -> Finding | None:
     """Return the finding with the id ``name``, after applying all rules."""
     assert name in RULES
-    return next((one for one in rules.findings(cluster, manifest) if one.id == name), None)
+    return next((finding for finding in rules.findings(cluster, manifest) if finding.id == name), None)
 
 
 def subjects(name: str, cluster: Any, manifest: Any) -> list[str]:

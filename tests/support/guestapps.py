@@ -34,7 +34,9 @@ class Guest:
         secrets = folder / apps.SECRETS_FILE
         servers = Existing(**yaml.safe_load(secrets.read_text()))
         assert secrets.stat().st_mode & 0o777 == 0o600
-        assert all(one.password not in done.stdout + done.stderr for one in (servers.broker, servers.store))
+        assert all(
+            server.password not in done.stdout + done.stderr for server in (servers.broker, servers.store)
+        )
         return cls(servers, yaml.safe_load(done.stdout.partition("deploy it:")[2]))
 
     @property

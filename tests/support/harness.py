@@ -135,7 +135,7 @@ class LocalCluster:
     def plan(self, *, differs: bool = True) -> set[str]:
         """Return the planned changes as "action kind name". Fail unless the exit code matches ``differs``."""
         found = json.loads(self.make("cluster-plan", "JSON=1", code=17 if differs else 0).stdout)
-        return {f"{one['action']} {one['kind']} {one['name']}" for one in found["changes"]}
+        return {f"{change['action']} {change['kind']} {change['name']}" for change in found["changes"]}
 
     def ensure_deployed(self, **changes: Any) -> None:
         """Deploy these settings, unless the cluster is already healthy with them: a deploy takes a minute."""
@@ -244,19 +244,25 @@ class LocalCluster:
                 found: Any = server.supervisor.getAllProcessInfo()
         except (ConnectionError, FileNotFoundError):
             return []
-        return [one for one in found if one["statename"] in states.split("|")]
+        return [item for item in found if item["statename"] in states.split("|")]
 
     def running(self, states: str = "RUNNING|STARTING|STOPPING") -> dict[str, int]:
         """Return service name -> pid for the services in ``states``; 0 for one that is not RUNNING."""
         programs = self._programs(states)
-        return {one["name"]: one["pid"] if one["statename"] == "RUNNING" else 0 for one in programs}
+        return {
+            program["name"]: program["pid"] if program["statename"] == "RUNNING" else 0
+            for program in programs
+        }
 
     def pids(self) -> dict[str, int]:
         """Return service name -> pid, without the slot suffix of worker nodes.
 
         A node that serves counts as STARTING for its first 3 s, which may outlast the deployment.
         """
-        return {one["name"].partition(".")[0]: one["pid"] for one in self._programs("RUNNING|STARTING")}
+        return {
+            program["name"].partition(".")[0]: program["pid"]
+            for program in self._programs("RUNNING|STARTING")
+        }
 
     @contextlib.contextmanager
     def without(self, *services: str) -> Iterator[None]:
@@ -271,8 +277,12 @@ class LocalCluster:
     def pid_of(self, service: str) -> int:
         """Return the pid of a service; for a worker node, that of its active slot."""
         programs = self._programs("RUNNING|STARTING")
-        found = [one["pid"] for one in programs if service in {one["name"], one["name"].partition(".")[0]}]
-        assert found, f"{service} does not run, only {[one['name'] for one in programs]}"
+        found = [
+            program["pid"]
+            for program in programs
+            if service in {program["name"], program["name"].partition(".")[0]}
+        ]
+        assert found, f"{service} does not run, only {[program['name'] for program in programs]}"
         return int(found[0])
 
     def running_slot(self, service: str) -> str:

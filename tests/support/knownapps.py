@@ -37,7 +37,7 @@ class KnownApp:
         self.cluster = new_cluster(f"known-{name}", folder)
         self._environment = dict(ENVIRONMENT)
         self._servers: dict[Path, subprocess.Popen[bytes]] = {}
-        sections = (one.partition("\n") for one in PAGE.read_text().split("\n## "))
+        sections = (section.partition("\n") for section in PAGE.read_text().split("\n## "))
         section = next(text for title, _, text in sections if title.replace(" ", "").lower() == name)
         section = re.sub(r"/srv/|\.\./", f"{folder}/", section).replace(":8080", f":{self.port}")
         for path, text in _FILE.findall(section):

@@ -54,7 +54,7 @@ Before=network-online.target
 Type=oneshot
 RemainAfterExit=true
 WorkingDirectory=/dev
-ExecStart=sh -ec 'for one in 0 1 ctl -uvm -uvm-tools; do mknod -m 666 nvidia$$one c 1 5; done'
+ExecStart=sh -ec 'for name in 0 1 ctl -uvm -uvm-tools; do mknod -m 666 nvidia$$name c 1 5; done'
 ExecStart=sh -ec 'chgrp video nvidia0 nvidia1; chmod 660 nvidia0 nvidia1'
 [Install]
 WantedBy=multi-user.target

@@ -110,7 +110,7 @@ class LiveCluster(LocalCluster):
             flower.entries(model, app.secrets, {host: environment}),
         ):
             roles.write_files(services := entries[host]["service_set"])
-            if wanted := [one for one in services["services"] if one["name"] in names]:
+            if wanted := [service for service in services["services"] if service["name"] in names]:
                 roles.apply("services", **services | {"services": wanted, "wait": False})
         for name in names:
             eventually(
@@ -130,7 +130,7 @@ class LiveCluster(LocalCluster):
         """Kill the cluster's processes, and delete its virtual host, users and files."""
         kill_all(self.home)
         api = self.shared.api
-        users = [one["user"] for one in api.query(f"vhosts/{self.name}/permissions") or ()]
+        users = [permission["user"] for permission in api.query(f"vhosts/{self.name}/permissions") or ()]
         if own := [user for user in users if self.name in user]:
             api.request("DELETE", f"vhosts/{self.name}")
             api.request("POST", "users/bulk-delete", {"users": own})

@@ -184,9 +184,11 @@ class Load:
         """Return the number of the confirmed tasks of a ``checked`` load whose result is not a success."""
         with self._lock, self._store() as store:
             ids = self._unchecked
-            found: Any = store.mget([f"celery-task-meta-{one}" for one in ids]) if ids else []
-            states = [one and self._app.backend.decode(one)["status"] for one in found]
-            self._unchecked = [one for one, state in zip(ids, states, strict=True) if state != "SUCCESS"]
+            found: Any = store.mget([f"celery-task-meta-{task_id}" for task_id in ids]) if ids else []
+            states = [encoded and self._app.backend.decode(encoded)["status"] for encoded in found]
+            self._unchecked = [
+                task_id for task_id, state in zip(ids, states, strict=True) if state != "SUCCESS"
+            ]
             return len(self._unchecked)
 
     def _store(self) -> Redis:

@@ -91,8 +91,10 @@ class Recorder:
             if left > 0:
                 self._selected[file], minutes = files[file], runs.get(file, Run()).minutes
                 left -= int(minutes) if minutes.isdigit() else _ASSUMED_MINUTES
-        config.hook.pytest_deselected(items=[one for one in items if _file(one.nodeid) not in self._selected])
-        items[:] = [one for one in items if _file(one.nodeid) in self._selected]
+        config.hook.pytest_deselected(
+            items=[item for item in items if _file(item.nodeid) not in self._selected]
+        )
+        items[:] = [item for item in items if _file(item.nodeid) in self._selected]
         self._all = _long_tests(config)
 
     @pytest.hookimpl(tryfirst=True)
@@ -112,9 +114,9 @@ class Recorder:
         expected = vars(report).setdefault("long_tests", self._all[file])
         self._finished[file] += report.when == "teardown"
         if report.when == "teardown" and self._finished[file] == expected:
-            outcomes = {one.outcome for one in reports if not hasattr(one, "wasxfail")}
+            outcomes = {report.outcome for report in reports if not hasattr(report, "wasxfail")}
             result = next(outcome for outcome in ("failed", "skipped", "passed") if outcome in outcomes)
-            minutes = math.ceil(sum(one.duration for one in reports) / 60)
+            minutes = math.ceil(sum(report.duration for report in reports) / 60)
             with self._editing() as runs:
                 runs[file] = Run(f"{datetime.now(UTC):%Y-%m-%d}", result, str(minutes))
         elif report.failed:

@@ -240,7 +240,7 @@ class Commands(Mover):
 
     def job(self, *ids: str, is_retry: bool) -> Job:
         """Carry out a job of the Failures page on the dead letters with ``ids``, and raise its error."""
-        keys = frozenset(one.key for _, one in dead_letters.read(self.model, Selection(ids), print))
+        keys = frozenset(letter.key for _, letter in dead_letters.read(self.model, Selection(ids), print))
         app, job = _app(self.faults, "retry"), Job(is_retry, keys)
         Index(DEAD).run(app, app.conf.clusterkit_cluster_file, job)
         if job.error:

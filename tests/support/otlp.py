@@ -42,8 +42,8 @@ class Collector:
         for source in ParseDict(json.loads(body), ExportLogsServiceRequest()).resource_logs:
             for record in source.scope_logs[0].log_records:
                 attributes = {
-                    one.key: one.value.string_value
-                    for one in (*source.resource.attributes, *record.attributes)
+                    attribute.key: attribute.value.string_value
+                    for attribute in (*source.resource.attributes, *record.attributes)
                 }
                 number = record.severity_number
                 self.logs.append({**attributes, "body": record.body.string_value, "severity": number})

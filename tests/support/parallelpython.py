@@ -151,8 +151,8 @@ def ppserver(number: int, port: int = 0, *options: str) -> Iterator[str]:
     try:
         yield f"127.0.0.1:{port}"
     finally:
-        for one in [*psutil.Process(process.pid).children(recursive=True), psutil.Process(process.pid)]:
-            one.kill()
+        for member in [*psutil.Process(process.pid).children(recursive=True), psutil.Process(process.pid)]:
+            member.kill()
         process.wait()
 
 
@@ -163,9 +163,9 @@ def listens(port: int) -> bool:
 
 
 def free_port() -> int:
-    with socket.socket() as one:
-        one.bind(("127.0.0.1", 0))
-        return int(one.getsockname()[1])
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return int(probe.getsockname()[1])
 
 
 def until(condition: Any, seconds: float) -> None:
@@ -175,8 +175,8 @@ def until(condition: Any, seconds: float) -> None:
 
 
 EXPERIMENTS = {
-    one.__name__: one
-    for one in (configuration, fewer, balance, killed, restarted_listed, restarted_discovered)
+    scenario.__name__: scenario
+    for scenario in (configuration, fewer, balance, killed, restarted_listed, restarted_discovered)
 }
 
 if __name__ == "__main__":

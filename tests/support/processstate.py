@@ -75,9 +75,12 @@ def _interpreter() -> Iterator[Undo]:
 
 
 def _logging() -> Iterator[Undo]:
-    loggers = [one for one in [*logging.root.manager.loggerDict.values()] if isinstance(one, logging.Logger)]
+    loggers = [
+        logger for logger in [*logging.root.manager.loggerDict.values()] if isinstance(logger, logging.Logger)
+    ]
     before = [
-        (one, one.level, one.propagate, one.disabled, [*one.handlers]) for one in (logging.root, *loggers)
+        (logger, logger.level, logger.propagate, logger.disabled, [*logger.handlers])
+        for logger in (logging.root, *loggers)
     ]
 
     def restore_loggers() -> None:
@@ -97,10 +100,10 @@ def _celery() -> Iterator[Undo]:
         yield _attribute(owner, name)
         if isinstance(value := getattr(owner, name, None), dict):
             yield _contents(value)
-    for one in vars(signals).values():
-        if isinstance(one, signals.Signal):
-            yield functools.partial(setattr, one, "receivers", [*one.receivers])
-            yield one.sender_receivers_cache.clear
+    for candidate in vars(signals).values():
+        if isinstance(candidate, signals.Signal):
+            yield functools.partial(setattr, candidate, "receivers", [*candidate.receivers])
+            yield candidate.sender_receivers_cache.clear
     yield from map(_contents, (_state._on_app_finalizers, trace._localized, trace._patched))
     yield from map(_contents, (pools.connections, pools.producers))  # a connection remembers declarations
     yield state.reset_state
@@ -108,8 +111,10 @@ def _celery() -> Iterator[Undo]:
 
 @functools.cache
 def _assigned() -> list[tuple[Any, str]]:
-    patched = [one.partition("(")[0] for patch in registry.PATCHES if patch.needed for one in patch.requires]
-    paths = (one.replace(":", ":.").rpartition(".") for one in (*_ASSIGNED, *patched))
+    patched = [
+        require.partition("(")[0] for patch in registry.PATCHES if patch.needed for require in patch.requires
+    ]
+    paths = (name.replace(":", ":.").rpartition(".") for name in (*_ASSIGNED, *patched))
     return [(resolve_name(owner.replace(":.", ":")), name) for owner, _, name in paths]
 
 
@@ -123,7 +128,9 @@ def _runtime() -> Iterator[Undo]:
         elif hasattr(value, "cache_clear"):
             yield value.cache_clear
         elif fields := getattr(value, "__dict__", None):
-            yield from (_contents(one) for one in (fields, *fields.values()) if isinstance(one, _CONTAINERS))
+            yield from (
+                _contents(value) for value in (fields, *fields.values()) if isinstance(value, _CONTAINERS)
+            )
 
 
 def _reporters() -> Undo:

@@ -47,14 +47,14 @@ def extrapolate(recorded: list[dict[str, Any]], hours: int, *, grows: bool) -> l
     ``grows``, continues at its mean rate. A recovery of the same length follows, in which counters stay
     constant and gauges have their first value. Times are shifted to start at 0, like promtool's clock.
     """
-    times = sorted({when for one in recorded for when, _ in one["values"]})
+    times = sorted({when for series in recorded for when, _ in series["values"]})
     more = 120 * hours
     series = []
-    for one in recorded:
-        labels = dict(one["metric"])
+    for candidate in recorded:
+        labels = dict(candidate["metric"])
         name = labels.pop("__name__")
         zero = times[0] if name.endswith("_timestamp_seconds") else 0
-        values = {when: float(value) - zero for when, value in one["values"]}
+        values = {when: float(value) - zero for when, value in candidate["values"]}
         if times[-1] not in values:
             continue  # the series disappeared during the recording
         first, last = values[min(values)], values[times[-1]]

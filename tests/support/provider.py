@@ -166,16 +166,18 @@ class Broker(_Site):
         """Return all that the kit must not change: what is outside `vhosts`, and the tenant's messages."""
         found = self.api.request("GET", "definitions")
         kept: dict[str, Any] = {
-            kind: sorted((one for one in found[kind] if one["vhost"] == "/"), key=str)
+            kind: sorted((item for item in found[kind] if item["vhost"] == "/"), key=str)
             for kind in ("permissions", "policies", "parameters", "queues", "exchanges", "bindings")
         }
-        theirs = {one["user"] for one in kept["permissions"]} | {f"login-{name}" for name in self.vhosts}
-        kept["users"] = sorted((one for one in found["users"] if one["name"] in theirs), key=str)
-        kept["vhosts"] = sorted(one["name"] for one in found["vhosts"])
+        theirs = {permission["user"] for permission in kept["permissions"]} | {
+            f"login-{name}" for name in self.vhosts
+        }
+        kept["users"] = sorted((user for user in found["users"] if user["name"] in theirs), key=str)
+        kept["vhosts"] = sorted(vhost["name"] for vhost in found["vhosts"])
         kept["cluster_name"] = self.api.request("GET", "cluster-name")
         peek = {"count": 10, "ackmode": "ack_requeue_true", "encoding": "auto"}
         messages = self.api.request("POST", "queues/%2F/default/get", peek)
-        kept["messages"] = sorted(one["payload"] for one in messages)
+        kept["messages"] = sorted(message["payload"] for message in messages)
         return kept
 
     def _form(self, nodes: int, idle: int, *, slow_retries: bool, settings: dict[str, object]) -> None:
@@ -283,10 +285,10 @@ def shared_broker(folder: Path, *, idle: int = IDLE) -> Iterator[Broker]:
             yield site
         finally:
             rights = site.api.request("GET", "permissions")
-            others = {one["user"] for one in rights if one["vhost"] not in site.vhosts}
-            users = sorted({one["user"] for one in rights} - others)
+            others = {right["user"] for right in rights if right["vhost"] not in site.vhosts}
+            users = sorted({right["user"] for right in rights} - others)
             site.api.request("POST", "users/bulk-delete", {"users": users})
-            for vhost in {one["vhost"] for one in rights} & set(site.vhosts):
+            for vhost in {right["vhost"] for right in rights} & set(site.vhosts):
                 site.api.request("DELETE", f"vhosts/{quote(vhost, safe='')}")
 
 

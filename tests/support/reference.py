@@ -138,13 +138,13 @@ def _cli() -> str:
     rows = []
     for target, command in sorted(make.targets().items(), key=lambda item: "-" not in item[0]):
         usage, options = ["clusterkit", *target.split("-", 1)], []
-        for one in make.variables(command).values():
-            if one.required:
-                usage += [*one.words, one.name]
-            elif not one.words:
-                usage.append(f"[{one.name}]")
-            elif one.name not in _UNLISTED:
-                options.append(f"`{'/'.join(one.words)}`")
+        for variable in make.variables(command).values():
+            if variable.required:
+                usage += [*variable.words, variable.name]
+            elif not variable.words:
+                usage.append(f"[{variable.name}]")
+            elif variable.name not in _UNLISTED:
+                options.append(f"`{'/'.join(variable.words)}`")
         rows.append(f"| `{' '.join(usage)}` | {command.get_short_help_str(200)} | {' '.join(options)} |\n")
     return _CLI + "".join(rows)
 
@@ -248,7 +248,9 @@ Settings such as `stop_timeout` are [inventory keys](inventory.md).
 
 
 def _doctor() -> str:
-    rows = [f"| `{one.name}` | {one.severity} | {_one_line(one.summary)} | {one.source} |" for one in RULES]
+    rows = [
+        f"| `{rule.name}` | {rule.severity} | {_one_line(rule.summary)} | {rule.source} |" for rule in RULES
+    ]
     return _DOCTOR + "\n".join(rows) + "\n"
 
 
@@ -377,8 +379,8 @@ manages the result store's failover. The user `default` is disabled.
 
 def _result_store(cluster: Cluster) -> str:
     return _RESULT_STORE + "\n".join(
-        f"| {one.role} | {one.purpose} | {_expression(one.rules)} | {_expression(one.sentinel or None)} |"
-        for one in result_acl.matrix(cluster)
+        f"| {user.role} | {user.purpose} | {_expression(user.rules)} | {_expression(user.sentinel or None)} |"
+        for user in result_acl.matrix(cluster)
     )
 
 

@@ -120,7 +120,9 @@ class Replicas:
     def open_ports(self, address: object, ports: list[int]) -> set[int]:
         """Return those of h1's ``ports`` to which a container with this ``address`` can connect."""
         server = self._lab.model.listen_address("h1")
-        script = " ".join(f"(timeout 10 bash -c '</dev/tcp/{server}/{one}' && echo {one}) &" for one in ports)
+        script = " ".join(
+            f"(timeout 10 bash -c '</dev/tcp/{server}/{port}' && echo {port}) &" for port in ports
+        )
         command = self._docker_run(
             address, "--rm", "--entrypoint", "bash", self._image, "-c", f"{script} wait"
         )

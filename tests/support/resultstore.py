@@ -119,8 +119,8 @@ class Store:
         directory.mkdir(exist_ok=True)
         sentinel = name.startswith("sentinel")
         rules = [
-            (one.role, one.sentinel if sentinel else one.rules)
-            for one in result_acl.matrix(CLUSTER, self.database)
+            (user.role, user.sentinel if sentinel else user.rules)
+            for user in result_acl.matrix(CLUSTER, self.database)
         ]
         users = [f"user {role} on >{PASSWORD} resetchannels -@all {rule}" for role, rule in rules if rule]
         (directory / "users.acl").write_text("\n".join([DEFAULT_USER, *users, ""]))
@@ -226,7 +226,7 @@ def unwritable(admin: Any) -> Iterator[None]:
 
     No disk is filled: a directory in the place of the snapshot file makes saving fail.
     """
-    directory, name = (os.fsdecode(admin.config_get(one)[one]) for one in ("dir", "dbfilename"))
+    directory, name = (os.fsdecode(admin.config_get(setting)[setting]) for setting in ("dir", "dbfilename"))
     obstacle = Path(directory, name)
     obstacle.unlink(missing_ok=True)
     obstacle.mkdir()

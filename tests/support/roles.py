@@ -53,7 +53,10 @@ def apply(name: str, **arguments: Any) -> dict[str, Any]:
 
 def write_files(services: ServiceSet) -> None:
     """Create the directories and files of a service set."""
-    for directory in (services["log_directory"], *(one["path"] for one in services["directories"])):
+    for directory in (
+        services["log_directory"],
+        *(directory["path"] for directory in services["directories"]),
+    ):
         Path(directory).mkdir(parents=True, exist_ok=True)
     for file in services["files"]:
         Path(file["path"]).write_text(file["content"])

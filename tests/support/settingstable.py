@@ -35,7 +35,9 @@ The app's value is the default of an [inventory key](inventory.md). A value in t
 
 def document() -> str:
     """Return the Markdown text of the page."""
-    overridden = {name: (f"`{one.value}`", one.reason) for name, one in rules.OVERRIDES.items()}
+    overridden = {
+        name: (f"`{override.value}`", override.reason) for name, override in rules.OVERRIDES.items()
+    }
     kept = [*sorted(rules.UNCHANGED.split()), *(f"{prefix}*" for prefix in rules.OTHER_BACKENDS)]
     return _PAGE.format(
         mapped=_rows({name: (f"`{key}`", reason) for name, (key, reason) in rules.MAPPED.items()}),

@@ -55,7 +55,7 @@ class SharedBroker:
             self.api = HttpApi(login["url"], login["username"], login["password"], timeout=WAIT_TIMEOUT)
             if not running:
                 roles.write_files(services := entry["service_set"])
-                _STARTED.extend(roles.spawn(services, one) for one in services["services"])
+                _STARTED.extend(roles.spawn(services, service) for service in services["services"])
             self.version: str = eventually(self._version, what="the shared broker serves", every=0.3)
         for process in processes_of(directory / _HOME):
             with contextlib.suppress(psutil.NoSuchProcess):

@@ -121,7 +121,7 @@ class Side:
 
     def progress(self, what: str) -> set[str]:
         """Return the variants or tasks that have reported ``what``."""
-        return {one[1] for one in self.records() if (one[0], one[2]) == ("progress", what)}
+        return {record[1] for record in self.records() if (record[0], record[2]) == ("progress", what)}
 
     def run(self) -> Facts:
         """Run the workload of `differentialapp` with workers and a scheduler, and return the facts."""
@@ -174,7 +174,9 @@ class Side:
 
     def _finished_in_flower(self) -> set[str]:
         return {
-            name for name, one in self._flower().items() if one["state"] in {"SUCCESS", "FAILURE", "REVOKED"}
+            name
+            for name, task in self._flower().items()
+            if task["state"] in {"SUCCESS", "FAILURE", "REVOKED"}
         }
 
     def _facts(self) -> Facts:
@@ -205,13 +207,16 @@ class Side:
                 cases[".".join(name.split(".")[:2])].append(name)
         yield from (("runs", case, "ids", sorted(names)) for case, names in cases.items())
         order = [name.partition("-")[0][-1] for name in cases["usual.priorities"]]
-        places = {one: statistics.mean(at for at, other in enumerate(order) if other == one) for one in order}
+        places = {
+            system: statistics.mean(at for at, other in enumerate(order) if other == system)
+            for system in order
+        }
         yield "order", "usual.priorities", "sooner", min(places, key=places.__getitem__)
         yield "order", "usual.priorities", "strict", order == sorted(order)
 
     def _of_store(self) -> Iterator[tuple[str, str, str, Any]]:
-        requests = [one[3] for one in self.records() if one[0] == "request" and one[3]["chord"]]
-        groups = {one["group"]: one["chord"].replace(".body", ".header") for one in requests}
+        requests = [record[3] for record in self.records() if record[0] == "request" and record[3]["chord"]]
+        groups = {request["group"]: request["chord"].replace(".body", ".header") for request in requests}
         with self.store() as store:
             for key in store.scan_iter("celery-task*-meta-*", 1_000):
                 first, dot, rest = key.decode().partition("-meta-")[2].partition(".")
@@ -226,10 +231,10 @@ class Side:
     def _of_flower(self) -> Iterator[tuple[str, str, str, Any]]:
         for name, task in self._flower().items():
             # The run is shorter than a quarter of an hour.
-            halves = [round((task[one] - time.time()) / 1_800) for one in _TIMES if task[one]]
+            halves = [round((task[field] - time.time()) / 1_800) for field in _TIMES if task[field]]
             yield "times", name, "hours_off", max(halves, key=abs, default=0) / 2
             task.update(dict.fromkeys(("timestamp", "clock")), children=sorted(task["children"]))
-            task.update({one: bool(task[one]) for one in (*_TIMES, "runtime", "traceback")})
+            task.update({field: bool(task[field]) for field in (*_TIMES, "runtime", "traceback")})
             yield "flower", name, "", task
 
     def _of_logs(self) -> Iterator[tuple[str, str, str, Any]]:
@@ -257,7 +262,7 @@ class Kit(Side):
         self.flower_port, self.login = model.ports.flower, ("admin", secrets.of(model).flower["admin"])
         bindings = f"bindings/{self.live.name}"
         eventually(
-            lambda: any(one["source"] == "celeryev" for one in self.live.shared.api.query(bindings)),
+            lambda: any(binding["source"] == "celeryev" for binding in self.live.shared.api.query(bindings)),
             what="Flower listens",
         )
 

@@ -78,11 +78,11 @@ class Operator(LabCluster):
         return dict(json.loads(output))
 
     def history(self) -> list[tuple[str, str, str]]:
-        return [(one["who"], one["command"].split()[1], one["outcome"]) for one in self.json("audit")]
+        return [(entry["who"], entry["command"].split()[1], entry["outcome"]) for entry in self.json("audit")]
 
 
 def wait_for_version(load: Load, version: str) -> None:
     """Assert that the next 30 tasks run on ``version``."""
     first = load.sent
     eventually(lambda: has_started(load, first + 30), what="more tasks run", every=2)
-    assert {one.version for one in load.executions() if one.number >= first} == {version}
+    assert {execution.version for execution in load.executions() if execution.number >= first} == {version}

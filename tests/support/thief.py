@@ -263,7 +263,7 @@ def losing_nothing(lab: LabCluster, folder: Path, title: str, seconds: int) -> I
     eventually(lambda: not any(load.lost() for load in loads), what="all tasks finish", cluster=lab, every=1)
     assert Record.load(lab.model).entries == release
     lab.healthy()
-    times = sorted(one.at for load in loads for one in load.executions())
+    times = sorted(execution.at for load in loads for execution in load.executions())
     MEASUREMENTS.append(
         f"{title}: {sum(load.sent for load in loads)} tasks confirmed, 0 lost,"
         f" {sum(len(load.twice()) for load in loads)} started twice,"

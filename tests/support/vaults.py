@@ -29,7 +29,7 @@ def cluster_in(root: Path) -> Cluster:
     directory = root / "deploy" / "clusters" / "test"
     if not directory.exists():
         (directory / "group_vars").mkdir(parents=True)
-        (directory / "hosts.yml").write_text("".join(f"{one}: {{hosts: {{h1: }}}}\n" for one in _GROUPS))
+        (directory / "hosts.yml").write_text("".join(f"{group}: {{hosts: {{h1: }}}}\n" for group in _GROUPS))
         (directory / "group_vars" / "all.yml").write_text(_SETTINGS)
     return writable(loader.load("test", root))
 

@@ -110,5 +110,7 @@ class Node:
 
     def is_scheduled(self, message: Message) -> bool:
         return any(
-            getattr(arg, "message", None) is message for one in self.hub.timer.queue for arg in one.entry.args
+            getattr(arg, "message", None) is message
+            for scheduled in self.hub.timer.queue
+            for arg in scheduled.entry.args
         )

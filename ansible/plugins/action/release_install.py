@@ -34,7 +34,7 @@ def describe(archive: tarfile.TarFile) -> dict[str, Any]:
             python = member.name
         elif file and name.endswith(".whl"):
             with zipfile.ZipFile(file) as wheel:
-                files = sorted((one.filename, one.file_size, one.CRC) for one in wheel.infolist())
+                files = sorted((member.filename, member.file_size, member.CRC) for member in wheel.infolist())
             wheels[folder][member.name] = hashlib.sha256(repr((name, files)).encode()).hexdigest()[:32]
     return {
         "wheels": wheels[""],

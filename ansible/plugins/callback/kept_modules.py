@@ -47,11 +47,11 @@ def _unpacked(folder):
         raise PermissionError(folder)
     os.utime(folder)  # in use: a module may run for hours, and needs some of it when it exits
     with zipfile.ZipFile(__loader__.archive) as package:
-        for one in package.infolist():
-            path = os.path.join(folder, one.filename)
+        for member in package.infolist():
+            path = os.path.join(folder, member.filename)
             # A host that lost its power may have a file without what was written to it.
-            is_there = os.path.exists(path) and os.path.getsize(path) == one.file_size
-            if one.filename != "sitecustomize.py" and not is_there:
+            is_there = os.path.exists(path) and os.path.getsize(path) == member.file_size
+            if member.filename != "sitecustomize.py" and not is_there:
                 os.makedirs(os.path.dirname(path), exist_ok=True)
                 with open(f"{path}.{os.getpid()}", "wb") as file:
                     file.write(package.read(one))

@@ -49,14 +49,14 @@ def networks(sources: Iterable[str]) -> list[Network]:
     # A link-local address has a %interface suffix.
     wanted = {ipaddress.ip_network(source.partition("%")[0]) for source in sources}
     outermost = [
-        one
-        for one in wanted
+        network
+        for network in wanted
         if not any(
-            one != other and one.version == other.version and one.subnet_of(other)  # type: ignore[arg-type]
+            network != other and network.version == other.version and network.subnet_of(other)  # type: ignore[arg-type]
             for other in wanted
         )
     ]
-    return sorted(outermost, key=lambda one: (one.version, one))
+    return sorted(outermost, key=lambda network: (network.version, network))
 
 
 def ruleset(cluster: str, openings: Iterable[Mapping[str, Any]], operators: Iterable[str] = ()) -> str:
@@ -67,7 +67,7 @@ def ruleset(cluster: str, openings: Iterable[Mapping[str, Any]], operators: Iter
     """
     name = table(cluster)
     openings = list(openings)
-    admitted = [_short(one) for one in networks(operators)]
+    admitted = [_short(network) for network in networks(operators)]
     rules = [rule for opening in openings for rule in _rules(opening, admitted)]
     ports = ", ".join(str(port) for port in sorted({opening["port"] for opening in openings}))
     lines = [
@@ -95,7 +95,7 @@ def _rules(opening: Mapping[str, Any], operators: list[str]) -> Iterable[str]:
     allowed = networks([*opening["sources"], *control])
     action = f'tcp dport {opening["port"]} accept comment "{opening["name"]}"'
     for version, family in ((4, "ip"), (6, "ip6")):
-        sources = ", ".join(_short(one) for one in allowed if one.version == version)
+        sources = ", ".join(_short(network) for network in allowed if network.version == version)
         if sources:
             yield f"{family} saddr {{ {sources} }} {action}"
 

@@ -54,7 +54,7 @@ def described(package: str) -> dict[str, Any] | None:
         changelog = gzip.decompress((_DOCUMENTATION / package / "changelog.Debian.gz").read_bytes())
     except OSError:  # minimal images have no documentation
         changelog = b""
-    fixed = sorted({one.decode() for one in re.findall(rb"CVE-\d{4}-\d+", changelog)})
+    fixed = sorted({cve.decode() for cve in re.findall(rb"CVE-\d{4}-\d+", changelog)})
     return {"version": version.split()[1], "installed": True, "fixed": fixed}
 
 
@@ -75,6 +75,6 @@ def _installed() -> dict[str, str]:
     for line in _output(*_LIST).splitlines():
         status, package, provided = line.split("\t")
         if status == "installed":
-            others = [one.split()[0] for one in provided.split(",") if one.strip()]
+            others = [provision.split()[0] for provision in provided.split(",") if provision.strip()]
             names |= dict.fromkeys([*others, package], package)
     return names

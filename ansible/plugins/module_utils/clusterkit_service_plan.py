@@ -114,7 +114,9 @@ class Run:
         self.changes = Changes()
         installed = backend.installed()
         check(options["set"], options["services"], installed)
-        self._own = {name: one for name, one in installed.items() if one.set_name == options["set"]}
+        self._own = {
+            name: service for name, service in installed.items() if service.set_name == options["set"]
+        }
         self._states: dict[str, State] = {}
         self._load_states({*self._own, *(service["name"] for service in options["services"])})
         self.services = [self._place(service) for service in options["services"]]
@@ -133,7 +135,7 @@ class Run:
         if not service["handover"]:
             return self._definition(service)
         members = [
-            self._member(one, service) for one in self._own.values() if base(one.name) == service["name"]
+            self._member(own, service) for own in self._own.values() if base(own.name) == service["name"]
         ]
         name, replaces = decide(service["name"], members)
         unverified = self._options["keep_serving"] and all(member.mark != ACTIVE for member in members)
@@ -141,15 +143,15 @@ class Run:
             self.changes.joining[name] = replaces
         return self._definition(service, slot(name), NEW if name in self.changes.joining else ACTIVE)
 
-    def _member(self, one: Installed, service: Mapping[str, Any]) -> Member:
-        state = self._states[one.name]
+    def _member(self, installed: Installed, service: Mapping[str, Any]) -> Member:
+        state = self._states[installed.name]
         return Member(
-            name=one.name,
+            name=installed.name,
             # A stopping service no longer serves, whoever stopped it. Without `handover`, it has no mark.
-            mark=RETIRED if state.stopping else one.mark or ACTIVE,
+            mark=RETIRED if state.stopping else installed.mark or ACTIVE,
             running=state.running,
             alive=state.alive,
-            current=state.running and self._backend.runs_as(self._definition(service, slot(one.name))),
+            current=state.running and self._backend.runs_as(self._definition(service, slot(installed.name))),
         )
 
     def _plan_removals(self) -> None:
@@ -186,7 +188,7 @@ class Run:
     def summary(self) -> dict[str, str]:
         """Return service name -> add, start, restart, replace or remove. Ignore retired slots."""
         changes = self.changes
-        known = {base(name) for name, one in self._own.items() if one.mark != RETIRED}
+        known = {base(name) for name, service in self._own.items() if service.mark != RETIRED}
         found = dict.fromkeys(known - {base(service["name"]) for service in self.services}, "remove")
         for name in map(base, {*changes.started, *changes.joining}):
             found[name] = "start" if name in known else "add"
@@ -225,7 +227,11 @@ class Run:
         self.changes.log_starts = {name: self._backend.log_end(name) for name in self.changes.joining}
         # The caller's readiness check is faster and more thorough than waiting for `start_seconds`.
         handing_over = self._options["keep_serving"] and any(self.changes.joining.values())
-        alone = {base(one["name"]) for one in self.services if one["stop_first"] and one["name"] in restart}
+        alone = {
+            base(service["name"])
+            for service in self.services
+            if service["stop_first"] and service["name"] in restart
+        }
         try:
             if old := [n for n in self._own.keys() - names if base(n) in alone and self._states[n].alive]:
                 self._backend.stop(old)

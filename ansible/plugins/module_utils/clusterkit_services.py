@@ -182,7 +182,9 @@ def discard(backend: Backend, names: Iterable[str], timeout: float) -> list[str]
         return []
     backend.retire(names)
     services = set(map(base, names))
-    active = [n for n, one in backend.installed().items() if one.mark == ACTIVE and base(n) in services]
+    active = [
+        n for n, service in backend.installed().items() if service.mark == ACTIVE and base(n) in services
+    ]
     stopped = sorted(name for name, state in backend.states(active).items() if not state.alive)
 
     def left() -> set[str]:

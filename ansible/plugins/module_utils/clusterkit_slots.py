@@ -105,7 +105,9 @@ def named(wanted: Iterable[str], marks: Mapping[str, str], *, exact: bool = Fals
     known = {name: base(name) for name, mark in marks.items() if mark != RETIRED}
     found = []
     for name in wanted:
-        matches = [one for one, of in known.items() if name in ({one} if exact else {one, of})]
+        matches = [
+            instance for instance, of in known.items() if name in ({instance} if exact else {instance, of})
+        ]
         if not matches:
             available = ", ".join(sorted(set(known.values()))) or "none"
             raise ValueError(f"there is no service {name}; available services: {available}")

@@ -414,7 +414,7 @@ class Supervisor:
             self._layout.write(set_name, programs)
 
     def _sets_of(self, names: set[str]) -> set[str]:
-        return {one.set_name for name, one in self.installed().items() if name in names}
+        return {service.set_name for name, service in self.installed().items() if name in names}
 
     def forget(self, names: Iterable[str]) -> None:
         """Remove stopped services from supervisord's configuration."""

@@ -160,7 +160,7 @@ class Systemd:
             return {}
         blocks = systemctl("show", f"--property={_PROPERTIES}", *by_unit).split("\n\n")
         properties = [dict(line.partition("=")[::2] for line in block.splitlines()) for block in blocks]
-        found = {by_unit[one["Id"]]: _state(one) for one in properties}
+        found = {by_unit[unit["Id"]]: _state(unit) for unit in properties}
         self._states.update(found)
         return found
 
@@ -260,7 +260,9 @@ class Systemd:
             systemctl("restart", *map(unit_name, sorted(restart)), check=False).strip() if restart else ""
         )
         exits: dict[str, set[int]] = {name: set() for name in batch}
-        deadline = time.monotonic() + max((one.start_seconds for one in batch.values()), default=0) + timeout
+        deadline = (
+            time.monotonic() + max((service.start_seconds for service in batch.values()), default=0) + timeout
+        )
         while True:
             found = self.states(batch)
             for name, state in found.items():

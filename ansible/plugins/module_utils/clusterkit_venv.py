@@ -118,7 +118,7 @@ class Venv:
         for name, digest in wheels.items():
             if digest in files:
                 continue
-            if source := next((one for one in sources if digest in one.intact), None):
+            if source := next((source for source in sources if digest in source.intact), None):
                 files[digest] = source.intact[digest]
                 self._link(source, files[digest])
             else:

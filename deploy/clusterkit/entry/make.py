@@ -72,8 +72,8 @@ class Variable:
                 next_step="escape or remove the stray quote or backslash; separate the values with spaces",
             ) from None
         if self.is_path:  # a shell expands `~` only at the start of a word
-            values = [os.path.expanduser(one) for one in values]  # noqa: PTH111 - keeps the text as typed
-        return [word for one in values for word in (*self.words[:1], one)] if value else []
+            values = [os.path.expanduser(item) for item in values]  # noqa: PTH111 - keeps the text as typed
+        return [word for item in values for word in (*self.words[:1], item)] if value else []
 
 
 @cache
@@ -144,7 +144,7 @@ def arguments(target: str, typed: Mapping[str, str]) -> list[str]:
     for variable in known.values():
         value = typed.get(variable.name, "")
         if variable.required and not value:
-            required = " ".join(f"{one.name}=..." for one in known.values() if one.required)
+            required = " ".join(f"{variable.name}=..." for variable in known.values() if variable.required)
             raise BadInputError(
                 f"make {target}: {variable.name} is missing ({variable.help.rstrip('.')})",
                 next_step=f"make {target} {required}",

@@ -124,7 +124,9 @@ def protect(app: Celery) -> Celery:
     now = apps.assigned(app)
     before = getattr(app, "clusterkit_assigned", now)
     settings = {**NO_LOSS, **OPERATION}
-    apps.assign(app, **{name: one for name, one in settings.items() if now.get(name) == before.get(name)})
+    apps.assign(
+        app, **{name: setting for name, setting in settings.items() if now.get(name) == before.get(name)}
+    )
     apps.renew_tasks(app, settings)
     if versions.DEGRADED:
         _degrade(app)

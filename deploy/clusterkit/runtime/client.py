@@ -335,7 +335,7 @@ def wait(
         ClusterUnreachableError: The connection to the result store was lost.
     """
     tasks = backend.tasks_of(result) if isinstance(result, ResultSet) else [result]
-    ignored = [one.id for one in tasks if getattr(one, "ignored", False)]
+    ignored = [task.id for task in tasks if getattr(task, "ignored", False)]
     if ignored:
         raise BadInputError(
             f"task {ignored[0]} ignores its result: there is no result to wait for",
@@ -390,15 +390,15 @@ def _is_stored_error(result: AsyncResult | GroupResult, error: Exception) -> boo
     waiting: list[AsyncResult | ResultSet | None] = [result]
     seen = set()
     while waiting:
-        one = waiting.pop()
-        if one is None or id(one) in seen:
+        member = waiting.pop()
+        if member is None or id(member) in seen:
             continue
-        seen.add(id(one))
-        if isinstance(one, ResultSet):
-            waiting += one.results or ()
-        elif internals.cached_value(one) is error:
+        seen.add(id(member))
+        if isinstance(member, ResultSet):
+            waiting += member.results or ()
+        elif internals.cached_value(member) is error:
             return True
-        waiting.append(getattr(one, "parent", None))
+        waiting.append(getattr(member, "parent", None))
     return False
 
 
@@ -428,8 +428,8 @@ def _wait_for_group(
 
 def _in_order(group: ResultSet, values: dict[str, Any]) -> list[Any]:
     return [
-        _in_order(one, values) if isinstance(one, ResultSet) else values[one.id]
-        for one in group.results or ()
+        _in_order(result, values) if isinstance(result, ResultSet) else values[result.id]
+        for result in group.results or ()
     ]
 
 
@@ -439,6 +439,6 @@ def _raise_if_never_started(group: ResultSet) -> None:
     while parent is not None:
         parent.maybe_throw()
         parent = parent.parent
-    for one in group.results or ():
-        if isinstance(one, ResultSet):
-            _raise_if_never_started(one)
+    for result in group.results or ():
+        if isinstance(result, ResultSet):
+            _raise_if_never_started(result)

@@ -82,7 +82,7 @@ def test_records_every_way_of_sending(task_queue: TaskQueue) -> None:
         pool.submit(echo.delay, 10).result()
     with app.connection_for_write() as connection:
         echo.apply_async([11], connection=connection).revoke()
-    assert [one.args for one in task_queue.sent] == [[number] for number in range(12)]
+    assert [call.args for call in task_queue.sent] == [[number] for number in range(12)]
 
 
 def test_records_options(task_queue: TaskQueue) -> None:

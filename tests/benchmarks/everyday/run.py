@@ -109,7 +109,9 @@ def _run(name: str, count: int, system: System, log: Path) -> Result:
     producer, everything = used.pop("producer"), used.pop("all")
     used = {"producer": producer, **used, "other": max(everything - sum(used.values()), 0.0)}
     seconds = measured.answer["call"] or measured.answer["seconds"]
-    return Result(name, system.name, seconds, {kind: 1_000 * one / count for kind, one in used.items()})
+    return Result(
+        name, system.name, seconds, {kind: 1_000 * seconds / count for kind, seconds in used.items()}
+    )
 
 
 def _wait_until_idle(system: System) -> None:
@@ -141,9 +143,9 @@ def markdown(results: Sequence[Result]) -> str:
     by_process = [
         [
             f"{work}: {system}",
-            _range([one.seconds for one in own]),
-            number(statistics.median(one.total for one in own)),
-            *(number(statistics.median(one.cpu[kind] for one in own)) for kind in kinds),
+            _range([run.seconds for run in own]),
+            number(statistics.median(run.total for run in own)),
+            *(number(statistics.median(run.cpu[kind] for run in own)) for kind in kinds),
         ]
         for (work, system), own in runs.items()
     ]
@@ -151,8 +153,8 @@ def markdown(results: Sequence[Result]) -> str:
 
 
 def _comparison(work: str, own: Sequence[Result], peer: Sequence[Result]) -> list[str]:
-    times = [statistics.median(one.seconds for one in runs) for runs in (own, peer)]
-    totals = [statistics.median(one.total for one in runs) for runs in (own, peer)]
+    times = [statistics.median(run.seconds for run in runs) for runs in (own, peer)]
+    totals = [statistics.median(run.total for run in runs) for runs in (own, peer)]
     return [
         WORK[work].title,
         *(*map(_time, times), f"{times[0] / times[1]:.2f}"),

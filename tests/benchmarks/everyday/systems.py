@@ -142,7 +142,9 @@ def _deployed(name: str, checkout: Path, shared: _Shared) -> System:
     transport = SupervisorTransport(None, None, f"unix://{home / 'supervisor' / 'supervisor.sock'}")
     supervisor: Any = xmlrpc.client.ServerProxy("http://localhost", transport).supervisor
     services = {
-        one["name"]: psutil.Process(one["pid"]) for one in supervisor.getAllProcessInfo() if one["pid"]
+        process["name"]: psutil.Process(process["pid"])
+        for process in supervisor.getAllProcessInfo()
+        if process["pid"]
     }
     processes = {
         "all": [psutil.Process(supervisor.getPID()), *shared.database],

@@ -35,7 +35,7 @@ def _measure(system: System, scene: Scene, quick: bool) -> Sample:
     metrics = {
         "ms p50": percentile(waited, 0.5),
         "ms p99": percentile(waited, 0.99),
-        "% held up": 100 * sum(one > _HELD_UP for one in waited) / count,
+        "% held up": 100 * sum(wait > _HELD_UP for wait in waited) / count,
         "ran twice": marks.twice(),
     }
     return Sample(max(waited), used["workers"] / count * MICRO, used["broker"] / count * MICRO, metrics)

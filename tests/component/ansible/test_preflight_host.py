@@ -115,8 +115,8 @@ def test_accepts_port_used_by_this_cluster(
 def test_reports_ports_of_another_cluster_as_one_problem(
     preflight: Preflight, listen: Callable[..., Listener], tmp_path: Path
 ) -> None:
-    one, two = listen(home=tmp_path / "other"), listen(home=tmp_path / "other")
-    (problem,) = preflight(ports=[port(one.port), port(two.port, "results")])["problems"]
+    own, two = listen(home=tmp_path / "other"), listen(home=tmp_path / "other")
+    (problem,) = preflight(ports=[port(own.port), port(two.port, "results")])["problems"]
     assert problem["what"].startswith(f"these ports are taken by the cluster in {tmp_path / 'other'}: ")
     assert problem["next"] == "set `port_base` to another value, or stop that cluster"
 

@@ -115,40 +115,40 @@ def environment(release: Path) -> Path:
 
 
 def test_a_code_only_release_uploads_only_the_app_and_reuses_the_environment(host: Host) -> None:
-    one = host.install("one", library="same")
+    first = host.install("one", library="same")
     two = host.install("two", library="same")
     assert host.uploaded == {"app"}
-    assert environment(two) == environment(one)
+    assert environment(two) == environment(first)
     assert not list(environment(two).glob("venv/**/app*"))
     for file in ("library.py", "__pycache__/library.*.pyc"):
-        assert installed(two, file).samefile(installed(one, file))
-    assert outputs(one, "app") + outputs(two, "app", "library") == ["one", "two", "same"]
+        assert installed(two, file).samefile(installed(first, file))
+    assert outputs(first, "app") + outputs(two, "app", "library") == ["one", "two", "same"]
     assert f"{two}/venv/bin/python" in (two / "venv/bin/library").read_text()
     again = host.run("two", library="same")
     assert (again["changed"], again["current"], host.uploaded) == (False, True, set())
 
 
 def test_changed_dependencies_get_a_new_environment_that_links_the_unchanged_ones(host: Host) -> None:
-    one = host.install("one", library="same", updated="old", dropped="old")
+    first = host.install("one", library="same", updated="old", dropped="old")
     two = host.install("two", library="same", updated="new", added="new")
     assert host.uploaded == {"app", "updated", "added"}
-    assert environment(two) != environment(one)
-    assert installed(two, "library.py").samefile(installed(one, "library.py"))
+    assert environment(two) != environment(first)
+    assert installed(two, "library.py").samefile(installed(first, "library.py"))
     assert outputs(two, "library", "updated", "added") == ["same", "new", "new"]
-    assert outputs(one, "library", "updated", "dropped") == ["same", "old", "old"]
+    assert outputs(first, "library", "updated", "dropped") == ["same", "old", "old"]
     assert not list(two.glob("venv/**/dropped*"))
 
 
 def test_helpers_keep_their_versions_and_their_environment_when_the_app_changes(host: Host) -> None:
     host.helpers = {"library": "same", "contested": "kit", "flower": "kit"}
-    one = host.install("one", library="same", contested="old")
+    first = host.install("one", library="same", contested="old")
     assert host.uploaded == {"app", "runtime", "library", "contested", "helpers/contested", "helpers/flower"}
-    assert installed(one, "library.py").samefile(installed(one / "helpers", "library.py"))
-    helpers = (one / "helpers").resolve()
+    assert installed(first, "library.py").samefile(installed(first / "helpers", "library.py"))
+    helpers = (first / "helpers").resolve()
     host.install("two", contested="newer")
     last = host.install("last", contested="newest")
     assert host.uploaded == {"app", "contested"}
-    assert not one.exists()
+    assert not first.exists()
     assert (last / "helpers").resolve() == helpers
     assert helpers == host.releases / helpers_of(host.releases.parent / "builds" / "one-cp3.tar")
     assert outputs(last, "contested") + outputs(helpers, "contested", "library") == ["newest", "kit", "same"]
@@ -157,36 +157,36 @@ def test_helpers_keep_their_versions_and_their_environment_when_the_app_changes(
 
 def test_relinks_the_helpers_if_the_archive_was_rebuilt_with_other_wheels(host: Host) -> None:
     host.helpers = {"flower": "old"}
-    one = host.install("one")
+    first = host.install("one")
     host.helpers = {"flower": "new"}
     assert host.run("one")["changed"]
-    assert outputs(one / "helpers", "flower") == ["new"]
+    assert outputs(first / "helpers", "flower") == ["new"]
 
 
 def test_a_host_gets_the_helpers_when_it_becomes_a_monitor(host: Host) -> None:
     host.helpers, host.is_monitor = {"library": "same", "flower": "kit"}, False
-    one = host.install("one", library="same")
-    assert not (one / "helpers").exists()
+    first = host.install("one", library="same")
+    assert not (first / "helpers").exists()
     host.is_monitor = True
     assert host.run("one", library="same")["changed"]
     assert host.uploaded == {"helpers/flower"}
-    assert outputs(one / "helpers", "flower", "library") == ["kit", "same"]
+    assert outputs(first / "helpers", "flower", "library") == ["kit", "same"]
     assert not host.run("one", library="same")["changed"]
 
 
 def test_a_package_that_was_edited_by_hand_is_installed_again(host: Host) -> None:
-    one = host.install("one", library="same")
-    installed(one, "library.py").write_text("def main():\n    print('changed by hand')\n")
+    first = host.install("one", library="same")
+    installed(first, "library.py").write_text("def main():\n    print('changed by hand')\n")
     two = host.install("two", library="same")
     assert host.uploaded == {"app", "library"}
     assert outputs(two, "library") == ["same"]
 
 
 def test_reinstalls_after_an_interrupted_installation(host: Host) -> None:
-    one = host.install("one", library="same")
-    for written_last in (environment(one) / "wheels.index", one / "one-cp3.json"):
+    first = host.install("one", library="same")
+    for written_last in (environment(first) / "wheels.index", first / "one-cp3.json"):
         written_last.unlink()
-    installed(one, "app.py").unlink()
+    installed(first, "app.py").unlink()
     assert outputs(host.install("one", library="same"), "app", "library") == ["one", "same"]
     assert host.uploaded == {"app", "library", "runtime"}
 
@@ -205,9 +205,9 @@ def test_data_files_and_scripts_are_installed_in_a_path_with_spaces(host: Host) 
         "app-1.data/data/share/notes.txt": "notes",
         "app-1.data/scripts/tool": "#!python\nimport inner\nprint('tool')\n",
     }
-    one = host.install("one", files, library="same")
-    assert outputs(one, "tool", "library") == ["tool", "same"]
-    assert (one / "venv/share/notes.txt").read_text() == "notes"
+    first = host.install("one", files, library="same")
+    assert outputs(first, "tool", "library") == ["tool", "same"]
+    assert (first / "venv/share/notes.txt").read_text() == "notes"
 
 
 def test_a_wheel_with_an_unknown_data_folder_is_refused(host: Host) -> None:
@@ -240,12 +240,12 @@ def test_a_shipped_interpreter_runs_the_app_and_is_removed_with_its_last_release
     shipped = interpreter.pinned("3.13" if sys.version_info[:2] == (3, 12) else "3.12", platform.machine())
     assert shipped
     host.python, host.helpers = shipped.archive(), {"library": "same"}
-    one = host.install("one", library="same")
+    first = host.install("one", library="same")
     assert host.uploaded == {"app", "runtime", "library", "python/python"}
     two = host.install("two", library="same")
     assert host.uploaded == {"app"}
     bytecode = "__pycache__/library.*.pyc"
-    assert installed(two, bytecode).samefile(installed(one, bytecode))
+    assert installed(two, bytecode).samefile(installed(first, bytecode))
 
     def evaluate(release: Path, expression: str) -> str:
         code = f"import ctypes, library, lzma, platform, sqlite3, ssl, zoneinfo; print({expression})"

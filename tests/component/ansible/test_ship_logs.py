@@ -126,7 +126,7 @@ def test_plain_lines_of_a_worker_node_have_its_name_in_every_slot(
     journals.log("banner")
     journals.log("Started", unit="init.scope", UNIT="clusterkit-worker-cpu.b.service")
     ship_new()
-    assert [one["service.name"] for one in collector[0].logs] == ["cpu", "cpu"]
+    assert [log["service.name"] for log in collector[0].logs] == ["cpu", "cpu"]
 
 
 def test_sends_each_kit_entry_once(

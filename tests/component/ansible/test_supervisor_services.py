@@ -95,8 +95,8 @@ def wait_until_loaded(home: Path, content: str) -> None:
 def test_restarts_a_service_that_was_started_with_an_edited_file(
     supervised: Call, call: Call, home: Path, handover: bool
 ) -> None:
-    one, file = reader(home)
-    apply = functools.partial(supervised, [one | {"handover": handover}, service("b")], files=[file])
+    candidate, file = reader(home)
+    apply = functools.partial(supervised, [candidate | {"handover": handover}, service("b")], files=[file])
     apply()
     wait_until_loaded(home, "deployed")
     (home / "a.conf").write_text("edited")
@@ -115,11 +115,11 @@ def test_restarts_a_service_that_was_started_with_an_edited_file(
 def test_a_running_service_gets_the_check_of_its_files_without_a_restart(
     supervised: Call, call: Call, home: Path
 ) -> None:
-    one, file = reader(home)
-    supervised([one | {"reads": []}], files=[file])  # as 0.5.0 did
-    assert [supervised([one], files=[file])["summary"] for _ in range(2)] == [{}, {}]
+    service, file = reader(home)
+    supervised([service | {"reads": []}], files=[file])  # as 0.5.0 did
+    assert [supervised([service], files=[file])["summary"] for _ in range(2)] == [{}, {}]
     control(call, home, "stopped", services=["a"])
-    supervised([one], files=[file])
+    supervised([service], files=[file])
     wait_for((home / "supervisor/run/a.edited").exists, "its next start is checked")
     supervised([])
     assert list(home.glob("supervisor/*/a*")) == []
@@ -457,7 +457,7 @@ def test_stop_first_never_runs_two_slots(
     else:  # the run was interrupted
         supervised([holding(lock, "three")], keep_serving=True)
     assert holders(lock, 2 + len(last)) == ["one", "two", *last]
-    assert {name: one["state"] for name, one in states(call, home).items()} == {
+    assert {name: state["state"] for name, state in states(call, home).items()} == {
         "a" if last else "a.b": "RUNNING"
     }
 
@@ -471,7 +471,7 @@ def test_stop_first_restarts_the_old_slot_if_the_new_one_cannot_start(
     failed = supervised([holding(lock, "two", then="exit 3") | {"start_seconds": 20}])
     assert "a.b does not stay up" in failed["msg"]
     assert holders(lock, 3)[-1] == "one"
-    assert {name: one["state"] for name, one in states(call, home).items()} == {"a": "RUNNING"}
+    assert {name: state["state"] for name, state in states(call, home).items()} == {"a": "RUNNING"}
 
 
 def test_service_that_is_stopped_before_its_command_runs_gets_the_signal(

@@ -119,7 +119,7 @@ def test_a_removed_node_is_stopped_only_after_the_new_nodes_of_all_hosts_serve(
     folder: Path, failing: str, removed: set[str]
 ) -> None:
     recorded, _ = run(folder, failing, moved=True)
-    assert {one for one in recorded if one.startswith("removed")} == removed
+    assert {record for record in recorded if record.startswith("removed")} == removed
 
 
 @pytest.mark.parametrize(
@@ -151,4 +151,4 @@ def test_failed_batch_aborts_rollout(
     expected = {f"promoted-{host}" for host in promoted} | (
         {"switched-h3"} if failing == "nothing" else set()
     )
-    assert {one for one in recorded if not one.startswith(("started", "discarded"))} == expected
+    assert {record for record in recorded if not record.startswith(("started", "discarded"))} == expected

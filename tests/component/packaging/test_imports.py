@@ -65,9 +65,9 @@ def installed_with(requirements: Iterable[str]) -> set[str]:
     """Return the names of ``requirements`` and of all their dependencies."""
     found: set[str] = set()
     wanted = [Requirement(line) for line in requirements]
-    for one in wanted:  # dependencies are appended during the loop
-        name = canonicalize_name(one.name)
-        if name not in found and (not one.marker or one.marker.evaluate({"extra": ""})):
+    for requirement in wanted:  # dependencies are appended during the loop
+        name = canonicalize_name(requirement.name)
+        if name not in found and (not requirement.marker or requirement.marker.evaluate({"extra": ""})):
             found.add(name)
             wanted += map(Requirement, requires(name) or ())
     return found

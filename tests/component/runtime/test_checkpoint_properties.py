@@ -93,7 +93,7 @@ class World:
 
     def __init__(self, job: Job, api: Any, blocks: list[Block], faults: list[tuple[int, str]]) -> None:
         self.job, self.api, self.blocks = job, api, blocks
-        self.faults = iter([one for wait, fault in faults for one in [*[""] * wait, fault]])
+        self.faults = iter([step for wait, fault in faults for step in [*[""] * wait, fault]])
         self.effects: Counter[tuple[int, Any]] = Counter()
         self.claims: set[int] = set()
         self.happened: set[Any] = set()
@@ -137,10 +137,10 @@ class World:
                 step.save(index + 1)
 
         def after(last: int) -> Iterator[int]:
-            for one in items:
+            for item in items:
                 self.point()
-                if one > last:
-                    yield one
+                if item > last:
+                    yield item
 
         name, work = f"step {number}", functools.partial(self.item, number, block)
         if block.kind == "once":
@@ -241,7 +241,7 @@ def test_every_effect_happens_or_the_task_fails_and_is_kept(
         world.finish(size)
         assert reference.effects.keys() - world.effects.keys() == set()
         may_repeat = any(fault == "crash" for _, fault in faults) or any(
-            one.inside or one.after or one.in_cleanup or one.has_guard for one in blocks
+            block.inside or block.after or block.in_cleanup or block.has_guard for block in blocks
         )
         if not may_repeat:
             assert {count for (_, what), count in world.effects.items() if what != "cleanup"} == {1}

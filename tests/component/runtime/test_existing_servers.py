@@ -108,9 +108,9 @@ def test_no_long_request_has_a_command_after_wait(
     monkeypatch.setattr(ssl.SSLSocket, "sendall", record)
     for size in (2_000, 100_000):
         worker.mark_as_done("long", "x" * size)
-    waits = [one for one in requests if b"WAIT" in one]
+    waits = [request for request in requests if b"WAIT" in request]
     assert len(waits) >= 2
-    assert [one for one in waits if not one.endswith(b"WAIT\r\n$1\r\n1\r\n$4\r\n2000\r\n")] == []
+    assert [wait for wait in waits if not wait.endswith(b"WAIT\r\n$1\r\n1\r\n$4\r\n2000\r\n")] == []
 
 
 def test_a_producer_gets_an_error_while_the_store_has_no_replica(store: provider.Store) -> None:
@@ -125,7 +125,7 @@ def test_a_caller_gets_its_result_after_an_idle_timeout_and_a_failover(store: pr
 
     def subscribers() -> set[str]:
         with store.admin() as client:
-            return {one["id"] for one in client.client_list() if one["sub"] != "0"}
+            return {connection["id"] for connection in client.client_list() if connection["sub"] != "0"}
 
     with ThreadPoolExecutor(1) as thread:
         waiting = thread.submit(lambda: caller.app.AsyncResult("awaited").get(WAIT_TIMEOUT))
@@ -156,7 +156,7 @@ def test_a_publish_without_retries_succeeds_after_an_idle_timeout(live: LiveClus
                 peek.settimeout(WAIT_TIMEOUT)
                 peek.recv(1, socket.MSG_PEEK)  # the load balancer's goodbye
             app.send_task("second", producer=producer, retry=False)
-    assert {one.headers["task"] for one in live.take("default", 2)} == {"first", "second"}
+    assert {message.headers["task"] for message in live.take("default", 2)} == {"first", "second"}
 
 
 def test_publishers_leave_a_silent_node_behind_one_address(
@@ -177,7 +177,7 @@ def test_publishers_leave_a_silent_node_behind_one_address(
 
         submit_many("bulk", calls(), app=app, queue="default", ignore_result=True, timeout=WAIT_TIMEOUT)
         assert len(relay.frozen) == 2
-    sent = {(one.headers["task"], *json.loads(one.body)[0]) for one in live.take("default", 5)}
+    sent = {(message.headers["task"], *json.loads(message.body)[0]) for message in live.take("default", 5)}
     assert sent == {("single", 0), ("single", 1), ("bulk", 0), ("bulk", 1), ("bulk", 2)}
 
 
@@ -203,10 +203,10 @@ def test_events_are_split_to_fit_the_limit(live: LiveCluster, caplog: pytest.Log
         for number, size in enumerate([16_000] * 10 + [100_000] + [16_000] * 10):
             events.send("task-failed", uuid=number, traceback="x" * size)
         events.flush()
-        while sum(len(json.loads(one.body)) for one in arrived) < 20:
+        while sum(len(json.loads(message.body)) for message in arrived) < 20:
             connection.drain_events(timeout=WAIT_TIMEOUT)
-    assert max(len(one.body) for one in arrived) <= 100_000
-    assert [event["uuid"] for one in arrived for event in json.loads(one.body)] == [
+    assert max(len(message.body) for message in arrived) <= 100_000
+    assert [event["uuid"] for message in arrived for event in json.loads(message.body)] == [
         *range(10),
         *range(11, 21),
     ]

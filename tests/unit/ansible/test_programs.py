@@ -90,9 +90,9 @@ def test_socket_is_in_the_home_if_the_path_is_short_enough() -> None:
 
 
 def test_long_home_gets_a_short_unique_socket_path() -> None:
-    one, other = Path("/" + "x" * 100), Path("/" + "y" * 100)
-    assert len(str(Layout(one).socket) + ".4194304") < 108
-    assert Layout(one).socket == Layout(one).socket != Layout(other).socket
+    first, other = Path("/" + "x" * 100), Path("/" + "y" * 100)
+    assert len(str(Layout(first).socket) + ".4194304") < 108
+    assert Layout(first).socket == Layout(first).socket != Layout(other).socket
 
 
 def test_creates_private_socket_directory(tmp_path: Path) -> None:

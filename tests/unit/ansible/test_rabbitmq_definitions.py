@@ -124,7 +124,9 @@ def test_removes_unlisted_users_permissions_and_policies_but_not_queues() -> Non
 def test_ignores_other_virtual_hosts_and_their_users() -> None:
     def change(actual: dict[str, Any]) -> None:
         actual["users"].append(user("node-exporter"))
-        actual["permissions"] += [permission(one) | {"vhost": "other"} for one in ("worker", "node-exporter")]
+        actual["permissions"] += [
+            permission(user) | {"vhost": "other"} for user in ("worker", "node-exporter")
+        ]
         actual["policies"].append({"vhost": "other", "name": "foreign"})
         actual["bindings"].append(binding("cpu") | {"vhost": "other"})
 

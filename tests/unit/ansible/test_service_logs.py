@@ -116,7 +116,9 @@ def test_omits_the_entries_and_crashes_of_other_tasks(
     read: Call, tmp_path: Path, wanted: str, found: str
 ) -> None:
     ids = "order-10", "order-1-b", "reorder-1", "order-1", "1adc7e9e-5b0c-4a3e"
-    lines = {one: f"[2026-01-01 00:00:00,000: INFO/MainProcess] Task a[{one}] received" for one in ids}
+    lines = {
+        task_id: f"[2026-01-01 00:00:00,000: INFO/MainProcess] Task a[{task_id}] received" for task_id in ids
+    }
     dump = 'Fatal Python error: Segmentation fault\n\n  File "other.py", line 1 in other\n'
     append(tmp_path / "a.log", "".join(f"{line}\n{dump}" for line in lines.values()))
     (log,) = read(task_id=wanted)["logs"]

@@ -72,7 +72,7 @@ def encoded(value: Any) -> bytes:
     if isinstance(value, Exception):
         return f"-{value}\r\n".encode()
     if isinstance(value, list):
-        return b"*%d\r\n" % len(value) + b"".join(encoded(one) for one in value)
+        return b"*%d\r\n" % len(value) + b"".join(encoded(item) for item in value)
     if isinstance(value, dict):
         return encoded([part for pair in value.items() for part in pair])
     return b"$%d\r\n%b\r\n" % (len(str(value).encode()), str(value).encode())
@@ -355,7 +355,9 @@ def test_master_fails_over_after_replicas_catch_up(run_module: Call, server: Fak
     for _ in serve(other):
         result = run_module(sentinel, state="replica", timeout=120)
     assert (result["changed"], result["updated"], result["master"]) == (True, ["master"], THERE)
-    acts = [one for one in server.received if one.startswith(("CLIENT PAUSE", "REPLICAOF", "CONFIG"))]
+    acts = [
+        command for command in server.received if command.startswith(("CLIENT PAUSE", "REPLICAOF", "CONFIG"))
+    ]
     assert acts == [
         *("CLIENT PAUSE 10000 WRITE",) * 2,
         f"REPLICAOF {THERE} {server.port}",

@@ -83,8 +83,8 @@ def faults(servers: Faults, monkeypatch: pytest.MonkeyPatch) -> Faults:
 
 @pytest.fixture
 def worker(faults: Faults) -> Iterator[Worker]:
-    with Worker(faults).running() as one:
-        yield one
+    with Worker(faults).running() as started:
+        yield started
 
 
 @pytest.fixture
@@ -158,8 +158,8 @@ def test_a_producer_does_not_take_a_late_confirm_for_that_of_its_next_message(
     worker: Worker, faults: Faults
 ) -> None:
     """Kombu's pool replaces a connection after an error, but a retry or a group goes on with its producer."""
-    with worker.app.producer_or_acquire() as one:
-        publish = functools.partial(one.publish, "", exchange=EXCHANGE, routing_key="nowhere")
+    with worker.app.producer_or_acquire() as producer:
+        publish = functools.partial(producer.publish, "", exchange=EXCHANGE, routing_key="nowhere")
         publish()
         with faults.withheld_confirm():
             with pytest.raises(PublishTimeoutError):
@@ -387,11 +387,13 @@ def test_only_the_selected_dead_letters_are_removed(commands: Commands, action: 
         selection = Selection((ids[1],)) if action == "drop" else Selection(task="selected")
         found = dead_letters.survey(commands.model, selection, print)
         assert dead_letters.drop(commands.model, selection, found, tmp_path / "saved", print) == 1
-        assert [one.headers["id"] for one in files.messages(tmp_path / "saved")] == [ids[1]]
+        assert [message.headers["id"] for message in files.messages(tmp_path / "saved")] == [ids[1]]
     else:
         commands.job(ids[1], is_retry=action == "retry")
     assert commands.faults.tap.settled == (MOVED if action == "retry" else ["ack"])
-    assert [one.id for _, one in dead_letters.read(commands.model, Selection(tuple(ids)), print)] == ids[::2]
+    assert [
+        letter.id for _, letter in dead_letters.read(commands.model, Selection(tuple(ids)), print)
+    ] == ids[::2]
     commands.faults.channel.queue_purge(DEAD_LETTERS)
 
 
@@ -410,7 +412,7 @@ def test_a_retry_drops_only_a_duplicate_or_a_call_that_has_succeeded(
     done = dead_letters.replay(commands.model, Selection(source=FAILURES), report=print)
     assert (done.number, done.succeeded, commands.faults.tap.settled.count("ack")) == (7, 1, 8)
     copies = iter(lambda: commands.faults.channel.basic_get(QUEUE, no_ack=True), None)
-    assert [one.headers["id"] for one in copies] == [worker.id, *"aabcc"]
+    assert [duplicate.headers["id"] for duplicate in copies] == [worker.id, *"aabcc"]
 
 
 def test_a_dead_letter_that_cannot_be_retried_stays(commands: Commands) -> None:
@@ -454,4 +456,4 @@ def test_a_dump_and_a_load_that_resumes_move_every_message(
         dump.load(commands.model, path, "", print)
     assert dump.load(commands.model, path, "", print).now == 3
     assert faults.channel.queue_declare(OTHER, passive=True).message_count == 3
-    assert [commands.take(OTHER, one).body for one in ids] == [BODY] * 3
+    assert [commands.take(OTHER, task_id).body for task_id in ids] == [BODY] * 3

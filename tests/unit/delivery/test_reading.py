@@ -46,7 +46,7 @@ def fill(old: OldBroker, queue: str, arguments: dict[str, Any]) -> None:
 def contents(channel: Any, queue: str) -> list[tuple[str, bool]]:
     """Empty ``queue``. Return the body of each message, and whether it had been delivered before."""
     found = iter(lambda: channel.basic_get(queue, no_ack=True), None)
-    return [(one.body, one.delivery_info["redelivered"]) for one in found]
+    return [(message.body, message.delivery_info["redelivered"]) for message in found]
 
 
 @pytest.mark.parametrize("arguments", [QUORUM, CLASSIC], ids=["quorum", "classic"])
@@ -132,7 +132,7 @@ def lister(live: LiveCluster, source: Source, where: str) -> Callable[[], list[s
     """Return a function that lists the ids in ``source``, as `failed list` or the Failures page does."""
     model, file = live.model, live.file("retry")
     if where == "command":
-        return lambda: [one.id for _, one in dead_letters.read(model, Selection(source=source), print)]
+        return lambda: [letter.id for _, letter in dead_letters.read(model, Selection(source=source), print)]
     api = live.file("flower").broker_url.replace(f":{model.ports.amqp}/", f":{model.ports.management}/")
     site = SimpleNamespace(
         broker=Broker(api.replace("amqp:", "http:"), file.vhost, WAIT_TIMEOUT), admin_file=file
@@ -140,7 +140,7 @@ def lister(live: LiveCluster, source: Source, where: str) -> Callable[[], list[s
     page: Any = SimpleNamespace(
         site=site, source=source, capp=join(configure(Celery(set_as_current=False)), file)
     )
-    return lambda: [one.id for one in FailuresPage._look(page, WAIT_TIMEOUT).messages or ()]
+    return lambda: [message.id for message in FailuresPage._look(page, WAIT_TIMEOUT).messages or ()]
 
 
 @pytest.mark.parametrize(("source", "where"), [(FAILURES, "command"), (DEAD, "page")])

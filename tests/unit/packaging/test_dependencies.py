@@ -55,7 +55,7 @@ def _normal(name: str) -> str:
 def test_a_package_declares_what_it_imports_except_our_own_packages(project: str, folder: str) -> None:
     declared = tomllib.loads((ROOT / project / "pyproject.toml").read_text())["project"]
     wanted = [*declared["dependencies"], *chain(*declared.get("optional-dependencies", {}).values())]
-    names = {_normal(re.split(r"[^\w.-]", one)[0]) for one in wanted}
+    names = {_normal(re.split(r"[^\w.-]", requirement)[0]) for requirement in wanted}
     assert [name for name in names if "clusterkit" in name] == [], "anyone could register it on an index"
     missing = {BROUGHT_ALONG.get(name, name) for name in imported(ROOT / folder)} - names
     assert missing == set()

@@ -110,7 +110,7 @@ def test_the_plugin_interrupts_def_and_async_def_tasks_at_every_checkpoint(
     ids = sorted(uuid.uuid4() for _ in range(3))
 
     def after(last: uuid.UUID | None) -> list[uuid.UUID]:
-        return [one for one in ids if last is None or one > last]
+        return [item_id for item_id in ids if last is None or item_id > last]
 
     @app.task(shared=False)
     def plain() -> int:
@@ -474,5 +474,7 @@ def test_measures_a_checkpoint_against_update_state(runs: Runs, monkeypatch: pyt
     for name, (loop, count) in loops.items():
         runs.id, wall, cpu = uuid.uuid4().hex, time.perf_counter(), time.process_time()
         assert not isinstance(runs.run(lambda: loop(count)), BaseException)  # noqa: B023
-        wall, cpu = (1e6 * one / count for one in (time.perf_counter() - wall, time.process_time() - cpu))
+        wall, cpu = (
+            1e6 * seconds / count for seconds in (time.perf_counter() - wall, time.process_time() - cpu)
+        )
         MEASUREMENTS.append(f"{name}: {wall:.1f} µs per item, {cpu:.1f} µs of the worker's CPU time")

@@ -303,10 +303,10 @@ def test_verifies_a_list_of_which_no_item_is_done(job: Job) -> None:
 
 
 def test_a_list_of_other_objects_needs_a_cursor(job: Job) -> None:
-    rows, work = [SimpleNamespace(id=one) for one in ALL], Work(stop)
+    rows, work = [SimpleNamespace(id=item_id) for item_id in ALL], Work(stop)
     job.run(lambda: work.loop(rows))
     assert_refused(job, "Pass cursor=")
-    assert (job.run(lambda: work.loop(rows, cursor=lambda one: one.id)), work) == (SUCCESS, rows)
+    assert (job.run(lambda: work.loop(rows, cursor=lambda row: row.id)), work) == (SUCCESS, rows)
 
 
 @pytest.mark.parametrize("at", [3, 5])
@@ -389,7 +389,7 @@ def test_accepts_committed_batches_and_a_transaction_that_only_reads(
             stored: list[int] = []
 
             def insert(batch: list[int]) -> None:
-                session.add_all(Row(id=one) for one in batch)
+                session.add_all(Row(id=item_id) for item_id in batch)
                 (session.flush if autocommit else session.commit)()
                 stored[:] = list(session.scalars(sqlalchemy.select(Row.id)))
                 stop()

@@ -65,8 +65,8 @@ def test_wait_refuses_an_ignored_result(app: Celery) -> None:
 
 @pytest.fixture(scope="module")
 def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
-    with running(tmp_path_factory.mktemp("store"), replicated=False) as one:
-        yield one
+    with running(tmp_path_factory.mktemp("store"), replicated=False) as server:
+        yield server
 
 
 @pytest.mark.parametrize("shape", ["task", "group", "chain", "nested group", "group in a chain"])

@@ -65,7 +65,7 @@ def test_keeps_the_names_of_its_version(kind: str) -> None:
 
 
 def test_the_node_file_has_no_field_that_an_older_wheel_would_refuse() -> None:
-    names = " ".join(one.name for one in fields(node_file.NodeFile))
+    names = " ".join(field.name for field in fields(node_file.NodeFile))
     assert names == "name options environment secrets requires settings auto outbox version"
 
 

@@ -149,7 +149,7 @@ def connected(monkeypatch: pytest.MonkeyPatch) -> Celery:
             return task_id.encode()
 
     app = configure(Celery("unit", broker="memory://", set_as_current=False))
-    monkeypatch.setattr(Celery, "backend", property(lambda one: Connected() if one is app else None))
+    monkeypatch.setattr(Celery, "backend", property(lambda wanted: Connected() if wanted is app else None))
     monkeypatch.setattr(Dispatcher, "wake", lambda _: None)
     return app
 

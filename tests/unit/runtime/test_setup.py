@@ -377,7 +377,7 @@ def test_a_worker_gets_its_patches_with_a_producers_cluster_file_and_another_con
     run_with_cluster_file(
         file,
         "app.WorkController(pool_cls='solo', consumer_cls='celery.worker.consumer:Consumer');"
-        "needed = [one for one in registry.PATCHES if one.needed];"
-        "assert registry._applied >= {one for one in needed if registry.Role.WORKER in one.roles};"
+        "needed = [patch for patch in registry.PATCHES if patch.needed];"
+        "assert registry._applied >= {patch for patch in needed if registry.Role.WORKER in patch.roles};"
         "assert Panel.data['revoke'] is not commands['revoke']",
     )

@@ -67,7 +67,7 @@ def text(message: Any) -> str:
     """Return a journal field as text. The field may be a string, a list of bytes or a list of values."""
     if not isinstance(message, list):
         return str(message or "")
-    if all(isinstance(one, int) for one in message):
+    if all(isinstance(byte, int) for byte in message):
         return bytes(message).decode(errors="replace")
     return "\n".join(map(text, message))
 

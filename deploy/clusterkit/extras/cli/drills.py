@@ -72,8 +72,8 @@ def drill(
         tables.show(found, stdout)
         print_line(f"report: {directory / 'report.html'}")
     if not found.well:
-        lost = sum(len(one.ledger.lost) for one in found.outcomes)
-        unhealthy = (one.fault for one in found.outcomes if not one.well)
+        lost = sum(len(outcome.ledger.lost) for outcome in found.outcomes)
+        unhealthy = (outcome.fault for outcome in found.outcomes if not outcome.well)
         bad = [*unhealthy, *found.failed, *found.missing]
         raise ClusterUnhealthyError(
             f"{lost} tasks lost; failed drills: {', '.join(bad)}",

@@ -1,6 +1,6 @@
 """A local website for the web-crawling benchmark. Every page has the same latency, at any concurrency.
 
-`python -m clusterkit.extras.compare.site SECONDS PAGES` prints the URL and serves until standard input closes.
+`python -m clusterkit.extras.compare.site SECONDS PAGES` prints the URL and serves until stdin closes.
 """
 
 from __future__ import annotations

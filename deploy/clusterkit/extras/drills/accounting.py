@@ -132,10 +132,10 @@ def make(  # noqa: PLR0913 - one argument per data source
     }
     dead_ids = set(dead_letters)
     dead = tuple(sorted(number for number in sent if task_id(drill, number) in dead_ids))
-    confirmed = {number for number, one in sent.items() if one.confirmed}
-    refused = {number for number, one in sent.items() if one.error}
-    unknown = {number for number, one in sent.items() if one.answered is None}
-    revoked = {number for number, one in sent.items() if one.revoked}
+    confirmed = {number for number, publish in sent.items() if publish.confirmed}
+    refused = {number for number, publish in sent.items() if publish.error}
+    unknown = {number for number, publish in sent.items() if publish.answered is None}
+    revoked = {number for number, publish in sent.items() if publish.revoked}
     finished = (completed.keys() - set(unkept)) | set(dead) | revoked
     late_after = max(_LATE_AT_LEAST, _LATE_FACTOR * _delays(sent, runs, window)["before"].p95)
     recovery = _recovery(sent, runs, window, late_after, work)
@@ -178,10 +178,10 @@ def _delays(
     sent: Mapping[int, Sent], runs: Mapping[int, list[Execution]], window: Window
 ) -> dict[str, Delays]:
     found: dict[str, list[float]] = {"before": [], "during": [], "after": []}
-    for number, one in sent.items():
+    for number, publish in sent.items():
         if runs[number]:
             first = min(run.start for run in runs[number])
-            found[_part(one.sent, window)].append(max(first - one.sent, 0))
+            found[_part(publish.sent, window)].append(max(first - publish.sent, 0))
     return {part: _summary(values) for part, values in found.items()}
 
 
@@ -213,13 +213,13 @@ def _recovery(
     work: Callable[[int], float],
 ) -> float:
     last = window.end
-    for number, one in sent.items():
-        if one.error and one.answered is not None:
-            last = max(last, one.answered)
+    for number, publish in sent.items():
+        if publish.error and publish.answered is not None:
+            last = max(last, publish.answered)
         finishes = [run.end for run in runs[number] if run.end is not None]
         # A task sent before the fault is late too if the fault interrupted it.
-        if one.special or not finishes or min(finishes) < window.start:
+        if publish.special or not finishes or min(finishes) < window.start:
             continue
-        if min(finishes) - one.sent - work(number) > late_after:
+        if min(finishes) - publish.sent - work(number) > late_after:
             last = max(last, min(finishes))
     return round(last - window.end, 1)

@@ -145,7 +145,9 @@ def _under_load(cluster: Cluster, fault: Fault, plan: Plan, directory: Path, pro
             window=window,
             work=functools.partial(seconds, options),
             waiting=waiting,
-            unkept={one for one in context.failing if publish_log.task_id(drill, one) not in failed},
+            unkept={
+                task_id for task_id in context.failing if publish_log.task_id(drill, task_id) not in failed
+            },
         ),
         timeline=outcome.timeline(sent, executions),
         healthy=healthy,
@@ -158,7 +160,7 @@ def _load_until(path: Path, producer: Producer, plan: Plan, report: Callable[[st
     shortest, longest = _BEFORE_SECONDS
     enough = min(max(plan.tasks * _BEFORE, plan.rate * shortest), plan.rate * longest)
     give_up_at = time.monotonic() + 60 + longest
-    while (count := sum(one.confirmed for one in publish_log.read(path).values())) < enough:
+    while (count := sum(publish.confirmed for publish in publish_log.read(path).values())) < enough:
         producer.check()
         if time.monotonic() > give_up_at:
             raise DeployError(
@@ -174,8 +176,8 @@ def _hold(seconds: float, path: Path, report: Callable[[str], None]) -> None:
     give_up_at = time.monotonic() + seconds
     while (left := give_up_at - time.monotonic()) > 0:
         sent = publish_log.read(path).values()
-        refused = sum(bool(one.error) for one in sent)
-        report(f"{left:.0f} s, {sum(one.confirmed for one in sent)} confirmed, {refused} refused")
+        refused = sum(bool(publish.error) for publish in sent)
+        report(f"{left:.0f} s, {sum(publish.confirmed for publish in sent)} confirmed, {refused} refused")
         time.sleep(min(_POLL, left))
 
 
@@ -183,7 +185,7 @@ def _settle(context: FaultContext, path: Path, report: Callable[[str], None]) ->
     """Wait for the tasks to finish. Return the number of messages still queued, and the dead-lettered ids."""
     cluster, drill, store = context.cluster, context.drill, context.open_store()
     sent = publish_log.read(path)
-    confirmed = {number for number, one in sent.items() if one.confirmed and not one.revoked}
+    confirmed = {number for number, publish in sent.items() if publish.confirmed and not publish.revoked}
     give_up_at = time.monotonic() + _SETTLE
     seen, changed, waiting, dead = -1, time.monotonic(), 0, set[str]()
     while time.monotonic() < give_up_at:

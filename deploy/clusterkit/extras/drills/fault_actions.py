@@ -151,9 +151,9 @@ def scale_down(context: FaultContext) -> Iterator[None]:
     try:
         for size in (8, 1):
             found = scale.resize(_with_size(context.cluster, node, size), node.name, size, timeout=120)
-            sizes = ", ".join(f"{one.node}: {one.processes}" for one in found)
+            sizes = ", ".join(f"{flight.node}: {flight.processes}" for flight in found)
             context.log(f"worker node {node.name} scaled to {size}; processes {sizes}")
-            if not all(one.done for one in found):
+            if not all(flight.done for flight in found):
                 raise DeployError(
                     f"worker node {node.name} did not scale to {size} processes; actual counts: {sizes}",
                     next_step=f"check the node's log with {context.cluster.command('cluster logs')}",
@@ -166,8 +166,8 @@ def scale_down(context: FaultContext) -> Iterator[None]:
 
 def _with_size(cluster: Cluster, node: WorkerNode, size: int) -> Cluster:
     nodes = tuple(
-        one.model_copy(update={"concurrency": size}) if one.name == node.name else one
-        for one in cluster.worker_nodes
+        worker_node.model_copy(update={"concurrency": size}) if worker_node.name == node.name else worker_node
+        for worker_node in cluster.worker_nodes
     )
     return cluster.model_copy(update={"worker_nodes": nodes})
 
@@ -231,7 +231,7 @@ def broker_disk_full(context: FaultContext) -> Iterator[None]:
         # The node may have crashed and be starting, and the alarm takes some seconds to clear.
         with contextlib.suppress(ClusterUnreachableError):
             broker = session.monitor(context.cluster)
-            if all(one.running and not one.disk_alarm for one in broker.nodes()):
+            if all(node.running and not node.disk_alarm for node in broker.nodes()):
                 time.sleep(STATS_DELAY)  # statistics from after the fault
                 down = set[str]().union(*facts.members_down(broker).values())
                 break

@@ -183,7 +183,7 @@ def revokes(context: FaultContext) -> Iterator[None]:
         for at in range(_DELAYED, _REVOKED, revoked.BATCH):
             store.zrem(
                 revoked.KEY,
-                *(entry for one in ids[at : at + revoked.BATCH] for entry in revoked.members_of(one)),
+                *(entry for task_id in ids[at : at + revoked.BATCH] for entry in revoked.members_of(task_id)),
             )
 
 
@@ -197,7 +197,7 @@ def reused_ids(context: FaultContext) -> Iterator[None]:
     ids = [context.sender.use_id(number, queue) for number, queue in queues.items()]
     store = context.open_store()
     give_up_at = time.monotonic() + _FIRST_USE
-    while (done := sum(one["status"] == "SUCCESS" for one in store.results(ids).values())) < _REUSED:
+    while (done := sum(result["status"] == "SUCCESS" for result in store.results(ids).values())) < _REUSED:
         if time.monotonic() > give_up_at:
             raise DeployError(
                 f"the drill cannot continue: only {done} of its {_REUSED} set-up tasks succeeded"

@@ -37,7 +37,7 @@ class Timeline:
 
 def timeline(sent: Mapping[int, Sent], executions: Iterable[Execution]) -> Timeline:
     """Count confirms, errors and executions for each second of a drill."""
-    start = min((one.sent for one in sent.values()), default=0.0)
+    start = min((publish.sent for publish in sent.values()), default=0.0)
     runs = list(executions)
     confirmed: Counter[int] = Counter()
     refused: Counter[int] = Counter()
@@ -46,11 +46,11 @@ def timeline(sent: Mapping[int, Sent], executions: Iterable[Execution]) -> Timel
     for run in runs:
         first[run.number] = min(run.start, first.get(run.number, run.start))
     waited: dict[int, list[float]] = {}
-    for number, one in sent.items():
-        if one.answered is not None:
-            (refused if one.error else confirmed)[int(one.answered - start)] += 1
+    for number, publish in sent.items():
+        if publish.answered is not None:
+            (refused if publish.error else confirmed)[int(publish.answered - start)] += 1
         if number in first:
-            waited.setdefault(int(one.sent - start), []).append(max(first[number] - one.sent, 0))
+            waited.setdefault(int(publish.sent - start), []).append(max(first[number] - publish.sent, 0))
     length = max([*confirmed, *refused, *executed, *waited, 0]) + 1
     return Timeline(
         start,

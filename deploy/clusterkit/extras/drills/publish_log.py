@@ -96,7 +96,7 @@ def is_intent(line: bytes) -> bool:
 
 def unanswered(path: Path) -> set[int]:
     """Return the numbers of the tasks whose publish has neither a confirm nor an error."""
-    return {number for number, one in read(path).items() if one.answered is None}
+    return {number for number, publish in read(path).items() if publish.answered is None}
 
 
 def read(path: Path) -> dict[int, Sent]:

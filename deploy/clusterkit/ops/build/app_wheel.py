@@ -112,8 +112,11 @@ def _lines(file: Path) -> list[str]:
             if include := re.match(r"\s*(?:-r|--requirement)[\s=]*(\S+)", line):
                 files += {(path.parent / include[1]).resolve()}.difference(files)
             with contextlib.suppress(InvalidRequirement):  # a comment, an option or a bare URL
-                one = Requirement(re.split(r"\s#|\s--|\\$", line)[0].strip())
-                found.append(f"{one.name}{one.specifier}" + (f"; {one.marker}" if one.marker else ""))
+                requirement = Requirement(re.split(r"\s#|\s--|\\$", line)[0].strip())
+                found.append(
+                    f"{requirement.name}{requirement.specifier}"
+                    + (f"; {requirement.marker}" if requirement.marker else "")
+                )
     return found
 
 

@@ -45,6 +45,6 @@ def environment(archive: Path) -> str:
         for member in tar:
             if member.name.startswith("helpers/") and (file := tar.extractfile(member)):
                 with zipfile.ZipFile(file) as wheel:
-                    files += [(one.filename, one.file_size, one.CRC) for one in wheel.infolist()]
+                    files += [(member.filename, member.file_size, member.CRC) for member in wheel.infolist()]
     key = repr((archive.stem.partition("-")[2], sorted(files)))
     return f"environments/{hashlib.sha256(key.encode()).hexdigest()[:12]}"

@@ -148,8 +148,11 @@ def _normalize(member: tarfile.TarInfo) -> tarfile.TarInfo:
 def _pin() -> None:
     before = json.loads(LOCK.read_bytes())
     # The ABI's build string excludes the free-threaded builds.
-    specs = {one: [f"python {one}.*", f"python_abi {one}.* *_cp{one.replace('.', '')}"] for one in PYTHONS}
-    solved = {one: conda.solve(specs[one], before.get(one, {})) for one in PYTHONS}
+    specs = {
+        python: [f"python {python}.*", f"python_abi {python}.* *_cp{python.replace('.', '')}"]
+        for python in PYTHONS
+    }
+    solved = {python: conda.solve(specs[python], before.get(python, {})) for python in PYTHONS}
     LOCK.write_text(json.dumps(solved, indent=2, sort_keys=True) + "\n", encoding="utf-8")
 
 

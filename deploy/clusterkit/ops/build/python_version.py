@@ -48,13 +48,16 @@ class Wanted:
     def on(self, host: Target) -> Target:
         """Choose the app's Python for the platform ``host``. Raise `ReleaseError` if no version fits."""
         builds = {version: interpreter.pinned(version, host.machine) for version in PYTHONS}
-        offered = [host, *(Target(version, host.machine, one) for version, one in builds.items() if one)]
+        offered = [
+            host,
+            *(Target(version, host.machine, build) for version, build in builds.items() if build),
+        ]
         allowed = _matching(offered, self.required)
-        fitting = [one for one in allowed if self.setting in {"", one.python}]
+        fitting = [candidate for candidate in allowed if self.setting in {"", candidate.python}]
         if not fitting:
             wanted = [f"the inventory's python is {self.setting}"] * bool(self.setting)
             wanted += [f"the app requires Python {self.required}"] * bool(self.required)
-            versions = " or ".join(sorted({one.python for one in allowed or offered}))
+            versions = " or ".join(sorted({candidate.python for candidate in allowed or offered}))
             change = "set python in the inventory to" if allowed else "make the app's requires-python allow"
             raise ReleaseError(
                 f"no Python for {host.machine} meets the requirements: {', and '.join(wanted)}",
@@ -62,12 +65,12 @@ class Wanted:
             )
         for specifier in self.preferred:
             fitting = _matching(fitting, specifier) or fitting
-        return min(fitting, key=lambda one: abs(one.version[1] - host.version[1]))
+        return min(fitting, key=lambda candidate: abs(candidate.version[1] - host.version[1]))
 
 
 def _matching(targets: list[Target], specifier: str) -> list[Target]:
     try:
-        return [one for one in targets if one.full_version in SpecifierSet(specifier)]
+        return [target for target in targets if target.full_version in SpecifierSet(specifier)]
     except InvalidSpecifier:  # pip ignores these too
         return targets
 
@@ -128,9 +131,11 @@ def of_packages(requirements: tuple[str, ...], cache: Path) -> tuple[str, ...]:
     ``cache``.
     """
     requirements = tuple(
-        one for one in requirements if canonicalize_name(Requirement(one).name) != wheels.RUNTIME_NAME
+        requirement
+        for requirement in requirements
+        if canonicalize_name(Requirement(requirement).name) != wheels.RUNTIME_NAME
     )
-    deciding = [*requirements[:1], *(one for one in requirements[1:] if "==" in one)]
+    deciding = [*requirements[:1], *(requirement for requirement in requirements[1:] if "==" in requirement)]
     with ThreadPoolExecutor() as pool:
         return tuple(pool.map(partial(_requires_python, cache), deciding))
 
@@ -146,5 +151,5 @@ def _requires_python(cache: Path, requirement: str) -> str:
                 found = json.loads(run([*command, "-r", name], ""))["install"]
         except ReleaseError:  # the resolver reports the cause, or knows another index
             return ""
-        path.write_text("".join(one["metadata"].get("requires_python", "") for one in found))
+        path.write_text("".join(item["metadata"].get("requires_python", "") for item in found))
     return path.read_text()

@@ -99,8 +99,11 @@ def build(cluster: Cluster, targets: Collection[Target], report: Report = lambda
         app, wanted = app_future.result()
         runs_on = {target: wanted.on(target) for target in targets}
         _check_compatible(app.wheel, set(runs_on.values()))
-        kit |= {one: pool.submit(wheels.kit_wheels, lock, cache, one) for one in {*runs_on.values()} - {*kit}}
-        for shipped in filter(None, (one.shipped for one in runs_on.values())):
+        kit |= {
+            target: pool.submit(wheels.kit_wheels, lock, cache, target)
+            for target in {*runs_on.values()} - {*kit}
+        }
+        for shipped in filter(None, (target.shipped for target in runs_on.values())):
             report(f"fetching Python {shipped.version} from conda-forge")
             shipped.archive()
         kit_digests = [_wheel_digest(runtime.result()), _file_digest(lock), repr(additions)]
@@ -185,7 +188,10 @@ def is_outdated(cluster: Cluster, release_id: str) -> bool:
     release does not satisfy the `python` or `dependency_overrides` setting, or if it was built with another
     `app_setup`, `dependency_groups`, `exclude_packages` or `working_directory`.
     """
-    overrides = {canonicalize_name(one.name): one for one in map(Requirement, cluster.dependency_overrides)}
+    overrides = {
+        canonicalize_name(override.name): override
+        for override in map(Requirement, cluster.dependency_overrides)
+    }
     archives = existing(cluster, release_id, targets_of(cluster, release_id)).archives
     pythons = {wheelhouse.shipped_python(archive) or host.python for host, archive in archives.items()}
     if cluster.python and pythons - {cluster.python}:
@@ -194,7 +200,7 @@ def is_outdated(cluster: Cluster, release_id: str) -> bool:
         return True
     return any(
         _pools(cluster) - found.keys()
-        or any(found[name] not in one.specifier for name, one in overrides.items() if name in found)
+        or any(found[name] not in override.specifier for name, override in overrides.items() if name in found)
         for found in map(wheelhouse.versions, archives.values())
     )
 
@@ -256,7 +262,7 @@ def targets_of(cluster: Cluster, release_id: str) -> set[Target]:
     names = (path.name for path in (cluster.state_dir / "builds").glob(f"{release_id}-cp*.tar"))
     stored = shared.archive_names(cluster, release_id)
     found = (re.search(r"-cp(\d)(\d+)-(\w+)\.tar$", name) for name in (*names, *stored))
-    return {Target(f"{one[1]}.{one[2]}", one[3]) for one in found if one}
+    return {Target(f"{match[1]}.{match[2]}", match[3]) for match in found if match}
 
 
 _TWIN: Final = "-twin"

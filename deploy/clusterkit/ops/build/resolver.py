@@ -85,7 +85,7 @@ class Resolver:
     def __init__(self, app: App, runtime: Path, kit: Path, target: Target, additions: Additions) -> None:
         self._app, self._runtime, self.kit = app, runtime, kit
         self.target, self._additions = target, additions
-        self._overridden = {canonicalize_name(Requirement(one).name) for one in additions.overrides}
+        self._overridden = {canonicalize_name(Requirement(override).name) for override in additions.overrides}
         self.locked = _locked(app.lock, target) if app.lock else {}
         """Name -> version in the app's lock file."""
 
@@ -98,7 +98,7 @@ class Resolver:
             ReleaseError: the requirements cannot be satisfied, or the index cannot be reached.
         """
         kit = {name_of(wheel): str(version_of(wheel)) for wheel in self.kit.glob("*.whl")}
-        options = tuple(f"--only-binary={one}" for one in wheels_only)
+        options = tuple(f"--only-binary={package}" for package in wheels_only)
         request = _Request(kit | self.locked, excluded=self._additions.excluded, options=options)
         if not (self.locked or self._app.packages or wheels_only):
             with contextlib.suppress(ToolError):  # the cached wheels often suffice
@@ -128,8 +128,13 @@ class Resolver:
                 next_step="remove that from exclude_packages",
             )
         # uv does not say what it excluded. No version is below 0, so this fails if the package is required.
-        probes = {one: _Request(excluded=(*excluded - {one},), overrides=(f"{one}<0",)) for one in excluded}
-        if unused := [one for one in sorted(excluded) if self._if_possible(probes[one], _exactly(chosen))]:
+        probes = {
+            package: _Request(excluded=(*excluded - {package},), overrides=(f"{package}<0",))
+            for package in excluded
+        }
+        if unused := [
+            package for package in sorted(excluded) if self._if_possible(probes[package], _exactly(chosen))
+        ]:
             raise ReleaseError(
                 f"exclude_packages: nothing in the release requires {', '.join(unused)}",
                 next_step="correct the name (as on the package index, not as imported), or remove it."
@@ -154,11 +159,11 @@ class Resolver:
         """
         celery = Version(pins(lines).get("celery", "0"))
         series = map(Requirement, _RELEASED_WITH.get((celery.major, celery.minor), ()))
-        wanted = [one for one in series if one.name not in self.locked]
+        wanted = [candidate for candidate in series if candidate.name not in self.locked]
         # Try all together first: for a large app, each run of uv takes seconds.
-        for group in (wanted, *([one] for one in wanted)):
+        for group in (wanted, *([requirement] for requirement in wanted)):
             chosen = pins(lines)
-            if any(chosen.get(one.name, "0") not in one.specifier for one in group):
+            if any(chosen.get(requirement.name, "0") not in requirement.specifier for requirement in group):
                 limits = (f"celery=={celery}", *map(str, group))
                 preferred = {**request.preferred, **chosen}
                 lines = self._if_possible(replace(request, preferred=preferred), limits) or lines

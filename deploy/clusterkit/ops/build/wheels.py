@@ -113,8 +113,12 @@ def own_target() -> Target:
 def metadata(wheel: Path) -> str:
     """Return the header fields of a wheel's METADATA file, one per line."""
     with zipfile.ZipFile(wheel) as archive:
-        found = [one for one in archive.namelist() if re.fullmatch(r"[^/]+\.dist-info/METADATA", one)]
-        return "".join(archive.read(one).partition(b"\n\n")[0].decode(errors="replace") for one in found)
+        found = [
+            member for member in archive.namelist() if re.fullmatch(r"[^/]+\.dist-info/METADATA", member)
+        ]
+        return "".join(
+            archive.read(member).partition(b"\n\n")[0].decode(errors="replace") for member in found
+        )
 
 
 def name_of(wheel: Path) -> str:
@@ -178,9 +182,9 @@ def best_file(package: dict[str, Any], target: Target) -> IndexFile | None:
     Return None if the table has neither, or if the index gives no SHA-256 hash.
     """
     files = [
-        IndexFile(one["url"], one.get("hashes", {}).get("sha256", ""))
-        for one in (*package.get("wheels", ()), package.get("sdist", {}))
-        if "url" in one
+        IndexFile(artifact["url"], artifact.get("hashes", {}).get("sha256", ""))
+        for artifact in (*package.get("wheels", ()), package.get("sdist", {}))
+        if "url" in artifact
     ]
     offers = {tag: file for file in files if file.is_wheel for tag in parse_wheel_filename(file.name)[3]}
     sdist = next((file for file in files if not file.is_wheel), None)

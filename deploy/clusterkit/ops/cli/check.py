@@ -49,7 +49,7 @@ def check(
     print_warnings(*loaded.warnings)
     done = check.check(loaded, stderr)
     report = done.report
-    warnings = [one for one in report.open if one.severity == "warning"]
+    warnings = [finding for finding in report.open if finding.severity == "warning"]
     if as_json:
         print_json(done.to_json())
     else:

@@ -14,7 +14,9 @@ class _Headed(TyperGroup):
     def format_commands(self, ctx: Any, formatter: Any) -> None:  # noqa: ARG002 - typer's signature
         sections = {heading: names.split(", ") for heading, names in self.headings.items()}
         listed = {name for names in sections.values() for name in names}
-        unlisted = [name for name, one in self.commands.items() if name not in listed and not one.hidden]
+        unlisted = [
+            name for name, command in self.commands.items() if name not in listed and not command.hidden
+        ]
         sections[list(sections)[-1]] += unlisted
         for heading, names in sections.items():
             with formatter.section(heading):

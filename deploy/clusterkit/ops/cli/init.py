@@ -48,8 +48,12 @@ def init(
     done = scaffold.init(root, app, github=github, existing=existing_servers)
     files = {os.path.relpath(path, root): action for path, action in done.files.items()}
     found: dict[str, str | list[str]] = {}
-    if one := done.found:
-        found = {"app": one.app, "queues": sorted(one.queues + one.sent_to), "python": one.python_note}
+    if detected := done.found:
+        found = {
+            "app": detected.app,
+            "queues": sorted(detected.queues + detected.sent_to),
+            "python": detected.python_note,
+        }
     print_warnings(*done.warnings)
     if as_json:
         print_json({**found, "files": files, "warnings": done.warnings})

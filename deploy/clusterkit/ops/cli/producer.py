@@ -31,7 +31,7 @@ def list_producers(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False
 
     loaded = load(cluster, containers=True)
     if as_json:
-        print_json([one.model_dump() for one in loaded.all_producers])
+        print_json([producer.model_dump() for producer in loaded.all_producers])
     else:
         views.show_producers(loaded, stdout)
 

@@ -46,7 +46,7 @@ def scale(
     done = scaling.scale(loaded, node, size, stderr, timeout=timeout)
     print_result(loaded, done, scaling.show, as_json=as_json)
     if not done.complete:
-        late = ", ".join(one.node for one in done.nodes if not one.done)
+        late = ", ".join(node.node for node in done.nodes if not node.done)
         raise ClusterUnhealthyError(
             f"concurrency {size} not reached after {timeout} s on these worker nodes: {late}",
             next_step="wait, then check clusterkit cluster status: scaling continues in the background,"
@@ -95,10 +95,10 @@ def _show_autoscaled(cluster: str, done: Scaled, *, dry_run: bool) -> None:
 
     numbers = ("hosts", "slots", "busy", "waiting", "wait")
     table = new_table(f"Cluster {cluster}", "node", *numbers, right=numbers)
-    for one in done.nodes:
-        counts = (len(one.slots), sum(one.slots.values()), one.busy, one.waiting)
-        wait = duration(round(one.wait)) if one.wait < math.inf else "unknown"
-        table.add_row(one.node, *(f"{count:,.0f}" for count in counts), wait)
+    for node in done.nodes:
+        counts = (len(node.slots), sum(node.slots.values()), node.busy, node.waiting)
+        wait = duration(round(node.wait)) if node.wait < math.inf else "unknown"
+        table.add_row(node.node, *(f"{count:,.0f}" for count in counts), wait)
     if done.nodes:
         stdout.print(table)
     hosts = {
@@ -166,7 +166,7 @@ def tune(
     if not as_json:
         stderr.print(f"measuring cluster {loaded.name} for {seconds:g} s", highlight=False)
     found = tuning.tune(loaded, app, seconds=seconds, sample=sample)
-    better = [one for one in found.proposals if one.better]
+    better = [proposal for proposal in found.proposals if proposal.better]
     print_result(loaded, found, tuning.show, as_json=as_json)
     if apply and better:
         tuning.apply(loaded, found)

@@ -25,7 +25,7 @@ def list_secrets(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) 
     loaded = load(cluster, containers=True)
     found = variable_changes.secrets_of(loaded)
     if as_json:
-        print_json([one.to_json() for one in found])
+        print_json([secret.to_json() for secret in found])
     elif found:
         views.show_secrets(loaded, found, stdout)
     else:

@@ -111,7 +111,9 @@ def leak_lines(found: Iterable[NodeStatus]) -> list[str]:
     for node in found:
         messages, slots = node.stuck.get("messages", 0), node.stuck.get("slots", 0)
         if messages or slots:
-            last = [f"{one['task']}[{one['id']}]" for one in node.stuck.get("last", ())[-1:]]
+            last = [
+                f"{stuck_task['task']}[{stuck_task['id']}]" for stuck_task in node.stuck.get("last", ())[-1:]
+            ]
             lines.append(
                 f"{node.name} recovered {messages} leaked messages and {slots} leaked slots"
                 f"{', most recently ' if last else ''}{''.join(last)}; see its log"
@@ -187,7 +189,9 @@ def _queue_table(status: Status) -> Table:
     for queue in status.queues:
         counts = (queue.ready, queue.unacknowledged, queue.consumers)
         rates = (f"{rate:.1f}" if queue.counted else "" for rate in (queue.in_rate, queue.out_rate))
-        table.add_row(queue.name, queue.type, *(_count(one, known=queue.counted) for one in counts), *rates)
+        table.add_row(
+            queue.name, queue.type, *(_count(count, known=queue.counted) for count in counts), *rates
+        )
     return table
 
 
@@ -203,11 +207,11 @@ def show_secrets(cluster: Cluster, found: Iterable[Secret], console: Console) ->
     """Print a table of the app's secrets: name, source, services and last change, but not the value."""
     columns = ("secret", "value from", "services", "last changed")
     table = new_table(f"Secrets of the app on cluster {cluster.name}", *columns, whole=("last changed",))
-    for one in found:
-        when = one.since[:19].replace("T", " ") or "not deployed yet"
-        everybody = len(one.services) == 1 + len(cluster.worker_nodes)
-        services = "scheduler, all worker nodes" if everybody else ", ".join(one.services)
-        table.add_row(one.name, escape(one.source), services, when)
+    for logged in found:
+        when = logged.since[:19].replace("T", " ") or "not deployed yet"
+        everybody = len(logged.services) == 1 + len(cluster.worker_nodes)
+        services = "scheduler, all worker nodes" if everybody else ", ".join(logged.services)
+        table.add_row(logged.name, escape(logged.source), services, when)
     console.print(table)
 
 
@@ -215,10 +219,10 @@ def show_producers(cluster: Cluster, console: Console) -> None:
     """Print a table of the producers (the programs that may send tasks) and their permissions."""
     columns = ("producer", "may send to", "reads results", "revokes")
     table = new_table(f"Producers of cluster {cluster.name}", *columns)
-    for one in cluster.all_producers:
-        queues = "all queues" if set(one.queues) == set(cluster.queues) else ", ".join(one.queues)
-        allowed = ("yes" if flag else "no" for flag in (one.results, one.revoke))
-        table.add_row(one.name, queues, *allowed)
+    for producer in cluster.all_producers:
+        queues = "all queues" if set(producer.queues) == set(cluster.queues) else ", ".join(producer.queues)
+        allowed = ("yes" if flag else "no" for flag in (producer.results, producer.revoke))
+        table.add_row(producer.name, queues, *allowed)
     console.print(table)
 
 
@@ -241,7 +245,7 @@ def show_preflight(cluster: Cluster, found: dict[str, HostFacts], servers: Repor
     console.print(table)
     show_guarantees(servers, console)
     if not servers.refused:
-        unknown = sum(one.verdict is Verdict.UNKNOWN for one in servers.checks)
+        unknown = sum(check.verdict is Verdict.UNKNOWN for check in servers.checks)
         outcome = f"no check failed, but {unknown} could not be made" if unknown else "all checks passed"
         _print(console, "ready", f"{outcome}; nothing was changed", "green")
 
@@ -258,8 +262,10 @@ def show_guarantees(servers: Report, console: Console) -> None:
         console.print("Each producer, and each pool process that sends tasks, needs one more connection.")
     if servers.checks:
         table = new_table("Guarantees", "guarantee", "verdict", "evidence", whole=("guarantee", "verdict"))
-        for one in sorted(servers.checks, key=lambda one: list(Verdict).index(one.verdict)):
-            table.add_row(one.name, Text(one.verdict, _VERDICTS.get(one.verdict, "yellow")), Text(str(one)))
+        for check in sorted(servers.checks, key=lambda check: list(Verdict).index(check.verdict)):
+            table.add_row(
+                check.name, Text(check.verdict, _VERDICTS.get(check.verdict, "yellow")), Text(str(check))
+            )
         console.print(table)
 
 
@@ -285,16 +291,16 @@ def show_releases(cluster: Cluster, found: Iterable[KnownRelease], console: Cons
         right=("tasks",),
         whole=("release", "when (UTC)"),
     )
-    for one in found:
-        entry = one.entry
+    for logged in found:
+        entry = logged.entry
         mark = f" ({entry.outcome})" if entry.outcome else ""
         table.add_row(
-            f"{entry.id}{' *' if one.current else ''}",
+            f"{entry.id}{' *' if logged.current else ''}",
             entry.when[:16].replace("T", " "),
             f"{entry.how}{mark}",
             entry.who,
             str(len(entry.tasks)),
-            ", ".join(one.hosts) or ("installed" if one.installed else "gone"),
+            ", ".join(logged.hosts) or ("installed" if logged.installed else "gone"),
             escape(entry.source),
         )
     console.print(table)
@@ -302,10 +308,10 @@ def show_releases(cluster: Cluster, found: Iterable[KnownRelease], console: Cons
 
 def show_findings(found: Iterable[Finding], healthy: str, console: Console) -> None:
     """Print each finding, with details if a doctor's rule made it, and then ``healthy`` if it is set."""
-    for one in sorted(found, key=lambda finding: list(_STYLES).index(finding.severity)):
-        _print(console, one.severity, one.what if one.rule else str(one), _STYLES[one.severity])
-        for label in ("seen", "fix", "source") if one.rule else ():
-            _print(console, f"  {label}", getattr(one, label), "dim")
+    for risk in sorted(found, key=lambda finding: list(_STYLES).index(finding.severity)):
+        _print(console, risk.severity, risk.what if risk.rule else str(risk), _STYLES[risk.severity])
+        for label in ("seen", "fix", "source") if risk.rule else ():
+            _print(console, f"  {label}", getattr(risk, label), "dim")
     if healthy:
         _print(console, "healthy", healthy, "green")
 

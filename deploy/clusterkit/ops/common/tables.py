@@ -37,9 +37,13 @@ class _FittedTable(Table):
             yield from part.__rich_console__(console, options)
             return
         for least in (wrapped, folded):
-            while sum(widths) > room and (wide := [at for at, one in enumerate(widths) if one > least[at]]):
+            while sum(widths) > room and (
+                wide := [at for at, width in enumerate(widths) if width > least[at]]
+            ):
                 widths[max(wide, key=widths.__getitem__)] -= 1
-        part.columns = [replace(one, width=width) for one, width in zip(self.columns, widths, strict=True)]
+        part.columns = [
+            replace(column, width=width) for column, width in zip(self.columns, widths, strict=True)
+        ]
         yield from Table.__rich_console__(part, console, options)
 
 

@@ -190,7 +190,7 @@ def _environment_file(cluster: Cluster) -> Path:
 
 def services(project: Project) -> tuple[ServiceStatus, ...]:
     """Return the status of each Compose service. A service without a container has the state `missing`."""
-    found = {one["Config"]["Labels"][_SERVICE_LABEL]: one for one in _containers(project)}
+    found = {container["Config"]["Labels"][_SERVICE_LABEL]: container for container in _containers(project)}
     return tuple(
         _service(name, _host(project, name), found[name])
         if name in found
@@ -224,7 +224,7 @@ def read_logs(
             continue
         # The timestamps have a fixed width, so they sort as text. `--since` includes its own.
         stamped = (line.partition(" ")[::2] for out in (done.stdout, done.stderr) for line in out.split("\n"))
-        new = sorted((one for one in stamped if one[0] > cursor), key=itemgetter(0))
+        new = sorted((item for item in stamped if item[0] > cursor), key=itemgetter(0))
         texts = [text for _, text in new]
         log: dict[str, Any] = {"entries": entries_of(task_id, texts, lines)} if task_id else {"lines": texts}
         results[name]["logs"].append({"service": name, "cursor": new[-1][0] if new else cursor, **log})
@@ -297,7 +297,7 @@ class _Compose:
         elif file.exists():
             image = plan.broker_image_in(file)
         else:  # `.cluster` was deleted, but the containers still record their image.
-            image = next((one["Config"]["Image"] for one in _containers(self._project)), None)
+            image = next((container["Config"]["Image"] for container in _containers(self._project)), None)
         if image is None:
             return requested or images.COMPOSE_RELEASES[0]
         has = compose_images.release_of(image)
@@ -318,7 +318,9 @@ class _Compose:
         """
         names = self._project.cluster.group("brokers")
         with_data = self._with_data()
-        running = [one.name for one in services(self._project) if one.pid and one.name in names]
+        running = [
+            service.name for service in services(self._project) if service.pid and service.name in names
+        ]
         stopped = [name for name in names if name in with_data and name not in running]
         new = [name for name in names if name not in with_data]
         for together in (*([name] for name in running), stopped, new):
@@ -373,12 +375,12 @@ class _Compose:
 
     def _starts(self) -> dict[str, tuple[str, str]]:
         return {
-            one["Config"]["Labels"][_SERVICE_LABEL]: (one["Id"], one["State"]["StartedAt"])
-            for one in _containers(self._project)
+            container["Config"]["Labels"][_SERVICE_LABEL]: (container["Id"], container["State"]["StartedAt"])
+            for container in _containers(self._project)
         }
 
     def _unhealthy_logs(self, logs: str) -> list[str]:
-        unhealthy = tuple(one.name for one in services(self._project) if one.state != "running")
+        unhealthy = tuple(service.name for service in services(self._project) if service.state != "running")
         return [line for line in logs.splitlines() if line.startswith(unhealthy)]
 
 

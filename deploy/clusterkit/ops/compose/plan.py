@@ -133,7 +133,7 @@ def _with_variants(cluster: Cluster, services: dict[str, dict[str, Any]]) -> Clu
     brokers = tuple(host for host in cluster.group("brokers") if host in services)
     nodes = tuple(_node(node, services.get(f"worker-{node.name}", {})) for node in cluster.worker_nodes)
     omitted = {
-        name: {key: one for key, one in keys.items() if key not in {"pool", "concurrency"}}
+        name: {key: value for key, value in keys.items() if key not in {"pool", "concurrency"}}
         for name, keys in cluster.omitted.items()
         if POOL_VARIABLE in services.get(f"worker-{name}", {})
     }

@@ -46,7 +46,14 @@ class Advisory:
     def fix_for(self, version: str) -> str:
         """Return the version of the same series that fixes ``version``, or "" if it needs no fix."""
         own = parts(version)
-        return next((one for one in self.fixed if parts(one)[:2] == own[:2] and own < parts(one)), "")
+        return next(
+            (
+                fixed_version
+                for fixed_version in self.fixed
+                if parts(fixed_version)[:2] == own[:2] and own < parts(fixed_version)
+            ),
+            "",
+        )
 
 
 TABLE: Final = (
@@ -103,7 +110,11 @@ def of_installed(cluster: Cluster, hosts: Mapping[str, HostFacts]) -> Iterator[A
         known = [hosts[name].servers.get(package) for name in cluster.group(group) if name in hosts]
         replaced = package == RABBITMQ and cluster.rabbitmq_packages  # apt's candidate would not be installed
         for version in sorted(
-            {one["version"] for one in known if one and (one["installed"] or not replaced)}
+            {
+                installed["version"]
+                for installed in known
+                if installed and (installed["installed"] or not replaced)
+            }
         ):
             yield from of_version(cluster, package, version, hosts)
 
@@ -116,19 +127,20 @@ def of_version(
     An advisory does not count if the inventory ignores it, or if the distribution has backported its fix to
     this version on all of ``hosts`` that have the version.
     """
-    own = [one for one in TABLE if one.package == package]
+    own = [advisory for advisory in TABLE if advisory.package == package]
     name = f"{_NAMES[package]} {'.'.join(map(str, parts(version)))}"
     reach = f", and {exposure(cluster)} can reach it" if exposure(cluster) else ""
-    oldest = min((one for advisory in own for one in advisory.fixed), key=parts)
+    oldest = min((fixed_version for advisory in own for fixed_version in advisory.fixed), key=parts)
     if parts(version)[:2] < parts(oldest)[:2]:
         seen = "its flaws are unknown, because the advisories cover only newer release series"
         yield Affected(f"{name} is outdated{reach}", seen, _fix(cluster, package, version))
         return
     settled = {*cluster.ignored_advisories, *_backported(cluster, package, version, hosts)}
-    if found := [one for one in own if one.fix_for(version) and one.id not in settled]:
+    if found := [advisory for advisory in own if advisory.fix_for(version) and advisory.id not in settled]:
         seen = ", ".join(
-            one.id + (" (a client that has not logged in can crash the server)" if one.before_login else "")
-            for one in found
+            advisory.id
+            + (" (a client that has not logged in can crash the server)" if advisory.before_login else "")
+            for advisory in found
         )
         yield Affected(f"{name} has known vulnerabilities{reach}", seen, _fix(cluster, package, version))
 
@@ -137,16 +149,25 @@ def _backported(
     cluster: Cluster, package: str, version: str, hosts: Mapping[str, HostFacts]
 ) -> Collection[str]:
     known = [hosts[name].servers.get(package) for name in cluster.group(_GROUPS[package]) if name in hosts]
-    same = [set(one["fixed"]) for one in known if one and parts(one["version"]) == parts(version)]
+    same = [
+        set(installed["fixed"])
+        for installed in known
+        if installed and parts(installed["version"]) == parts(version)
+    ]
     return set.intersection(*same) if same else ()
 
 
 def _minimum(package: str, version: str) -> str:
     """Return the oldest public release after ``version`` that has no flaw in the table."""
-    own = [one for one in TABLE if one.package == package]
-    later = (one for advisory in own for one in advisory.fixed if parts(one) > parts(version))
-    clean = (one for one in later if not any(advisory.fix_for(one) for advisory in own))
-    return min((one for one in clean if is_public(package, one)), key=parts)
+    own = [advisory for advisory in TABLE if advisory.package == package]
+    later = (
+        fixed_version
+        for advisory in own
+        for fixed_version in advisory.fixed
+        if parts(fixed_version) > parts(version)
+    )
+    clean = (candidate for candidate in later if not any(advisory.fix_for(candidate) for advisory in own))
+    return min((candidate for candidate in clean if is_public(package, candidate)), key=parts)
 
 
 def _fix(cluster: Cluster, package: str, version: str) -> str:

@@ -132,7 +132,7 @@ def _queue_alerts(cluster: Cluster) -> Iterator[Alert]:
         " or ".join(
             f'clusterkit_queue_messages_ready{{queue=~"{queues}"}} > {_NEARLY_FULL * length:.0f}'
             for length, queues in _group_by_value(
-                (one.max_length, name) for name, one in cluster.queues.items()
+                (queue.max_length, name) for name, queue in cluster.queues.items()
             )
         ),
         "5m",

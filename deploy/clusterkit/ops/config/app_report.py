@@ -25,10 +25,10 @@ def of(cluster: Cluster, manifests: Mapping[str, Manifest], record: Record | Non
     if cluster.servers_only:  # the hosts have imported only Flower's app
         return Report.of(cluster, {"tasks": {}}, known=known)
     common: Manifest = {
-        "memory": max(one.get("memory", 0) for one in manifests.values()),
-        "defaults_by_host": {host: one.get("defaults", {}) for host, one in manifests.items()},
+        "memory": max(manifest.get("memory", 0) for manifest in manifests.values()),
+        "defaults_by_host": {host: manifest.get("defaults", {}) for host, manifest in manifests.items()},
     }
-    return Report.of(cluster, *(one | common for one in manifests.values()), known=known)
+    return Report.of(cluster, *(manifest | common for manifest in manifests.values()), known=known)
 
 
 def refuse_errors(report: Report, *, is_back: bool = False) -> None:
@@ -36,8 +36,8 @@ def refuse_errors(report: Report, *, is_back: bool = False) -> None:
 
     ``is_back`` marks a release that has run before, which only an unacceptable error stops.
     """
-    if errors := [one for one in report.errors if not (is_back and RULES[one.id].acceptable)]:
-        acceptable = ", ".join(one.id for one in errors if RULES[one.id].acceptable)
+    if errors := [error for error in report.errors if not (is_back and RULES[error.id].acceptable)]:
+        acceptable = ", ".join(error.id for error in errors if RULES[error.id].acceptable)
         otherwise = f", or add {acceptable} to the inventory's `accepted_findings`" if acceptable else ""
         raise ReleaseError(
             f"nothing was changed, because of these findings:\n{report.describe(errors, short=False)}",

@@ -20,5 +20,5 @@ def adopted(cluster: Cluster, manifest: Manifest) -> Cluster:
     if own == AppSettings() and not cluster.app_settings:
         return cluster
     return cluster.with_app_settings(
-        (*(one for one in cluster.app_settings if one != own), own)[-_REMEMBERED:]
+        (*(setting for setting in cluster.app_settings if setting != own), own)[-_REMEMBERED:]
     )

@@ -60,7 +60,9 @@ def removed(definitions: dict[str, Any], cluster: Cluster, secrets: Secrets) -> 
         return is_named or str(item.get("vhost")).startswith(prefixes["vhosts"])
 
     return {
-        section: [one for one in items if not is_of_app(section, one)] if isinstance(items, list) else items
+        section: [item for item in items if not is_of_app(section, item)]
+        if isinstance(items, list)
+        else items
         for section, items in definitions.items()
     }
 

@@ -105,7 +105,7 @@ def path_of_node(cluster: Cluster, node: str) -> Path:
 
 def write_here(cluster: Cluster, secrets: Secrets, tasks: dict[str, str | None]) -> None:
     """Write a connection file for each producer, external node and for `operator`. Delete obsolete files."""
-    files = {path_of(cluster, one.name): one.user for one in cluster.all_producers}
+    files = {path_of(cluster, producer.name): producer.user for producer in cluster.all_producers}
     files |= {path_of_node(cluster, name): NODE + name for name in cluster.exported}
     (cluster.state_dir / _PRODUCERS).mkdir(mode=0o700, exist_ok=True)
     for old in (cluster.state_dir / _PRODUCERS).iterdir():

@@ -231,9 +231,9 @@ _SECTIONS: Final = (
             "Memory in use as a share of the limit. At 100 %, a broker blocks publishers and the result store"
             " rejects writes. The dashed line is the threshold of ClusterkitStoreNearlyFull.",
             {
-                legend: f"clusterkit_{one}_memory_bytes{_CLUSTER}"
-                f" / clusterkit_{one}_memory_limit_bytes{_CLUSTER}"
-                for legend, one in (("{{broker}}", "broker"), ("result store", "store"))
+                legend: f"clusterkit_{server}_memory_bytes{_CLUSTER}"
+                f" / clusterkit_{server}_memory_limit_bytes{_CLUSTER}"
+                for legend, server in (("{{broker}}", "broker"), ("result store", "store"))
             },
             unit=_RATIO, thresholds={alerts.STORE_FULL: "red"},
         ),
@@ -324,9 +324,9 @@ def _rendered(panel: _Panel, kind: str) -> dict[str, Any]:
 
 def _variables() -> list[dict[str, Any]]:
     common = {"hide": 0, "options": [], "current": {}, "regex": "", "skipUrlSync": False}
-    one = {**common, "type": "query", "datasource": _DATASOURCE, "refresh": 2, "sort": 1}
+    variable = {**common, "type": "query", "datasource": _DATASOURCE, "refresh": 2, "sort": 1}
     everything = {"text": ["All"], "value": ["$__all"]}
-    many = {**one, "current": everything, "multi": True, "includeAll": True, "allValue": ".+"}
+    many = {**variable, "current": everything, "multi": True, "includeAll": True, "allValue": ".+"}
     series = {
         "queue": 'clusterkit_queue_messages_ready{cluster="$cluster", queue!="celery.dead"}',
         "node": f"clusterkit_node_up{_CLUSTER}",
@@ -334,6 +334,6 @@ def _variables() -> list[dict[str, Any]]:
     }
     return [
         {"name": "datasource", "label": "Prometheus", "type": "datasource", "query": "prometheus", **common},
-        {"name": "cluster", "query": "label_values(clusterkit_source_up, cluster)", **one},
+        {"name": "cluster", "query": "label_values(clusterkit_source_up, cluster)", **variable},
         *({"name": name, "query": f"label_values({of}, {name})", **many} for name, of in series.items()),
     ]

@@ -57,7 +57,7 @@ class HostFacts:
     @classmethod
     def of(cls, result: dict[str, Any]) -> Self:
         """Create an instance from the result of the Ansible task that checks a host before a deployment."""
-        return cls(*(result[one.name] for one in fields(cls)))
+        return cls(*(result[field.name] for field in fields(cls)))
 
     def to_ansible(self) -> dict[str, Any]:
         """Return the facts as Ansible variables, except those that a deployment itself changes."""
@@ -86,12 +86,12 @@ def ports(cluster: Cluster) -> dict[str, list[dict[str, Any]]]:
     return {
         name: [
             {
-                "port": numbers[one.name],
-                "address": one.address,
-                "service": one.service,
-                "variable": f"ports.{one.name}",
+                "port": numbers[listener.name],
+                "address": listener.address,
+                "service": listener.service,
+                "variable": f"ports.{listener.name}",
             }
-            for one in network.listeners(cluster, host)
+            for listener in network.listeners(cluster, host)
         ]
         + [
             {

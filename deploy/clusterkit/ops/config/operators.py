@@ -28,7 +28,9 @@ def wanted(cluster: Cluster, hosts: Mapping[str, HostFacts]) -> list[str]:
     if cluster.operator_networks:
         return list(cluster.operator_networks)
     found = _guarded(cluster, hosts).values()
-    return sorted({one for facts in found for one in (*facts.operators, facts.control_address) if one})
+    return sorted(
+        {address for facts in found for address in (*facts.operators, facts.control_address) if address}
+    )
 
 
 def check(cluster: Cluster, hosts: Mapping[str, HostFacts]) -> None:
@@ -52,7 +54,7 @@ def admits(networks: Iterable[str], address: str) -> bool:
     if not address:
         return True
     own = ipaddress.ip_address(address)
-    return own.is_loopback or any(own in ipaddress.ip_network(one) for one in networks)
+    return own.is_loopback or any(own in ipaddress.ip_network(network) for network in networks)
 
 
 def remedy(cluster: Cluster, address: str) -> str:
@@ -69,4 +71,4 @@ def remedy(cluster: Cluster, address: str) -> str:
 def _guarded(cluster: Cluster, hosts: Mapping[str, HostFacts]) -> dict[str, HostFacts]:
     """Return those ``hosts`` that have a firewall rule for connections from the control machine."""
     rules = network.firewall(cluster)
-    return {name: facts for name, facts in hosts.items() if any(one["control"] for one in rules[name])}
+    return {name: facts for name, facts in hosts.items() if any(rule["control"] for rule in rules[name])}

@@ -97,10 +97,10 @@ def texts(producer: Producer, file: ClusterFile, folder: str) -> dict[str, str]:
             settings="\n".join(f"{name} = {pformat(value)}" for name, value in assignments.items()),
         ),
         **{
-            f"{_PACKAGE}/{one.name}": one.read_text("utf-8").replace(
+            f"{_PACKAGE}/{module.name}": module.read_text("utf-8").replace(
                 "from clusterkit.runtime.contract ", "from . "
             )
-            for one in copied
+            for module in copied
         },
     }
 
@@ -143,7 +143,7 @@ def _schedule(file: ClusterFile) -> dict[str, Any]:
     """Return RedBeat's settings, even without the permission, or `save()` would write to the old Redis."""
     addresses = store_addresses(file)
     sentinel = {
-        "sentinels": [(one.host, one.port) for one in addresses],
+        "sentinels": [(address.host, address.port) for address in addresses],
         "sentinel_kwargs": _sentinel_login(file),
         "service_name": file.result_master,
         "username": addresses[0].username,

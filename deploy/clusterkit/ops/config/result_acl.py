@@ -136,14 +136,18 @@ _ROLES: Final = (
 
 def matrix(cluster: Cluster, database: int = 0) -> tuple[ResultAcl, ...]:
     """Return the least-privilege ACL of every result store user."""
-    like = {one.role: one for one in _ROLES}
+    like = {role.role: role for role in _ROLES}
     if cluster.schedule_from_tasks:
         like["worker"] = replace(like["worker"], rules=f"{like['worker'].rules} {_ENTRIES}")
-    external = (replace(like[one], role=user) for user, one in cluster.external_users.items() if one in like)
-    users = (*like.values(), *(_producer(one) for one in cluster.all_producers), *external)
+    external = (
+        replace(like[role], role=user) for user, role in cluster.external_users.items() if role in like
+    )
+    users = (*like.values(), *(_producer(producer) for producer in cluster.all_producers), *external)
     # A client sends no SELECT for database 0.
     return (
-        tuple(replace(one, rules=f"+select|{database} {one.rules}") for one in users) if database else users
+        tuple(replace(user, rules=f"+select|{database} {user.rules}") for user in users)
+        if database
+        else users
     )
 
 

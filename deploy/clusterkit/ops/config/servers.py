@@ -102,7 +102,7 @@ class Servers:
     def users(self, role: str) -> dict[str, str]:
         """Return name -> password for the broker users to create for ``role``. A rotation adds one."""
         accepted = {} if self._uses_given_login(role) else self.secrets.accepted("broker", role)
-        return {self.secrets.scope.user_prefix + user: one for user, one in accepted.items()}
+        return {self.secrets.scope.user_prefix + user: password for user, password in accepted.items()}
 
     def broker(self, role: str) -> Endpoint:
         """Return the brokers' AMQP endpoint.

@@ -110,7 +110,7 @@ def matrix(cluster: Cluster, scope: Scope | None = None) -> tuple[Permissions, .
             *(".*",) * 3,
         ),
         _worker(cluster),
-        *(_producer(one) for one in cluster.all_producers),
+        *(_producer(producer) for producer in cluster.all_producers),
         _publisher(
             "scheduler",
             "Used by the scheduler to publish periodic tasks and tasks from the [outbox](../howto/outbox.md)",
@@ -128,9 +128,13 @@ def matrix(cluster: Cluster, scope: Scope | None = None) -> tuple[Permissions, .
         Permissions("monitor", "Used for metrics and health checks; cannot read messages", ("monitoring",)),
     )
     scaler = Permissions("scaler", "Used by an autoscaler to read the lengths of queues", ("management",))
-    in_app = {"worker", "scheduler", *(one.user for one in cluster.producers if one.app_queues)}
-    users = [_with_app_queues(cluster, one) if one.role in in_app else one for one in built_in]
-    like = {one.role: one for one in (*users, scaler)}
+    in_app = {
+        "worker",
+        "scheduler",
+        *(producer.user for producer in cluster.producers if producer.app_queues),
+    }
+    users = [_with_app_queues(cluster, user) if user.role in in_app else user for user in built_in]
+    like = {user.role: user for user in (*users, scaler)}
     external = {user: replace(like[role], role=user) for user, role in cluster.external_users.items()}
     for name, node in cluster.external.items():
         external[NODE + name] = _with_app_queues(cluster, _external(cluster, node, scope))
@@ -248,20 +252,27 @@ def definitions(cluster: Cluster, secrets: Secrets) -> dict[str, Any]:
     """
     servers = Servers(cluster, secrets)
     vhost = servers.vhost
-    users = {user: one for one in matrix(cluster, secrets.scope) for user in servers.users(one.role)}
+    users = {user: rights for rights in matrix(cluster, secrets.scope) for user in servers.users(rights.role)}
     return {
         "vhosts": [{"name": vhost}],
         "users": [
-            user_definition(user, servers.users(one.role)[user], one.tags) for user, one in users.items()
+            user_definition(user, servers.users(definition.role)[user], definition.tags)
+            for user, definition in users.items()
         ],
         "permissions": [
-            {"user": user, "vhost": vhost, "configure": one.configure, "write": one.write, "read": one.read}
-            for user, one in users.items()
+            {
+                "user": user,
+                "vhost": vhost,
+                "configure": definition.configure,
+                "write": definition.write,
+                "read": definition.read,
+            }
+            for user, definition in users.items()
         ],
         "topic_permissions": [
             {"user": user, "vhost": vhost, "exchange": exchange, "write": keys, "read": _NOTHING}
-            for user, one in users.items()
-            for exchange, keys in one.routing_keys.items()
+            for user, definition in users.items()
+            for exchange, keys in definition.routing_keys.items()
         ],
         **declared(cluster, vhost),
     }
@@ -317,7 +328,7 @@ def declared(cluster: Cluster, vhost: str = "/") -> dict[str, list[dict[str, Any
             ),
         ],
     }
-    return {kind: [{**one, "vhost": vhost} for one in items] for kind, items in found.items()}
+    return {kind: [{**item, "vhost": vhost} for item in items] for kind, items in found.items()}
 
 
 def members(cluster: Cluster) -> list[dict[str, str]]:

@@ -117,7 +117,7 @@ class Supervisor:
 
     def states(self) -> dict[str, str]:
         """Return the state of each program, such as RUNNING or STOPPING, by name."""
-        return {one["name"]: one["statename"] for one in self._call("getAllProcessInfo")}
+        return {process["name"]: process["statename"] for process in self._call("getAllProcessInfo")}
 
     def stop(self, program: str) -> None:
         """Send ``program`` its stop signal, without waiting for it to exit."""

@@ -119,7 +119,7 @@ class _Session:
             log=cluster.home / "log" / "dev-import.log",
             stop_timeout=0,
         )
-        self._tails = {one.name: Tail(one.log) for one in (self._check_service, *self._services)}
+        self._tails = {service.name: Tail(service.log) for service in (self._check_service, *self._services)}
         self._manifest: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115 - closed by `run`
         self._check: Process | None = None
         self._running: list[Process] = []
@@ -220,7 +220,7 @@ class _Session:
             process.start(free[0] if service.is_worker else "")
             self._running.append(process)
         self._record()
-        self._log(f"started {', '.join(one.name for one in self._running if not one.stopping)}")
+        self._log(f"started {', '.join(service.name for service in self._running if not service.stopping)}")
 
     def _announce(self, tasks: dict[str, str | None]) -> None:
         if tasks != self._tasks:
@@ -254,7 +254,10 @@ class _Session:
             str(self._source.folder),
             [service.program for service in self._services],
             [
-                *(DevProcess(one.name, one.pid, one.started, one.stopping) for one in self._running),
+                *(
+                    DevProcess(service.name, service.pid, service.started, service.stopping)
+                    for service in self._running
+                ),
                 *(DevProcess(service.name) for service in self._services if service.name not in serving),
             ],
         )

@@ -67,14 +67,16 @@ class Certificates:
     def expiries(self) -> dict[str, datetime]:
         """Map each host that replied to the earliest expiry time of the host's certificates."""
         expiries: dict[str, datetime] = {}
-        for one in self.served:
-            if one.expiry:
-                expiries[one.host] = min(one.expiry, expiries.get(one.host, one.expiry))
+        for certificate in self.served:
+            if certificate.expiry:
+                expiries[certificate.host] = min(
+                    certificate.expiry, expiries.get(certificate.host, certificate.expiry)
+                )
         return expiries
 
     def untrusted(self) -> list[ServedCertificate]:
         """Return the certificates not signed by a CA that the cluster currently trusts."""
-        return [one for one in self.served if not one.trusted]
+        return [certificate for certificate in self.served if not certificate.trusted]
 
     def problems(self) -> list[Finding]:
         """Return a problem for each certificate that is untrusted or expires within 60 days."""
@@ -84,9 +86,11 @@ class Certificates:
             found.append(
                 Finding(f"the certificate authority {_describe_expiry(self.ca_expiry, self.now)}", command)
             )
-        for expiry in sorted({one.expiry for one in self.served if one.expiry}):
+        for expiry in sorted({certificate.expiry for certificate in self.served if certificate.expiry}):
             if expiry - self.now < RENEW_BEFORE:
-                names = self._names([one for one in self.served if one.expiry == expiry])
+                names = self._names(
+                    [certificate for certificate in self.served if certificate.expiry == expiry]
+                )
                 found.append(
                     Finding(f"the certificate of {names} {_describe_expiry(expiry, self.now)}", command)
                 )
@@ -98,11 +102,11 @@ class Certificates:
 
     def _names(self, certificates: Iterable[ServedCertificate]) -> str:
         servers = defaultdict(list)
-        for one in certificates:
-            servers[one.host].append(one.server)
+        for certificate in certificates:
+            servers[certificate.host].append(certificate.server)
         return ", ".join(
             host
-            if len(names) == sum(one.host == host for one in self.served)
+            if len(names) == sum(certificate.host == host for certificate in self.served)
             else f"{host} ({', '.join(names)})"
             for host, names in servers.items()
         )
@@ -121,7 +125,11 @@ class Certificates:
             parts.append(f"valid until {_date(first)} ({subject})")
         if self.ca_expiry:
             parts.append(f"CA valid until {_date(self.ca_expiry)}")
-        unreachable = [f"{one.host} {one.server}" for one in self.served if not one.expiry]
+        unreachable = [
+            f"{certificate.host} {certificate.server}"
+            for certificate in self.served
+            if not certificate.expiry
+        ]
         if unreachable:
             parts.append(f"unreachable: {', '.join(unreachable)}")
         return "; ".join(parts)
@@ -132,13 +140,13 @@ class Certificates:
             "ca": _expiry_json(self.ca_expiry, self.now),
             "hosts": [
                 {
-                    "host": one.host,
-                    "server": one.server,
-                    **_expiry_json(one.expiry, self.now),
-                    "trusted": one.trusted,
-                    "error": one.error,
+                    "host": certificate.host,
+                    "server": certificate.server,
+                    **_expiry_json(certificate.expiry, self.now),
+                    "trusted": certificate.trusted,
+                    "error": certificate.error,
                 }
-                for one in self.served
+                for certificate in self.served
             ],
         }
 
@@ -173,10 +181,10 @@ def due(found: Certificates, stored: Pki) -> Due:
     Both the servers' certificates (``found``) and the control machine's copies (``stored``) are checked.
     """
     expiries = found.expiries()
-    for host in {one.host for one in found.served} & stored.hosts.keys():
+    for host in {certificate.host for certificate in found.served} & stored.hosts.keys():
         expiries[host] = min(stored.hosts[host].end, expiries.get(host, stored.hosts[host].end))
     expiring = {host for host, expiry in expiries.items() if expiry - found.now < DUE_BEFORE}
-    expiring |= {one.host for one in found.untrusted()}
+    expiring |= {certificate.host for certificate in found.untrusted()}
     ca = stored.step != "settled" or stored.ca_expiry - found.now < DUE_BEFORE
     candidates = {"the certificate authority": stored.ca_expiry}
     candidates |= {f"the certificate of {host}": expiry for host, expiry in expiries.items()}

@@ -130,24 +130,24 @@ def _sample(cluster: Cluster) -> Sample:
     except RedisError as error:
         raise _unreachable(cluster, error) from error
     # More hosts would not shorten a paused queue.
-    waiting = {one["name"]: one["ready"] or 0 for one in queues if not one["paused"]}
-    rates = {one["name"]: one["out_rate"] or 0 for one in queues}
+    waiting = {queue["name"]: queue["ready"] or 0 for queue in queues if not queue["paused"]}
+    rates = {queue["name"]: queue["out_rate"] or 0 for queue in queues}
     return Sample(waiting, reports(cluster), rates)
 
 
 def of(node: str, queues: Iterable[str], samples: Sequence[Sample]) -> Demand:
     """Compute the load on the worker ``node`` and its ``queues`` from two or more ``samples``."""
     own = [_by_host(node, sample) for sample in samples]
-    busy = [sum(report.busy for report in one.values()) for one in own]
+    busy = [sum(report.busy for report in snapshot.values()) for snapshot in own]
     waiting = {queue: min(sample.waiting.get(queue, 0) for sample in samples) for queue in queues}
     waits = (overview.wait(ready, _rate(queue, samples[-1])) for queue, ready in waiting.items())
     return Demand(
         node=node,
-        slots={host: (one.sizing or {}).get("capacity", one.slots) for host, one in own[-1].items()},
+        slots={host: (report.sizing or {}).get("capacity", report.slots) for host, report in own[-1].items()},
         busy=max(busy),
         full=fmean(busy) >= _MIN_UTILISATION * sum(report.slots for report in own[-1].values()),
         waiting=sum(waiting.values()),
-        wait=max((math.inf if one is None else one for one in waits), default=0),
+        wait=max((math.inf if wait is None else wait for wait in waits), default=0),
     )
 
 
@@ -173,5 +173,5 @@ def _rate(queue: str, sample: Sample) -> float:
 
 
 def _run_time(report: Report) -> float:
-    succeeded = sum(one.succeeded for one in report.tasks.values())
-    return sum(one.ran.sum for one in report.tasks.values()) / succeeded if succeeded else math.inf
+    succeeded = sum(task.succeeded for task in report.tasks.values())
+    return sum(task.ran.sum for task in report.tasks.values()) / succeeded if succeeded else math.inf

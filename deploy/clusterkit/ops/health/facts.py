@@ -168,7 +168,9 @@ class Facts:
 
     def findings(self, *verdicts: Verdict) -> list[Finding]:
         """Return a finding for each check of the servers that has one of the ``verdicts``."""
-        return [one.finding for one in (*self.broker_checks, *self.store_checks) if one.verdict in verdicts]
+        return [
+            check.finding for check in (*self.broker_checks, *self.store_checks) if check.verdict in verdicts
+        ]
 
     def queue_of(self, task: str) -> str:
         """Return the queue to which the deployed app routes the task named ``task``."""
@@ -210,11 +212,11 @@ def query(
 def _has_silent_node(found: Facts) -> bool:
     answered = {logical(name) for name in found.workers.get("active", ())}
     return bool(found.workers) and any(
-        logical(f"{one.name.removeprefix('worker-')}@{one.host}") not in answered
-        for one in found.hosts.services
-        if one.name.startswith("worker-")
-        and one.state == "running"
-        and one.host in found.cluster.group("workers")
+        logical(f"{service.name.removeprefix('worker-')}@{service.host}") not in answered
+        for service in found.hosts.services
+        if service.name.startswith("worker-")
+        and service.state == "running"
+        and service.host in found.cluster.group("workers")
     )
 
 
@@ -374,7 +376,11 @@ def members_down(broker: Broker) -> dict[str, list[str]]:
 
 
 def _clocks(store: Any, reports: dict[str, counters.Report]) -> dict[str, int]:
-    ahead = {logical(node): one.clock_ahead for node, one in reports.items() if one.clock_ahead is not None}
+    ahead = {
+        logical(node): report.clock_ahead
+        for node, report in reports.items()
+        if report.clock_ahead is not None
+    }
     own = counters.clock_ahead(store) if ahead else 0
     return {node: round(seconds - own) for node, seconds in ahead.items()}
 
@@ -391,7 +397,7 @@ def _query_store(cluster: Cluster, store: Any, *, doctor: bool) -> Response:
             ).checks,
             "failed_runs": timetable.failures(store),
             "paused": pauses.read(store, cluster.queues),
-            "reports": {node: one for node, one in counters.read(store).items() if not one.final},
+            "reports": {node: report for node, report in counters.read(store).items() if not report.final},
         }
         if cluster.external_scheduler:
             found["scheduler_export"] = timetable.read(store).get("export", "")
@@ -399,7 +405,11 @@ def _query_store(cluster: Cluster, store: Any, *, doctor: bool) -> Response:
         if doctor:
             keys = (key for key in store.scan_iter(f"{PREFIX}*") if not key.startswith(f"{PREFIX}:".encode()))
             # An entry has no definition if only RedBeat's record of its last run is left.
-            entries = [json.loads(one) for key in sorted(keys) if (one := store.hget(key, "definition"))]
+            entries = [
+                json.loads(definition)
+                for key in sorted(keys)
+                if (definition := store.hget(key, "definition"))
+            ]
             return found | {"store": store_checks.info_of(store), "schedule": entries}
     except RedisError as error:
         raise ClusterUnreachableError(f"the result store did not answer: {error}") from error

@@ -151,7 +151,7 @@ class _Run:
         written = {name.decode(): at for name, at in store.zrange(counters.INDEX, 0, -1, withscores=True)}
         before, self._seen = (
             self._seen,
-            {name: (written.get(name, 0), one) for name, one in counters.read(store).items()},
+            {name: (written.get(name, 0), report) for name, report in counters.read(store).items()},
         )
         backlogs = self._full | {
             queue for queue, at in self._sent.values() if time.monotonic() - at >= _REPORT_CHECK_INTERVAL
@@ -180,9 +180,9 @@ def is_busy(before: counters.Report, now: counters.Report, *, backlog: bool) -> 
     A worker is busy if the app's tasks occupy its whole pool. If its queue has a ``backlog``, a worker also
     counts as busy if it started one of the app's tasks between the reports ``before`` and ``now``.
     """
-    earlier, tasks = ([one for name, one in each.tasks.items() if name != PROBE] for each in (before, now))
-    started = sum(one.started for one in tasks)
-    if backlog and started > sum(one.started for one in earlier):
+    earlier, tasks = ([task for name, task in each.tasks.items() if name != PROBE] for each in (before, now))
+    started = sum(task.started for task in tasks)
+    if backlog and started > sum(report.started for report in earlier):
         return True
-    running = started - sum(one.succeeded + one.failed + one.retried for one in tasks)
+    running = started - sum(task.succeeded + task.failed + task.retried for task in tasks)
     return min(running, now.busy) >= now.slots

@@ -68,11 +68,13 @@ def _restart_cluster(cluster: Cluster) -> str:
 
 def restart(cluster: Cluster, *services: str) -> str:
     """Return advice for ``services`` that are running but not working: read the log, then restart them."""
-    names = ["scheduler" if one == "outbox" else one.removeprefix("worker-") for one in services]
+    names = ["scheduler" if service == "outbox" else service.removeprefix("worker-") for service in services]
     if set(names) <= set(cluster.exported):
         export = cluster.export_command(names[0])
         return f"check the log of {' and '.join(names)} where it runs; start it from `{export}`"
-    services = tuple(one for one in services if one.removeprefix("worker-") not in cluster.external)
+    services = tuple(
+        service for service in services if service.removeprefix("worker-") not in cluster.external
+    )
     containers = " ".join("scheduler" if name == "outbox" else name for name in services)
     logs, command = (
         cluster.log_command(services[0], containers),
@@ -107,7 +109,7 @@ def of_brokers(
     """Return the broker's problems: alarms, stopped or partitioned nodes, and a wrong number of nodes."""
     members = topology.members(cluster)
     hosts = {member["node"]: member["name"] for member in members}
-    up_on = {one.host for one in services if (one.name, one.state) == ("rabbitmq", "running")}
+    up_on = {service.host for service in services if (service.name, service.state) == ("rabbitmq", "running")}
     problems = [
         problem
         for node in brokers
@@ -132,7 +134,7 @@ def _of_broker(cluster: Cluster, node: Node, host: str | None, *, alive: bool) -
         "down": f"start it with `{up(cluster)}`{lost}" if cluster.own_broker else "ask the broker's operator",
         "cut off": "check the network between the brokers; the node rejoins once it is up and reaches them",
     }
-    return [Finding(one.what, advice[one.rule]) for one in of_broker(node, alive=alive)]
+    return [Finding(problem.what, advice[problem.rule]) for problem in of_broker(node, alive=alive)]
 
 
 def of_node(cluster: Cluster, node: NodeStatus) -> Finding:
@@ -214,11 +216,11 @@ def of_skipped(cluster: Cluster, nodes: tuple[NodeStatus, ...]) -> list[Finding]
     problems = []
     for host, stamp in deployed.load(cluster).skipped.items():
         if host in cluster.hosts:
-            own = (one for one in nodes if one.answers and one.name.endswith(f"@{host}"))
+            own = (node for node in nodes if node.answers and node.name.endswith(f"@{host}"))
             consumes = any(
-                set(one.queues) - set(one.pauses.get("paused", ()))
-                for one in own
-                if one.pauses.get("known", True)
+                set(report.queues) - set(report.pauses.get("paused", ()))
+                for report in own
+                if report.pauses.get("known", True)
             )
             effect = (
                 "still runs tasks on its old release"
@@ -236,7 +238,7 @@ def of_pauses(cluster: Cluster, nodes: tuple[NodeStatus, ...], paused: Collectio
     Also report each worker that cannot read the list of paused queues from the result store.
     """
     problems = []
-    for node in (one for one in nodes if one.answers and not one.retiring):
+    for node in (node for node in nodes if node.answers and not node.retiring):
         own = [queue for queue in node.queues if queue in paused]
         if own and not node.pauses:
             resume = cluster.command("queue resume", own[0])
@@ -288,9 +290,9 @@ def of_edited(cluster: Cluster, edited: Mapping[tuple[str, str], list[str]]) -> 
 def of_handovers(cluster: Cluster, services: tuple[ServiceStatus, ...]) -> list[Finding]:
     """Return a problem for each worker node that an interrupted deployment has left running twice."""
     running = Counter(
-        logical(f"{one.name.removeprefix('worker-')}@{one.host}")
-        for one in services
-        if one.name.startswith("worker-") and one.state == "running"
+        logical(f"{service.name.removeprefix('worker-')}@{service.host}")
+        for service in services
+        if service.name.startswith("worker-") and service.state == "running"
     )
     twice = [name for name, count in running.items() if count > 1]
     if not twice or lock.holder(cluster):
@@ -303,14 +305,15 @@ def of_stalled(cluster: Cluster, stalled: dict[str, list[dict[str, Any]]]) -> li
     """Return a remark for each running task whose next checkpoint is overdue."""
     return [
         Finding(
-            f"task {one['task']} ({one['id']}) on {logical(node)} has made no progress in its step"
-            f" {one['step']!r} for {one['seconds']} s",
-            f"check `{cluster.command('cluster logs', '--task', one['id'])}`; if the step is just slow, raise"
+            f"task {task['task']} ({task['id']}) on {logical(node)} has made no progress in its step"
+            f" {task['step']!r} for {task['seconds']} s",
+            f"check `{cluster.command('cluster logs', '--task', task['id'])}`;"
+            " if the step is just slow, raise"
             " the task's `clusterkit_stalled_after`",
             Severity.REMARK,
         )
         for node, tasks in stalled.items()
-        for one in tasks
+        for task in tasks
     ]
 
 
@@ -352,7 +355,7 @@ def of_degraded(degraded: Degradation) -> list[Finding]:
     if not degraded:
         return []
     title = f"degraded mode: Celery {degraded['celery']} is untested, so these guarantees do not hold:"
-    lines = [title, *(f"- {one}" for one in degraded["suspended"]), "to restore them"]
+    lines = [title, *(f"- {guarantee}" for guarantee in degraded["suspended"]), "to restore them"]
     return [Finding("\n  ".join(lines), f"use {describe_tested()} (docs/versions.md)", Severity.REMARK)]
 
 
@@ -392,11 +395,15 @@ def _unreachable_advice(cluster: Cluster, services: tuple[ServiceStatus, ...], g
             f"check the existing server and the network; after a change of its URL or CA, run `{up(cluster)}`"
         )
     own = tuple(
-        one
-        for one in services
-        if one.host in cluster.group(group)
+        service
+        for service in services
+        if service.host in cluster.group(group)
         # With Compose, each server is a host of the same name.
-        and (one.name.startswith(GROUP_SERVICES[group]) or one.name == one.host or one.state in NO_ANSWER)
+        and (
+            service.name.startswith(GROUP_SERVICES[group])
+            or service.name == service.host
+            or service.state in NO_ANSWER
+        )
     )
     if down := of_services(cluster, own):
         return down[0].fix
@@ -432,7 +439,9 @@ def of_deployment(cluster: Cluster) -> list[Finding]:
     # `up` deletes the baseline before its first change, and saves a new one when it has succeeded.
     if (cluster.state_dir / snapshot.BASELINE).exists() or lock.holder(cluster):
         return []
-    ups = [one for one in audit.entries(cluster, _COMMANDS) if one.command.split()[:2] == ["cluster", "up"]]
+    ups = [
+        entry for entry in audit.entries(cluster, _COMMANDS) if entry.command.split()[:2] == ["cluster", "up"]
+    ]
     for entry in reversed(ups):
         if entry.outcome == "ok":
             break

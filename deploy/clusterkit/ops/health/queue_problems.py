@@ -53,17 +53,17 @@ def check(facts: Facts, consumed: Collection[str]) -> Iterator[Finding]:
     yield from _missing(wanted, cluster, queues, declared)
     yield from _without_revokes(cluster, queues, declared["bindings"])
     yield from _classic(cluster, queues)
-    for one in health.of_queues(queues, cluster.queues, cluster.served_queues, consumed):
-        severity = Severity.REMARK if one.is_remark else Severity.PROBLEM
-        in_app = one.rule == "unserved" and not one.is_remark
-        yield Finding(one.what, _advice(cluster, one), severity, in_app=in_app)
-    for one in health.of_stalls(queues, facts.reports.values(), facts.paused):
+    for problem in health.of_queues(queues, cluster.queues, cluster.served_queues, consumed):
+        severity = Severity.REMARK if problem.is_remark else Severity.PROBLEM
+        in_app = problem.rule == "unserved" and not problem.is_remark
+        yield Finding(problem.what, _advice(cluster, problem), severity, in_app=in_app)
+    for problem in health.of_stalls(queues, facts.reports.values(), facts.paused):
         advice = (
             f"check `{cluster.command('cluster logs')}`. If a new release hangs, run"
             f" `{cluster.command('cluster rollback')}`; if the tasks are just slow, set their"
             " `clusterkit_stalled_after`"
         )
-        yield Finding(one.what, advice, Severity.REMARK if one.is_remark else Severity.PROBLEM)
+        yield Finding(problem.what, advice, Severity.REMARK if problem.is_remark else Severity.PROBLEM)
     for name, held in facts.blocked.items():
         if name in queues and belongs_to_app(cluster, queues[name]):
             continue
@@ -83,7 +83,9 @@ def check(facts: Facts, consumed: Collection[str]) -> Iterator[Finding]:
 
 def _accept_longer_timeouts(wanted: Declared, declared: Declared) -> None:
     """Raise the wanted consumer timeouts to the broker's. A release may need less, but changes no policy."""
-    found = {one["name"]: one["definition"].get("consumer-timeout", 0) for one in declared["policies"]}
+    found = {
+        policy["name"]: policy["definition"].get("consumer-timeout", 0) for policy in declared["policies"]
+    }
     for policy in wanted["policies"]:
         if needed := policy["definition"].get("consumer-timeout"):
             policy["definition"]["consumer-timeout"] = max(needed, found.get(policy["name"], 0))
@@ -93,18 +95,24 @@ def _missing(
     wanted: Declared, cluster: Cluster, queues: Collection[str], declared: Declared
 ) -> list[Finding]:
     exchanges = {exchange["name"] for exchange in declared["exchanges"]}
-    missing = [f"exchange {one['name']}" for one in wanted["exchanges"] if one["name"] not in exchanges]
-    missing += [f"queue {one['name']}" for one in wanted["queues"] if one["name"] not in queues]
+    missing = [
+        f"exchange {exchange['name']}"
+        for exchange in wanted["exchanges"]
+        if exchange["name"] not in exchanges
+    ]
+    missing += [f"queue {queue['name']}" for queue in wanted["queues"] if queue["name"] not in queues]
     bindings = {_binding_key(binding) for binding in declared["bindings"]}
     missing += [
-        f"binding {one['source']} -> {one['destination']}"
-        for one in wanted["bindings"]
-        if _binding_key(one) not in bindings
-        and one["source"] in exchanges
-        and one["destination"] in (queues if one["destination_type"] == "queue" else exchanges)
+        f"binding {binding['source']} -> {binding['destination']}"
+        for binding in wanted["bindings"]
+        if _binding_key(binding) not in bindings
+        and binding["source"] in exchanges
+        and binding["destination"] in (queues if binding["destination_type"] == "queue" else exchanges)
     ]
     policies = [_policy_key(policy) for policy in declared["policies"]]
-    different = [f"policy {one['name']}" for one in wanted["policies"] if _policy_key(one) not in policies]
+    different = [
+        f"policy {policy['name']}" for policy in wanted["policies"] if _policy_key(policy) not in policies
+    ]
     problems = [Finding(f"{health.subject(missing)} not declared", up(cluster))] if missing else []
     outdated = Finding(f"{health.subject(different)} different from the inventory", up(cluster))
     return problems + ([outdated] if different else [])
@@ -119,9 +127,11 @@ def _without_revokes(
     `cluster up` restores only the bindings of the task queues. A restart also loads the missed revokes.
     """
     # A queue that was deleted since `queues` were listed has no bindings at all.
-    unbound = {one["destination"] for one in bindings}
-    unbound -= {one["destination"] for one in bindings if one["routing_key"] == REVOKES}
-    names = listening({name: one for name, one in queues.items() if name in unbound and one.type == "quorum"})
+    unbound = {binding["destination"] for binding in bindings}
+    unbound -= {binding["destination"] for binding in bindings if binding["routing_key"] == REVOKES}
+    names = listening(
+        {name: queue for name, queue in queues.items() if name in unbound and queue.type == "quorum"}
+    )
     nodes = {name: node for name, node in cluster.expected_nodes(names) if name in map(logical, names)}
     if nodes:
         yield Finding(

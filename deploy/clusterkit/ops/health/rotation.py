@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 
 def owners(cluster: Cluster) -> dict[str, tuple[str, str]]:
     """Return, for each account that can be exported, its commands' noun and its name: ("worker", "gpu")."""
-    found = {one.user: ("producer", one.name) for one in cluster.all_producers}
-    found |= {one.user: ("app", one.name) for one in cluster.apps}
+    found = {producer.user: ("producer", producer.name) for producer in cluster.all_producers}
+    found |= {app.user: ("app", app.name) for app in cluster.apps}
     for role in cluster.external_users:
         found[role] = "worker", role.removeprefix(NODE if role.startswith(NODE) else SCALER)
     return found
@@ -40,11 +40,11 @@ def outdated(cluster: Cluster, broker: Broker, roles: Collection[str]) -> list[s
     servers, owner = Servers(cluster, secrets.of(cluster)), owners(cluster)
     old = {user: role for role in roles for user in servers.users(role) if user != servers.user(role)}
     found = set()
-    for one in broker.items("connections", "user", "peer_host", "client_properties") if old else ():
-        if role := old.get(one.get("user", "")):
+    for connection in broker.items("connections", "user", "peer_host", "client_properties") if old else ():
+        if role := old.get(connection.get("user", "")):
             # A plain Celery client sends no name.
-            name = (one.get("client_properties") or {}).get("connection_name")
-            where = f"{one.get('peer_host')} ({name!r})" if name else one.get("peer_host")
+            name = (connection.get("client_properties") or {}).get("connection_name")
+            where = f"{connection.get('peer_host')} ({name!r})" if name else connection.get("peer_host")
             found.add(f"{' '.join(owner[role])} on {where} still uses an old export")
     return sorted(found)
 
@@ -71,4 +71,4 @@ def remarks(cluster: Cluster, broker: Broker | None) -> list[Finding]:
         clients = outdated(cluster, broker, [role for role in roles if role in owner]) if broker else []
     except ClusterUnreachableError as error:
         return [*found, Finding(f"the outdated clients are unknown ({error})", "try again", Severity.REMARK)]
-    return [*found, *(Finding(one, "restart it with a new export", Severity.REMARK) for one in clients)]
+    return [*found, *(Finding(client, "restart it with a new export", Severity.REMARK) for client in clients)]

@@ -57,7 +57,9 @@ def of_failures(cluster: Cluster, failures: dict[str, int]) -> list[Finding]:
     where = f"find the error with `{cluster.command('failed list')}` or in the scheduler's log"
     return [
         Finding(
-            one.what, f"{where}, fix it, then run `{cluster.command('schedule run', one.name)}`", blocks=False
+            problem.what,
+            f"{where}, fix it, then run `{cluster.command('schedule run', problem.name)}`",
+            blocks=False,
         )
-        for one in of_schedule(failures)
+        for problem in of_schedule(failures)
     ]

@@ -86,7 +86,11 @@ def timed_out(outcome: Outcome) -> list[str]:
     answers = outcome.of(Task.QUERY_UNITS)
     return [
         *(host for host, result in answers.items() if not _CLOCK.search(result["stdout"])),
-        *(one.host for one in outcome.failures if one.result.get("timedout") or _SLOW.search(one.message)),
+        *(
+            failure.host
+            for failure in outcome.failures
+            if failure.result.get("timedout") or _SLOW.search(failure.message)
+        ),
     ]
 
 
@@ -129,7 +133,7 @@ def of_systemd(cluster: Cluster, outcome: Outcome) -> Hosts:
 
 def _edited(services: Iterable[ServiceStatus], records: dict[str, str]) -> dict[tuple[str, str], list[str]]:
     """Return the edited files of the running ``services``. ``records`` has each host's `_EDITED` lines."""
-    running = {(one.host, one.name) for one in services if one.state == "running"}
+    running = {(service.host, service.name) for service in services if service.state == "running"}
     found: dict[tuple[str, str], list[str]] = {}
     for host, text in records.items():
         for name, path in _EDITED.findall(text):
@@ -211,7 +215,7 @@ def of_supervisor(cluster: Cluster) -> Hosts:
     except httpx.HTTPError:
         return Hosts((ServiceStatus(host, "supervisord", "does not answer", 0, 0),))
     disk = shutil.disk_usage(cluster.home)
-    found = [replace(one, **known.get(one.name, {})) for one in installed]
+    found = [replace(service, **known.get(service.name, {})) for service in installed]
     session = dev_session.load(cluster)
     services = _statuses(host, _with_dev(found, session) if session else found)
     return Hosts(

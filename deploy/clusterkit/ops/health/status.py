@@ -66,17 +66,21 @@ class Status:
     @property
     def problems(self) -> tuple[str, ...]:
         """Each finding that makes the cluster unhealthy, followed by its fix."""
-        return tuple(str(one) for one in self.findings if one.severity is Severity.PROBLEM)
+        return tuple(str(finding) for finding in self.findings if finding.severity is Severity.PROBLEM)
 
     @property
     def blockers(self) -> tuple[str, ...]:
         """The `problems` that forbid maintenance. A bug in one task must not hold back a security update."""
-        return tuple(str(one) for one in self.findings if one.severity is Severity.PROBLEM and one.blocks)
+        return tuple(
+            str(finding)
+            for finding in self.findings
+            if finding.severity is Severity.PROBLEM and finding.blocks
+        )
 
     @property
     def remarks(self) -> tuple[str, ...]:
         """Each finding that does not make the cluster unhealthy, followed by its fix."""
-        return tuple(str(one) for one in self.findings if one.severity is Severity.REMARK)
+        return tuple(str(finding) for finding in self.findings if finding.severity is Severity.REMARK)
 
     @property
     def dead_letters(self) -> int:
@@ -110,7 +114,7 @@ def judge(facts: Facts) -> Status:
     found = _nodes(cluster, facts.workers) if facts.workers else ()
     consumed = {queue for node in found if not node.problem and not node.retiring for queue in node.queues}
     elsewhere = {
-        node: one for node, one in facts.clocks.items() if node.partition("@")[2] not in hosts.clocks
+        node: clock for node, clock in facts.clocks.items() if node.partition("@")[2] not in hosts.clocks
     }
     exports = {
         name: stats.get("clusterkit_export", "") for name, stats in facts.workers.get("stats", {}).items()
@@ -126,7 +130,7 @@ def judge(facts: Facts) -> Status:
         *facts.failed_jobs,
         *problems.of_edited(cluster, hosts.edited),
         *problems.of_handovers(cluster, hosts.services),
-        *problems.of_stalled(cluster, {node: one.stalled for node, one in facts.reports.items()}),
+        *problems.of_stalled(cluster, {node: report.stalled for node, report in facts.reports.items()}),
         *problems.of_disks(hosts.full_disks),
         *problems.of_clocks(hosts.clocks | elsewhere),
         *(() if "queues" in facts.unknown else queue_problems.check(facts, {*consumed, *paused})),
@@ -141,11 +145,11 @@ def judge(facts: Facts) -> Status:
         *problems.of_exports(cluster, exports | {"scheduler": facts.scheduler_export}),
         *facts.rotations,
         *problems.of_dev(hosts.dev_source),
-        *dict.fromkeys(one for node in found for one in problems.of_degraded(node.degraded)),
+        *dict.fromkeys(problem for node in found for problem in problems.of_degraded(node.degraded)),
     ]
     if hosts.dev_source:
-        findings = [problems.under_dev(cluster, one) for one in findings]
-    delayed = (one.messages for name, one in facts.queues.items() if name.startswith(DELAY_PREFIX))
+        findings = [problems.under_dev(cluster, finding) for finding in findings]
+    delayed = (queue.messages for name, queue in facts.queues.items() if name.startswith(DELAY_PREFIX))
     backup = audit.last(cluster, "cluster backup")
     return Status(
         cluster.name,

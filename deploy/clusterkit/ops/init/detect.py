@@ -90,7 +90,7 @@ def _is_skipped(file: Path, root: Path) -> bool:
     """Return whether ``file``, relative to ``root``, belongs to tests, documentation or examples."""
 
     def is_nested_package(folder: Path) -> bool:  # such as a Django app named docs
-        inside = any((root / one / "__init__.py").exists() for one in (folder, folder.parent))
+        inside = any((root / candidate / "__init__.py").exists() for candidate in (folder, folder.parent))
         return inside and len(folder.parts) > 1
 
     return any(map(_NOT_THE_APP.fullmatch, file.parts)) or any(
@@ -150,15 +150,15 @@ def _makers(nodes: list[ast.AST]) -> set[str]:
     """Return the names of callables that create a Celery app: `Celery`, aliases, subclasses and factories."""
     makers = {"Celery"}
     makers |= {
-        one.asname for one in nodes if isinstance(one, ast.alias) and one.name == "Celery" and one.asname
+        node.asname for node in nodes if isinstance(node, ast.alias) and node.name == "Celery" and node.asname
     }
     makers |= {
-        one.name for one in nodes if isinstance(one, ast.ClassDef) and makers & {*map(_name, one.bases)}
+        node.name for node in nodes if isinstance(node, ast.ClassDef) and makers & {*map(_name, node.bases)}
     }
     for function in nodes:
         if isinstance(function, ast.FunctionDef):
             apps = set(_app_variables(function, makers))
-            results = [one.value for one in ast.walk(function) if isinstance(one, ast.Return)]
+            results = [node.value for node in ast.walk(function) if isinstance(node, ast.Return)]
             if any(_name(result) in apps or _is_app(result, makers) for result in results):
                 makers.add(function.name)
     return makers
@@ -182,8 +182,14 @@ def _app_variables(scope: ast.AST, makers: set[str]) -> Iterator[str]:
 
 def _project_of(file: Path, root: Path) -> Path:
     # A package may have a module named setup.py.
-    folders = (one for one in file.parents if one.is_relative_to(root) and not (one / "__init__.py").exists())
-    return next((one for one in folders if any((one / name).exists() for name in PROJECT_FILES)), root)
+    folders = (
+        parent
+        for parent in file.parents
+        if parent.is_relative_to(root) and not (parent / "__init__.py").exists()
+    )
+    return next(
+        (folder for folder in folders if any((folder / name).exists() for name in PROJECT_FILES)), root
+    )
 
 
 def _module_name(file: Path, folder: Path, imported: set[str]) -> str:
@@ -230,7 +236,7 @@ def _configured_queues(node: ast.AST) -> Iterator[str]:
         if setting.lower().endswith("default_queue"):
             yield from _strings([value])
         for inner in ast.walk(value):
-            yield from _strings(one for key, one in _pairs(inner) if key == "queue")
+            yield from _strings(pair for key, pair in _pairs(inner) if key == "queue")
             if isinstance(inner, ast.Call) and _name(inner.func) == "Queue":
                 yield from _strings(inner.args[:1])
 

@@ -34,6 +34,6 @@ def directory(value: str) -> str:
         raise ValueError(
             f"{value!r} must be an absolute path of letters, digits and ./+@,=~-_, such as /srv/reports"
         )
-    if str(path) in _SHARED or any(path.is_relative_to(one) for one in _SYSTEM):
+    if str(path) in _SHARED or any(path.is_relative_to(folder) for folder in _SYSTEM):
         raise ValueError(f"{value!r} is a system directory: use a dedicated one, such as /srv/reports")
     return str(path)

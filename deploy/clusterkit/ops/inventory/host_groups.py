@@ -50,7 +50,7 @@ class HostGroups:
         self.problems += reader.problems
         for name, path in reader.host_places.items():
             if name in self.hosts or any(
-                name in reader.direct[one] for one in reader.direct.keys() - {"workers"}
+                name in reader.direct[other] for other in reader.direct.keys() - {"workers"}
             ):
                 message = (
                     "an autoscaled host must be only in the group workers, and must not appear in hosts.yml"

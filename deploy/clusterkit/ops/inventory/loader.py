@@ -246,7 +246,7 @@ class _Loader:
                 continue
             mine = self.raw.get(key)
             if key in APP_VARIABLES and isinstance(value, dict) and isinstance(mine, dict | None):
-                self.raw[key] = {name: one for name, one in value.items() if name not in own} | (mine or {})
+                self.raw[key] = {name: item for name, item in value.items() if name not in own} | (mine or {})
             elif key in self.raw:
                 continue
             else:

@@ -68,8 +68,11 @@ def _fill_queues(written: RawSettings, for_all: list[dict[str, Any]], last: Rout
     raw = written.raw
     lists = [node.get("queues") for _, node in written.nodes()]
     if for_all:  # otherwise no node would consume these
-        lists += [[raw.get("default_queue")], *(one.get("queues") for _, one in written.producers())]
-    listed = {name for one in lists if isinstance(one, list) for name in one if isinstance(name, str)}
+        lists += [
+            [raw.get("default_queue")],
+            *(producer.get("queues") for _, producer in written.producers()),
+        ]
+    listed = {name for value in lists if isinstance(value, list) for name in value if isinstance(name, str)}
     derivation = Derivation(
         listed=tuple(sorted(listed)),
         deployed=last.queues if last else (),

@@ -42,5 +42,7 @@ def _from_root(written: str, inventory: Path, root: Path, contents: tuple[str, .
     near, far = ((base / Path(written).expanduser()).resolve() for base in (inventory, root))
     if near in {far, inventory} or not near.exists():
         return written
-    best = max(near, far, key=lambda place: (any(any(place.glob(one)) for one in contents), place.exists()))
+    best = max(
+        near, far, key=lambda place: (any(any(place.glob(content)) for content in contents), place.exists())
+    )
     return written if best == far else os.path.relpath(near, root)

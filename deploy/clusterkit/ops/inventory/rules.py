@@ -347,7 +347,9 @@ _OF_RELEASES: Final = (
 def unneeded_groups(raw: dict[str, Any]) -> list[str]:
     """Return the groups that need no hosts, because the settings ``raw`` make their services external."""
     nodes = raw.get("worker_nodes")
-    external = [isinstance(one, dict) and one.get("external") for one in nodes] if type(nodes) is list else []
+    external = (
+        [isinstance(node, dict) and node.get("external") for node in nodes] if type(nodes) is list else []
+    )
     unneeded = {"workers": external and all(external), "schedulers": raw.get("external_scheduler")}
     existing = [group for group, key in URL_KEYS.items() if raw.get(key)]
     return [*existing, *(group for group, so in unneeded.items() if so)]

@@ -272,7 +272,7 @@ class Autoscaler:
             raise failure
 
     def _create_machine(self, host: str, others: Sequence[str]) -> str:
-        taken = {*others, *(one.address for one in addresses.resolved(self._cluster).hosts.values())}
+        taken = {*others, *(host.address for host in addresses.resolved(self._cluster).hosts.values())}
         for line in reversed(self._run("scale_out", host).splitlines()):
             with contextlib.suppress(ValueError):
                 if (address := str(ipaddress.IPv4Address(line.strip()))) not in taken:
@@ -302,7 +302,11 @@ class Autoscaler:
                         self._result.draining.append(host)
                         continue
                     self._write(
-                        {one: at for one, at in scaled_hosts.addresses(self._cluster).items() if one != host}
+                        {
+                            address: at
+                            for address, at in scaled_hosts.addresses(self._cluster).items()
+                            if address != host
+                        }
                     )
                     self._run("scale_in", host)
                     gone.append(host)

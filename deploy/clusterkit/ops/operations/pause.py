@@ -67,7 +67,7 @@ class Outcome:
 
     def raise_if_unconfirmed(self, cluster: Cluster) -> None:
         """Raise `ClusterUnhealthyError` if any worker node has not confirmed the queue's pause or resume."""
-        lines = [f"{one.node} {one.problem}" for one in self.nodes if one.problem]
+        lines = [f"{node.node} {node.problem}" for node in self.nodes if node.problem]
         if lines:
             state, effect = ("paused", "may still") if self.paused else ("resumed", "may not")
             summary = f"queue {self.queue} is {state}, but these worker nodes {effect} start its tasks:"
@@ -169,13 +169,15 @@ def _wait(  # noqa: PLR0913 - the arguments of both commands
         names |= expected - set(map(logical, names))
         names |= {name for name, reply in replies.items() if queue in reply.get("queues", ())}
         nodes = tuple(_state(name, replies.get(name), queue, paused=paused) for name in sorted(names))
-        pending = [one for one in nodes if one.problem and "error" not in replies.get(one.node, {})]
+        pending = [node for node in nodes if node.problem and "error" not in replies.get(node.node, {})]
         if not pending or time.monotonic() - start >= timeout:
             return nodes
-        report(f"waiting for {', '.join(one.node for one in pending)}")
+        report(f"waiting for {', '.join(node.node for node in pending)}")
         time.sleep(_POLL_INTERVAL)
         # Discard the replies of pending nodes: such a node may have exited since it replied.
-        replies = {name: reply for name, reply in replies.items() if all(name != one.node for one in pending)}
+        replies = {
+            name: reply for name, reply in replies.items() if all(name != node.node for node in pending)
+        }
 
 
 def _state(node: str, reply: PauseState | None, queue: str, *, paused: bool) -> NodeState:

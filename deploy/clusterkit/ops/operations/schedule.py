@@ -62,7 +62,7 @@ def restore(store: redis.Redis, entries: list[ScheduleEntry], *, replace: bool) 
     An existing entry keeps the later of the two last runs, so that no run is skipped or repeated.
     """
     existing = write(store, entries)
-    for entry in (one for one in entries if one.name in existing):
+    for entry in (entry for entry in entries if entry.name in existing):
         if replace and "definition" in entry.fields:
             store.hset(PREFIX + entry.name, "definition", entry.fields["definition"])
             store.zadd(DUE, {PREFIX + entry.name: 0})  # only triggers a check of the entry's schedule

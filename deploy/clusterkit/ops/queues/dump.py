@@ -123,7 +123,9 @@ def _dump_delayed(cluster: Cluster, path: Path, report: Report) -> int:
             if not filled:
                 # A message in transit between two queues shows up only in the broker's counts.
                 left = [
-                    name for name, one in broker.queues().items() if name in shovel.LEVELS and one.messages
+                    name
+                    for name, queue in broker.queues().items()
+                    if name in shovel.LEVELS and queue.messages
                 ]
                 if not left or time.monotonic() > deadline:
                     break
@@ -205,7 +207,9 @@ def load(cluster: Cluster, path: Path, queue: str, report: Report, *, force: boo
         )
     is_delayed, chosen, queue = _is_delayed(cluster, summary.queue), queue, queue or summary.queue
     if is_delayed:
-        _check_delayed(cluster, {chosen} if chosen else {one.routing_key for one in files.messages(path)})
+        _check_delayed(
+            cluster, {chosen} if chosen else {message.routing_key for message in files.messages(path)}
+        )
     elif queue != summary.queue:  # dropped dead letters and failed tasks may return to their own queue
         check_destination(cluster, queue)
     is_dead = queue in {DEAD_LETTERS, NOTIFICATIONS}

@@ -130,7 +130,9 @@ def _check_unused(cluster: Cluster, connection: Connection, queue: str) -> None:
 def _names(cluster: Cluster, queue: str, bindings: list[dict[str, Any]]) -> set[str]:
     """Return ``queue`` and the names of earlier removed queues whose messages are routed to ``queue``."""
     keys = {
-        one["routing_key"] for one in bindings if (one["source"], one["destination"]) == (EXCHANGE, queue)
+        binding["routing_key"]
+        for binding in bindings
+        if (binding["source"], binding["destination"]) == (EXCHANGE, queue)
     }
     names = {key.removeprefix("#.") for key in keys} - cluster.queues.keys()
     return {queue} | {name for name in names if not set("#*") & set(name)}

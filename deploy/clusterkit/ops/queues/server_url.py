@@ -52,14 +52,15 @@ class ServerUrl:
             BadInputError: the URL is invalid. The error quotes no part of it, which might be the password.
         """
         try:
-            parts = [urlsplit(one) for one in text.strip().strip(";").split(";")]
+            parts = [urlsplit(url) for url in text.strip().strip(";").split(";")]
             first = parts[0]
             scheme = _ALIASES.get(first.scheme, first.scheme)
-            hosts = [(one.hostname or "localhost", one.port or _PORTS[scheme]) for one in parts]
+            hosts = [(part.hostname or "localhost", part.port or _PORTS[scheme]) for part in parts]
             known = _OPTIONS[_WITHOUT_TLS.get(scheme, scheme)] + _TLS
             path = unquote(first.path[1:]) or "/" if "amqp" in scheme else str(int(first.path[1:] or 0))
             is_valid = all(
-                one.scheme == first.scheme and "@" not in one.path + one.query + one.fragment for one in parts
+                part.scheme == first.scheme and "@" not in part.path + part.query + part.fragment
+                for part in parts
             )
         except (ValueError, KeyError):
             is_valid = False
@@ -68,7 +69,7 @@ class ServerUrl:
                 f"{option} is not a valid URL with one of the schemes {', '.join(_PORTS)}",
                 next_step=f"percent-encode any of / ? # ; @ in a password; see {GUIDE}",
             )
-        options = {name: value for one in parts for name, value in parse_qsl(one.query)}
+        options = {name: value for part in parts for name, value in parse_qsl(part.query)}
         if options.keys() - known:
             raise BadInputError(
                 f"the URL of {option} has an unknown option", next_step=f"use only {', '.join(known)}"
@@ -88,7 +89,7 @@ class ServerUrl:
     @property
     def secrets(self) -> list[str]:
         """The passwords in the URL."""
-        return [one for one in (self.password, self.options.get("sentinel_password")) if one]
+        return [secret for secret in (self.password, self.options.get("sentinel_password")) if secret]
 
     @property
     def tls(self) -> dict[str, Any]:

@@ -155,7 +155,11 @@ class Shovel:
 
 def routes(bindings: Iterable[dict[str, Any]]) -> dict[str, str]:
     """Return routing key -> queue for the ``bindings`` of the task exchange."""
-    return {one["routing_key"]: one["destination"] for one in bindings if one["source"] == EXCHANGE}
+    return {
+        binding["routing_key"]: binding["destination"]
+        for binding in bindings
+        if binding["source"] == EXCHANGE
+    }
 
 
 def seconds_left(message: Message, level: int, now: float) -> int:

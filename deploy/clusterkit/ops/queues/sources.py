@@ -256,14 +256,18 @@ class RedisSource:
             )
             return [f"Celery has not used this database with this key prefix: {advice} the URL"]
         # Flower and other apps may have used their own separator for commands and events.
-        exchanges = [one for one in bindings.get(self._prefix, ()) if not _NOT_TASKS.fullmatch(one)]
-        keys = [self._prefix + _BINDINGS + one for one in exchanges if one != "celeryev"]
+        exchanges = [
+            binding for binding in bindings.get(self._prefix, ()) if not _NOT_TASKS.fullmatch(binding)
+        ]
+        keys = [self._prefix + _BINDINGS + exchange for exchange in exchanges if exchange != "celeryev"]
         members = [_text(member) for key in keys for member in self._client.smembers(key)]
         # A binding is a routing key, a pattern and a queue. Only a topic exchange has a pattern.
-        foreign = [one for one in members if self._separator not in one]
-        doubled = ((one, twice) for one in foreign for twice in re.findall(r"([\W_]+)\1", one))
-        used = Counter(twice for one, twice in doubled if one.count(twice) == 2)  # noqa: PLR2004
-        split = [one for one in used if any(re.search(rf"{re.escape(one)}\d$", name) for name in self._lists)]
+        foreign = [member for member in members if self._separator not in member]
+        doubled = ((key, twice) for key in foreign for twice in re.findall(r"([\W_]+)\1", key))
+        used = Counter(twice for listing, twice in doubled if listing.count(twice) == 2)  # noqa: PLR2004
+        split = [
+            queue for queue in used if any(re.search(rf"{re.escape(queue)}\d$", name) for name in self._lists)
+        ]
         if not foreign or (foreign != members and (self._has_separator or not split)):
             return []
         separator = max(split or used, key=used.__getitem__, default="")
@@ -286,10 +290,10 @@ class RedisSource:
 
     def _clients(self, command: str) -> list[str] | None:
         try:
-            clients = [one for one in self._client.client_list() if one["db"] == self._database]
+            clients = [client for client in self._client.client_list() if client["db"] == self._database]
         except redis.exceptions.ResponseError:
             return None
-        return sorted({one["addr"].rpartition(":")[0] for one in clients if one["cmd"] == command})
+        return sorted({client["addr"].rpartition(":")[0] for client in clients if client["cmd"] == command})
 
 
 def _from_redis(raw: bytes | str | None) -> Message | None:
@@ -320,9 +324,9 @@ def _from_redis(raw: bytes | str | None) -> Message | None:
 def _for_amqp(value: Any) -> Any:
     """Replace the types that kombu's JSON has and AMQP lacks, such as a task id that is a UUID, with text."""
     if isinstance(value, dict):
-        return {name: _for_amqp(one) for name, one in value.items()}
+        return {name: _for_amqp(item) for name, item in value.items()}
     if isinstance(value, list):
-        return [_for_amqp(one) for one in value]
+        return [_for_amqp(item) for item in value]
     if value is None or isinstance(value, (str, bytes, int, float)):
         return value
     return value.isoformat() if hasattr(value, "isoformat") else str(value)
@@ -365,7 +369,11 @@ class RabbitSource:
                     " `management`, or name each queue of `rabbitmqctl list_queues` with --queue",
                 ) from None
             self._api, found = None, []
-        return [one for one in found if not (one.get("exclusive") or _NOT_TASKS.fullmatch(one["name"]))]
+        return [
+            message
+            for message in found
+            if not (message.get("exclusive") or _NOT_TASKS.fullmatch(message["name"]))
+        ]
 
     def mistakes(self) -> list[str]:
         """See `Source`."""
@@ -374,15 +382,19 @@ class RabbitSource:
     def queues(self, *, everywhere: bool = False) -> dict[str, int]:  # noqa: ARG002 - as in `Source`
         """See `Source`."""
         listed, self._declared = self._listed(), []
-        self._classic = {one["name"] for one in listed if one.get("type") == "classic"}
-        self._unacknowledged = sum(one.get("messages_unacknowledged") or 0 for one in listed)
-        for name in sorted({one["name"] for one in listed} | self._required):
+        self._classic = {queue["name"] for queue in listed if queue.get("type") == "classic"}
+        self._unacknowledged = sum(queue.get("messages_unacknowledged") or 0 for queue in listed)
+        for name in sorted({queue["name"] for queue in listed} | self._required):
             try:
                 self._declared.append(self._probe.queue_declare(name, passive=True))
             except amqp.NotFound:
                 if name in self._required:
                     raise BadInputError(f"--queue: {self._url} has no queue {name!r}") from None
-        return {one.queue: one.message_count for one in self._declared if one.message_count}
+        return {
+            declaration.queue: declaration.message_count
+            for declaration in self._declared
+            if declaration.message_count
+        }
 
     def effect(self, queue: str) -> Effect:
         """See `Source`."""
@@ -439,8 +451,10 @@ class RabbitSource:
         """See `Source`."""
         if not self._declared:  # the old workers may be running on the right virtual host
             return [f"{self._url} has no task queues: check the name of the virtual host"]
-        used = (one.queue for one in self._declared if one.consumer_count)
-        return [f"an old worker still consumes from {one}" for one in filter(self._has_other_consumer, used)]
+        used = (declaration.queue for declaration in self._declared if declaration.consumer_count)
+        return [
+            f"an old worker still consumes from {queue}" for queue in filter(self._has_other_consumer, used)
+        ]
 
     def awaited(self) -> str:
         """See `Source`."""

@@ -100,7 +100,7 @@ def in_workers(cluster: Cluster) -> Counter[Call]:
         ) from error
     found: Counter[Call] = Counter()
     reply: HeldCalls
-    for reply in (one for answer in answers for one in answer.values()):
+    for reply in (reply for answer in answers for reply in answer.values()):
         for (task, positional, keywords), number in reply.get("calls", ()):
             found[Call(task, positional, tuple(keywords))] += number
     return found

@@ -59,8 +59,8 @@ def pairs_of(host: str, joining: str, queues: str) -> list[Pair]:
     """
     consumed: dict[str, list[str]] = json.loads(queues)
     pairs = []
-    for one in json.loads(joining):
-        new, old = (one[key].removeprefix("worker-") for key in ("name", "replaces"))
+    for member in json.loads(joining):
+        new, old = (member[key].removeprefix("worker-") for key in ("name", "replaces"))
         pairs.append(Pair(f"{new}@{host}", f"{old}@{host}", tuple(consumed[new.partition(".")[0]])))
     return pairs
 

@@ -114,10 +114,10 @@ class UnreachableError(PreflightError):
     """The preflight checks could not connect to ``hosts``. Nothing was changed."""
 
     def __init__(self, failures: list[Failure]) -> None:
-        self.hosts = sorted({one.host for one in failures})
+        self.hosts = sorted({failure.host for failure in failures})
         super().__init__(
             f"nothing was changed; cannot connect to {', '.join(self.hosts)}:",
-            [f"{one.host}: {one.message}" for one in failures],
+            [f"{failure.host}: {failure.message}" for failure in failures],
             next_step="restore SSH access and run the command again",
         )
 
@@ -202,7 +202,7 @@ class Failure:
     def _cause(self) -> dict[str, Any]:
         """The result of a loop's first failed item. The task's own says only "One or more items failed"."""
         items = self.result.get("results") or ()
-        return next((one for one in items if isinstance(one, dict) and one.get("failed")), self.result)
+        return next((item for item in items if isinstance(item, dict) and item.get("failed")), self.result)
 
     @property
     def disk_full(self) -> bool:
@@ -228,8 +228,8 @@ def deduplicate(failures: list[Failure]) -> list[Failure]:
     """
     unique: dict[tuple[str, str], Failure] = {}
     for number, failure in enumerate(failures):
-        later = (one for one in failures[number + 1 :] if one.host == failure.host)
-        if any(one.message.startswith(failure.message) for one in later):
+        later = (other for other in failures[number + 1 :] if other.host == failure.host)
+        if any(other.message.startswith(failure.message) for other in later):
             continue
         key = (failure.task, re.sub(r"[0-9]+", "", failure.message.replace(failure.host, "")))
         known = unique.get(key)
@@ -497,7 +497,9 @@ def app_secrets(cluster: Cluster, variables: dict[str, Any]) -> list[str]:
         for name in secrets
     }
     services = variables.get("cluster_app_environments", {}).values()
-    values = [text_of(value) for one in services for name, value in unpacked(one).items() if name in names]
+    values = [
+        text_of(value) for service in services for name, value in unpacked(service).items() if name in names
+    ]
     return [*values, *(cluster.existing or existing.recorded(cluster)).passwords]
 
 
@@ -505,9 +507,9 @@ def _error(cluster: Cluster, outcome: Outcome, runner: Any, playbook: str, secre
     if not outcome.failures:
         output = runner.stdout.read().strip().splitlines()[-_TAIL:]
         return PlaybookError(f"playbook {playbook} did not run:\n" + "\n".join(output), outcome.plays)
-    if refused := [one for one in outcome.failures if one.result.get(_HOST_KEY_REFUSED)]:
+    if refused := [failure for failure in outcome.failures if failure.result.get(_HOST_KEY_REFUSED)]:
         return PlaybookError(
-            "\n".join(f"{one.host}: {one.message}" for one in refused),
+            "\n".join(f"{failure.host}: {failure.message}" for failure in refused),
             outcome.plays,
             next_step=host_keys.NEXT_STEP,
         )
@@ -526,7 +528,7 @@ def _error(cluster: Cluster, outcome: Outcome, runner: Any, playbook: str, secre
             problems,
             next_step="fix them and run the command again",
         )
-    if playbook == "preflight" and all(one.result.get("unreachable") for one in outcome.failures):
+    if playbook == "preflight" and all(failure.result.get("unreachable") for failure in outcome.failures):
         return UnreachableError(outcome.failures)
     if any(failure.result.get("import_failed") for failure in outcome.failures):
         return routes.import_failure(
@@ -538,5 +540,5 @@ def _error(cluster: Cluster, outcome: Outcome, runner: Any, playbook: str, secre
         outcome.plays,
         next_step="run the command again to resume;"
         f" to see the services' logs, run `{cluster.command('cluster logs')}`",
-        lost=(one.host for one in outcome.failures if one.result.get("unreachable")),
+        lost=(failure.host for failure in outcome.failures if failure.result.get("unreachable")),
     )

@@ -141,10 +141,10 @@ def merge_page_actions(cluster: Cluster) -> str:
 
 
 def _merge(cluster: Cluster, stored: list[bytes]) -> None:
-    entries = {line: audit.validated(line) for line in (one.decode(errors="replace") for one in stored)}
+    entries = {line: audit.validated(line) for line in (name.decode(errors="replace") for name in stored)}
     # Flower must not be able to record a command, such as a backup, that the status relies on.
     audit.merge(
-        cluster, (line for line, one in entries.items() if one and one.command.startswith(AUDIT_PREFIX))
+        cluster, (line for line, entry in entries.items() if entry and entry.command.startswith(AUDIT_PREFIX))
     )
 
 

@@ -99,7 +99,7 @@ class AuditEntry:
             self.error = summary(error)
 
 
-_FIELDS = {one.name for one in fields(AuditEntry)}
+_FIELDS = {field.name for field in fields(AuditEntry)}
 
 
 def person() -> str:
@@ -187,7 +187,7 @@ def _adapter() -> TypeAdapter[AuditEntry]:
 def merge(cluster: Cluster, others: Iterable[str]) -> None:
     """Append the valid lines of ``others`` that the local audit log lacks, oldest first."""
     found = {
-        line: datetime.fromisoformat(one.since).timestamp() for line in others if (one := validated(line))
+        line: datetime.fromisoformat(entry.since).timestamp() for line in others if (entry := validated(line))
     }
     if found:
         with _appending(cluster) as file:
@@ -202,7 +202,7 @@ def record_killed(cluster: Cluster, earlier: AuditEntry | None) -> None:
     """
     if earlier:
         logged = (AuditEntry.from_json(line) for line in lines(cluster) if earlier.since in line)
-        if not any(one and (one.id, one.pid) == (earlier.id, earlier.pid) for one in logged):
+        if not any(entry and (entry.id, entry.pid) == (earlier.id, earlier.pid) for entry in logged):
             write(cluster, replace(earlier, outcome="killed"))
 
 

@@ -174,9 +174,9 @@ def _summary(cluster: Cluster) -> dict[str, str]:
     }
     for key, value in loader.settings(cluster).items():
         if isinstance(value, dict):
-            values |= {f"{key}.{name}": one for name, one in value.items()}
+            values |= {f"{key}.{name}": item for name, item in value.items()}
         elif key in {"worker_nodes", "producers", "apps"} and value:
-            values |= {f"{key}.{one['name']}": one for one in value}
+            values |= {f"{key}.{item['name']}": item for item in value}
         else:
             # The hosts get the digest, from which a weak password could be guessed.
             values[key] = re.sub(r"//[^/]*@", "//", value) if key in URL_KEYS.values() and value else value

@@ -56,7 +56,7 @@ def load(cluster: Cluster) -> DevSession | None:
     holder = lock.holder(cluster)
     if not holder or holder.pid != saved["owner"]:
         return None
-    return DevSession(**{**saved, "processes": [DevProcess(**one) for one in saved["processes"]]})
+    return DevSession(**{**saved, "processes": [DevProcess(**process) for process in saved["processes"]]})
 
 
 def remove(cluster: Cluster) -> None:

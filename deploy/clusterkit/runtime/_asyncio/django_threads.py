@@ -58,7 +58,7 @@ def _open_connections() -> list[Any]:
     handler = sys.modules["django.db"].connections
     # Django 4.1 can skip unused databases, whose driver may be missing.
     used = {"initialized_only": True} if sys.modules["django"].VERSION >= (4, 1) else {}
-    return [one for one in handler.all(**used) if one.connection is not None]
+    return [connection for connection in handler.all(**used) if connection.connection is not None]
 
 
 def _close_connections() -> None:

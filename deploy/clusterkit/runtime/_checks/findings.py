@@ -57,8 +57,8 @@ class Rule:
     def apply(self, cluster: Cluster, manifest: Manifest) -> Finding | None:
         """Return the finding for the app that ``manifest`` describes, or None if nothing is concerned."""
         found = list(self.check(cluster, manifest))
-        subjects = tuple(dict.fromkeys(one for one in found if isinstance(one, str)))
-        fix = next((one.text for one in found if isinstance(one, Fix)), self.fix)
+        subjects = tuple(dict.fromkeys(subject for subject in found if isinstance(subject, str)))
+        fix = next((subject.text for subject in found if isinstance(subject, Fix)), self.fix)
         return Finding(self.id, self.severity, self.title, subjects, fix) if subjects else None
 
 

@@ -41,7 +41,7 @@ class Report:
     def of(cls, cluster: Cluster, *manifests: Manifest, known: Collection[str] | None = None) -> Self:
         """Apply every rule to the app. Each of the ``manifests`` describes it on one host."""
         merged: dict[str, Finding] = {}
-        for found in (one for manifest in manifests for one in rules.findings(cluster, manifest)):
+        for found in (finding for manifest in manifests for finding in rules.findings(cluster, manifest)):
             first = merged.get(found.id, found)
             subjects = tuple(dict.fromkeys((*first.subjects, *found.subjects)))
             merged[found.id] = replace(first, subjects=subjects)
@@ -54,12 +54,12 @@ class Report:
     @property
     def open(self) -> list[Finding]:
         """The findings that are not accepted."""
-        return [one for one in self.findings if one.id not in self.accepted]
+        return [finding for finding in self.findings if finding.id not in self.accepted]
 
     @property
     def errors(self) -> list[Finding]:
         """The findings that stop a deployment."""
-        return [one for one in self.open if one.severity == "error"]
+        return [finding for finding in self.open if finding.severity == "error"]
 
     @property
     def new(self) -> list[Finding]:
@@ -71,14 +71,17 @@ class Report:
         if known is None:
             return self.open
         narrowed = (
-            replace(one, subjects=tuple(line for line in one.subjects if _mark(one, line) not in known))
-            for one in self.findings
+            replace(
+                finding,
+                subjects=tuple(line for line in finding.subjects if _mark(finding, line) not in known),
+            )
+            for finding in self.findings
         )
-        return [one for one in narrowed if one.subjects]
+        return [finding for finding in narrowed if finding.subjects]
 
     def marks(self) -> list[str]:
         """Return a digest of each subject of each finding, for a deployment to record."""
-        return sorted({_mark(one, line) for one in self.findings for line in one.subjects})
+        return sorted({_mark(finding, line) for finding in self.findings for line in finding.subjects})
 
     def text(self, *, everything: bool = False) -> str:
         """Return the open findings, and what is new in the accepted ones. ``everything`` omits nothing."""
@@ -87,7 +90,7 @@ class Report:
 
     def describe(self, findings: Iterable[Finding], *, short: bool = True) -> str:
         """Return a paragraph for each of ``findings``. ``short`` limits the number of subjects."""
-        return "\n\n".join(self._paragraph(one, short=short) for one in findings)
+        return "\n\n".join(self._paragraph(finding, short=short) for finding in findings)
 
     def _paragraph(self, finding: Finding, *, short: bool) -> str:
         lines = list(finding.subjects)
@@ -101,16 +104,16 @@ class Report:
 
     def summary(self) -> str:
         """Return the number of findings of each kind, as in ``0 errors, 1 warning, 2 infos, 1 accepted``."""
-        counts = {name: sum(one.severity == name for one in self.open) for name in SEVERITIES}
+        counts = {name: sum(finding.severity == name for finding in self.open) for name in SEVERITIES}
         parts = [f"{count} {name}{'s' * (count != 1)}" for name, count in counts.items()]
         return ", ".join([*parts, f"{len(self.findings) - len(self.open)} accepted"])
 
     def to_json(self) -> list[dict[str, Any]]:
         """Return every finding, with whether it is accepted and which of its subjects are new."""
-        new = {one.id: one.subjects for one in self.new}
+        new = {finding.id: finding.subjects for finding in self.new}
         return [
-            asdict(one) | {"accepted": one.id in self.accepted, "new": new.get(one.id, ())}
-            for one in self.findings
+            asdict(finding) | {"accepted": finding.id in self.accepted, "new": new.get(finding.id, ())}
+            for finding in self.findings
         ]
 
 

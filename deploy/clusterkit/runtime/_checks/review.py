@@ -56,7 +56,7 @@ def queues_used(cluster: Cluster, manifest: Manifest) -> dict[str, str]:
             named["task_default_queue"] = default_queue(cluster, manifest)
     schedule = {f"schedule entry {name!r}": queue for name, queue in manifest.get("schedule", {}).items()}
     # Report a routing setting only if no task already reveals its queue.
-    settings = {what: one for what, one in named.items() if one not in tasks.values()}
+    settings = {what: queue for what, queue in named.items() if queue not in tasks.values()}
     return {what: queue for what, queue in {**tasks, **schedule, **settings}.items() if queue}
 
 

@@ -61,7 +61,7 @@ def changes(
     old_tasks: Iterable[str], old: Signatures | None, new_tasks: Collection[str], new: Signatures | None
 ) -> list[Change]:
     """Return the changes that can break a call. Without both `Signatures`, compare only the task names."""
-    before, after = (one["parameters"] if one else {} for one in (old, new))
+    before, after = (signature["parameters"] if signature else {} for signature in (old, new))
     found = []
     for name in required_tasks(old_tasks):
         if name not in new_tasks:
@@ -94,7 +94,8 @@ def of_schedule(found: Signatures | None) -> tuple[list[str], list[str]]:
     for name, call in scheduled(found).items():
         if found and (text := found["parameters"].get(call.task)):
             problems = Parameters.parse(text).problems(call.positional, call.keywords)
-            line = f"schedule entry {name!r}: {call.task}{text} {', '.join(one.text for one in problems)}"
+            reasons = ", ".join(problem.text for problem in problems)
+            line = f"schedule entry {name!r}: {call.task}{text} {reasons}"
             (probable if call.task in found["wrapped"] else certain).extend([line] if problems else [])
     return certain, probable
 

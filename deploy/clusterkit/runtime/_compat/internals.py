@@ -90,7 +90,7 @@ def without_errbacks(errbacks: list[Any], unwanted: list[Any]) -> list[Any]:
     def comparable(errback: Any) -> dict[str, Any]:
         return {**errback, "options": {**errback.get("options", {}), "immutable": None}}
 
-    return [one for one in errbacks if comparable(one) not in map(comparable, unwanted)]
+    return [errback for errback in errbacks if comparable(errback) not in map(comparable, unwanted)]
 
 
 def redirect_call(signature: Any, call: Any) -> None:

@@ -354,5 +354,5 @@ def _is_met(requirement: str) -> bool:
     expected = parameters.split(", ")
     actual = inspect.signature(found).parameters
     # Instrumentation (Sentry, OpenTelemetry) may have wrapped the function with *args.
-    is_wrapped = any(one.kind is one.VAR_POSITIONAL for one in actual.values())
+    is_wrapped = any(parameter.kind is parameter.VAR_POSITIONAL for parameter in actual.values())
     return is_wrapped or list(actual)[: len(expected)] == expected

@@ -91,6 +91,6 @@ def set_up() -> None:
 
 def enter_flask_context() -> None:
     """Enter the context of the Flask app that `app_setup` has returned, if any, as Flask's commands do."""
-    for one in _returned:
-        if hasattr(type(one), "app_context"):
-            one.app_context().push()
+    for returned in _returned:
+        if hasattr(type(returned), "app_context"):
+            returned.app_context().push()

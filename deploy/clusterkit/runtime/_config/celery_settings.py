@@ -106,14 +106,14 @@ _OPERATION: Final = {
 OVERRIDES: Final = _NO_LOSS | _OPERATION
 
 #: The values that `protect` assigns. Those of mapped settings apply until the inventory's value does.
-NO_LOSS: Final[dict[str, Any]] = {name: one.value for name, one in _NO_LOSS.items()} | {
+NO_LOSS: Final[dict[str, Any]] = {name: setting.value for name, setting in _NO_LOSS.items()} | {
     "worker_prefetch_multiplier": 1,
     "accept_content": ["json"],
     "task_serializer": "json",
     "result_serializer": "json",
     "result_accept_content": ["json"],
 }
-OPERATION: Final[dict[str, Any]] = {name: one.value for name, one in _OPERATION.items()} | {
+OPERATION: Final[dict[str, Any]] = {name: setting.value for name, setting in _OPERATION.items()} | {
     "worker_send_task_events": True,
     "worker_pool": "prefork",  # Celery prefers this setting to `--pool prefork`
 }

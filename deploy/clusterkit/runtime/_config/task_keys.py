@@ -326,7 +326,7 @@ def _field_problems(field: str, known: Mapping[str, inspect.Parameter], *, is_js
         yield "must name an argument in each pair of braces, as in {order} or {order[id]}"
         return
     name, path = match.groups()
-    kinds = {name: one.kind for name, one in known.items()}
+    kinds = {name: key.kind for name, key in known.items()}
     if name not in known and inspect.Parameter.VAR_KEYWORD not in kinds.values():
         hint = did_you_mean(name, list(known), otherwise="Arguments") if known else "The task has none"
         yield f"names the unknown argument {name!r}. {hint}"

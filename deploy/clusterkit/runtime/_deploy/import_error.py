@@ -22,10 +22,14 @@ def summary(error: BaseException) -> str:
         # A SyntaxError starts with indented lines that show its place.
         parts = list(link.format_exception_only())
         text = next(part for part in parts if not part.startswith(" ")).splitlines()[0]
-        places = [f"{one.filename}:{one.lineno}" for one in link.stack if not one.filename.startswith("<")]
+        places = [
+            f"{frame.filename}:{frame.lineno}" for frame in link.stack if not frame.filename.startswith("<")
+        ]
         if getattr(link, "filename", None):
             places.append(f"{link.filename}:{link.lineno}")
-        lines.insert(0, text + "".join(f" ({one.rpartition('site-packages/')[2]})" for one in places[-1:]))
+        lines.insert(
+            0, text + "".join(f" ({place.rpartition('site-packages/')[2]})" for place in places[-1:])
+        )
         link = link.__cause__
     return _MARK + f"\n{_MARK}which caused ".join(lines)
 

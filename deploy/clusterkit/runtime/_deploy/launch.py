@@ -79,7 +79,9 @@ def supervise(commands: list[list[str]]) -> int:
     When one command exits, stop the others. Return the exit status of that command, as a shell reports it.
     """
     # In their own process groups, or a terminal's Ctrl-C would arrive twice, which means a cold shutdown.
-    children = {os.posix_spawn(one[0], one, os.environ, setsigmask=(), setpgroup=0) for one in commands}
+    children = {
+        os.posix_spawn(command[0], command, os.environ, setsigmask=(), setpgroup=0) for command in commands
+    }
     codes = []
     while children:
         numbers = {signal.sigwait(_SIGNALS)} - {signal.SIGCHLD}

@@ -74,9 +74,9 @@ class _Defects:
 
     def add(self, kind: DefectKind, subjects: Iterable[str], fix: str = "") -> None:
         for subject in subjects:
-            one = self.found.setdefault(kind, {"subjects": [], "fix": fix})
-            one["subjects"].append(subject)
-            one["fix"] += "" if fix in one["fix"] else f"; {fix}"
+            entry = self.found.setdefault(kind, {"subjects": [], "fix": fix})
+            entry["subjects"].append(subject)
+            entry["fix"] += "" if fix in entry["fix"] else f"; {fix}"
 
     @contextlib.contextmanager
     def caught(self, kind: DefectKind) -> Iterator[None]:
@@ -204,7 +204,7 @@ def _async_handlers(app: Celery) -> list[str]:
         (getattr(step, "name", step), step, _STEP_METHODS) for steps in app.steps.values() for step in steps
     ]
     functions = [
-        (f"{owner}.{name}", getattr(one, name, None)) for owner, one, names in methods for name in names
+        (f"{owner}.{name}", getattr(method, name, None)) for owner, method, names in methods for name in names
     ]
     functions += [(f"control command {name}", command) for name, command in Panel.data.items()]
     for signal in (*vars(signals).values(), *vars(app).values()):
@@ -225,7 +225,9 @@ def _entry_point(task: Any) -> Any:
     function = task.__call__ if task_has_custom(task, "__call__") else task.run
     return inspect.unwrap(
         function,
-        stop=lambda one: not getattr(one, "__globals__", {}).get("__name__", "").startswith("celery."),
+        stop=lambda function: (
+            not getattr(function, "__globals__", {}).get("__name__", "").startswith("celery.")
+        ),
     )
 
 

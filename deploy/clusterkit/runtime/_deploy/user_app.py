@@ -59,9 +59,11 @@ def warn_of_overrides(app: Celery, node: str) -> None:
     from clusterkit.runtime._checks.collect import settings  # noqa: PLC0415 - as in `load`
 
     cluster = review.exported(app.conf.clusterkit_cluster_file, **json.loads(node))
-    for one in rules.of_settings(cluster, settings.of(app, {})):
-        if one.id not in cluster.accepted_findings:
-            logging.getLogger(__name__).warning("%s: %s", one.id, "\n  ".join([one.title, *one.subjects]))
+    for finding in rules.of_settings(cluster, settings.of(app, {})):
+        if finding.id not in cluster.accepted_findings:
+            logging.getLogger(__name__).warning(
+                "%s: %s", finding.id, "\n  ".join([finding.title, *finding.subjects])
+            )
 
 
 def check_cluster_version(app: Celery) -> None:

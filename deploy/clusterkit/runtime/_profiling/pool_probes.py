@@ -197,7 +197,7 @@ def parse_dump(dump: bytes, main_thread: int) -> list[stacks.Line]:
 
     lines = threads.get(main_thread, [])
     if runs(lines, *_AWAITS):
-        lines = next((one for one in threads.values() if runs(one, *_RUNS_LOOP)), lines)
+        lines = next((thread for thread in threads.values() if runs(thread, *_RUNS_LOOP)), lines)
     return stacks.trimmed(lines[::-1])
 
 

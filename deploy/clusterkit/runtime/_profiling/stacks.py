@@ -82,13 +82,15 @@ def walk(innermost: FrameType | None) -> list[FrameType]:
 
 def lines_of(frames: Iterable[FrameType]) -> list[Line]:
     """Return the current lines of ``frames``, as `trimmed` does."""
-    return trimmed([(one.f_code.co_filename, one.f_lineno or 0, one.f_code.co_name) for one in frames])
+    return trimmed(
+        [(frame.f_code.co_filename, frame.f_lineno or 0, frame.f_code.co_name) for frame in frames]
+    )
 
 
 def of_error(error: BaseException) -> list[Line]:
     """Return the stack of the task that ``error`` has interrupted."""
     frames = traceback.walk_tb(error.__traceback__)
-    return trimmed([(one.f_code.co_filename, line or 0, one.f_code.co_name) for one, line in frames])
+    return trimmed([(frame.f_code.co_filename, line or 0, frame.f_code.co_name) for frame, line in frames])
 
 
 def trimmed(lines: list[Line]) -> list[Line]:
@@ -130,7 +132,7 @@ class Reader:
                 frames = walk(threads[thread])
                 if any(map(self._is_tracer, frames)):
                     self._thread = thread
-                    waits = [one for one in frames if one.f_code.co_qualname == "Waiter.wait"]
+                    waits = [frame for frame in frames if frame.f_code.co_qualname == "Waiter.wait"]
                     if waits and waits[-1].f_code.co_filename.endswith("/_asyncio/event_loop.py"):
                         return list(waits[-1].f_locals["self"].stack())
                     return lines_of(frames)

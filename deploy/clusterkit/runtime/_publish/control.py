@@ -167,7 +167,7 @@ class Control(celery.app.control.Control):
         Raises:
             NotAllowedError: this process's user may not revoke tasks.
         """
-        ids, delay = [str(one) for one in maybe_list(task_id) or ()], self._longest_delay()
+        ids, delay = [str(given_id) for given_id in maybe_list(task_id) or ()], self._longest_delay()
         reply, size = None, min(_REVOKE_BATCH, size_limits.largest(self.app) // _BYTES_PER_ID)
         for start in range(0, max(len(ids), 1), size):
             batch = ids[start : start + size]

@@ -245,8 +245,8 @@ class Dispatcher:
             sockets.append(self._pipeline.socket)
         # select() cannot handle descriptors above 1023.
         with selectors.DefaultSelector() as selector:
-            for one in sockets:
-                selector.register(one, selectors.EVENT_READ)
+            for sock in sockets:
+                selector.register(sock, selectors.EVENT_READ)
             selector.select(seconds)
         with self._lock:
             # Drain first, then clear the flag: the other order could lose a wake-up.
@@ -366,7 +366,7 @@ class Dispatcher:
         outstanding = list(self._sent)
         try:
             for start in range(0, len(outstanding), _BATCH):
-                keys = [self._backend.get_key_for_task(one) for one in outstanding[start:][:_BATCH]]
+                keys = [self._backend.get_key_for_task(task_id) for task_id in outstanding[start:][:_BATCH]]
                 for meta in self._backend.mget(keys):
                     if meta:
                         self._take(meta)

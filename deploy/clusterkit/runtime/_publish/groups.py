@@ -106,17 +106,17 @@ def _may_copy(app: Any, task: Any, options: Mapping[str, Any]) -> bool:
     )
 
 
-def _is_same(one: Any, other: Any) -> bool:
+def _is_same(first: Any, other: Any) -> bool:
     """Return whether two values are certain to be serialized alike. With `==`, 1 would pass for True."""
-    if one is other:
+    if first is other:
         return True
-    if type(one) is not type(other):
+    if type(first) is not type(other):
         return False
-    if isinstance(one, dict):
-        return [*one] == [*other] and all(map(_is_same, one.values(), other.values()))
-    if isinstance(one, list | tuple):
-        return len(one) == len(other) and all(map(_is_same, one, other))
-    return type(one) in _SCALARS and one == other
+    if isinstance(first, dict):
+        return [*first] == [*other] and all(map(_is_same, first.values(), other.values()))
+    if isinstance(first, list | tuple):
+        return len(first) == len(other) and all(map(_is_same, first, other))
+    return type(first) in _SCALARS and first == other
 
 
 class _Group(CapturingProducer):
@@ -312,8 +312,8 @@ class _Group(CapturingProducer):
         unknown = self._unconfirmed | partial | ({done} - self._refused if self._last == done else set())
         sent = sorted(set(range(done)) - unknown - self._refused)
         with contextlib.suppress(AttributeError, TypeError):  # some exceptions are immutable
-            error.members_sent = {one: self._prepared[one] for one in sent}  # type: ignore[attr-defined]
-            error.members_unknown = {one: self._prepared[one] for one in sorted(unknown)}  # type: ignore[attr-defined]
+            error.members_sent = {number: self._prepared[number] for number in sent}  # type: ignore[attr-defined]
+            error.members_unknown = {number: self._prepared[number] for number in sorted(unknown)}  # type: ignore[attr-defined]
             error.add_note(
                 f"members of the group that were sent and will run: {_ranges(sent)}; that may run:"
                 f" {_ranges(sorted(unknown))}. See the attributes members_sent and members_unknown"

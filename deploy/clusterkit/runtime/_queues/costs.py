@@ -50,21 +50,24 @@ def table(reports: Mapping[str, Report], sort: str) -> dict[str, Any]:
 
 
 def _row(task: str, pool: str, reports: list[Report]) -> dict[str, Any]:
-    costs = [one.costs[task] for one in reports if one.costs and task in one.costs]
-    counts = [one.tasks[task] for one in reports if task in one.tasks]  # only `MAX_NAMES` have them
-    ended, samples = sum(one.runs for one in costs), sum(one.samples for one in costs)
-    seconds, has_cpu = sum(one.seconds for one in costs), ended and all(one.cpu is not None for one in costs)
-    cpu, peaks = sum(one.cpu or 0 for one in costs), [one.peak for one in costs if one.peak is not None]
+    costs = [report.costs[task] for report in reports if report.costs and task in report.costs]
+    counts = [report.tasks[task] for report in reports if task in report.tasks]  # only `MAX_NAMES` have them
+    ended, samples = sum(cost.runs for cost in costs), sum(cost.samples for cost in costs)
+    seconds, has_cpu = (
+        sum(cost.seconds for cost in costs),
+        ended and all(cost.cpu is not None for cost in costs),
+    )
+    cpu, peaks = sum(cost.cpu or 0 for cost in costs), [cost.peak for cost in costs if cost.peak is not None]
     return {
         "task": task,
         "pool": pool,
-        "runs": max(sum(one.started for one in counts), ended),
-        "failed": sum(one.failed for one in counts) if len(counts) == len(reports) else None,
+        "runs": max(sum(count.started for count in counts), ended),
+        "failed": sum(count.failed for count in counts) if len(counts) == len(reports) else None,
         "time": seconds if ended else None,
         "mean_time": seconds / ended if ended else None,
         "cpu": cpu if has_cpu else None,
         "mean_cpu": cpu / ended if has_cpu else None,
-        "memory": round(sum(one.growth for one in costs) / samples) if samples else None,
+        "memory": round(sum(cost.growth for cost in costs) / samples) if samples else None,
         "samples": samples,
         "peak": sum(peaks) if peaks else None,
     }

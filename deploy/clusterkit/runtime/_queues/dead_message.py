@@ -197,7 +197,7 @@ class DeadLetter:
         workflow = self._workflow()
         chain = _field(workflow, "chain")
         later = [_field(link, "options") for link in chain] if isinstance(chain, list) else []
-        return next(_followers([_field(one, "chord") for one in (workflow, *later)]), "")
+        return next(_followers([_field(step, "chord") for step in (workflow, *later)]), "")
 
     def _workflow(self) -> Any:
         from clusterkit.runtime._store import rejections  # noqa: PLC0415 - imports Celery
@@ -210,7 +210,9 @@ class DeadLetter:
         sent = self.message.headers.get(SENT)
         headers = {SENT: shared(str(sent or "")), RELEASE: shared(_text(self.message.headers.get(RELEASE)))}
         message = type(self.message)(b"", {}, headers)
-        failure = self.failure and Failure(**{name: shared(one) for name, one in vars(self.failure).items()})
+        failure = self.failure and Failure(
+            **{name: shared(value) for name, value in vars(self.failure).items()}
+        )
         texts: dict[str, Any] = {
             name: shared(getattr(self, name)) for name in ("name", "task", "id", "queue", "arguments")
         }
@@ -268,7 +270,7 @@ def _is_too_deep(value: Any) -> bool:
     level = [value]
     for _ in range(_MAX_DEPTH):
         nested = [
-            one.values() if isinstance(one, dict) else one for one in level if type(one) in {dict, list}
+            step.values() if isinstance(step, dict) else step for step in level if type(step) in {dict, list}
         ]
         if not nested:
             return False
@@ -295,7 +297,7 @@ def _shown_arguments(headers: dict[str, Any], payload: Any, body: bytes | str) -
     shown = [headers.get(name) for name in _ARGUMENT_HEADERS]
     if shown == [None, None]:
         return _arguments(payload, body)[:_LONGEST_ARGUMENTS]
-    return _joined(one for one in shown if one not in ("()", "[]", "{}"))
+    return _joined(field for field in shown if field not in ("()", "[]", "{}"))
 
 
 def _arguments(payload: Any, body: bytes | str) -> str:

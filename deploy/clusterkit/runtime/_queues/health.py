@@ -110,19 +110,19 @@ def of_stalls(
     It is a remark if no earlier run shows what is usual. A task that waits for a rate limit or a key occupies
     no slot, so it causes no standstill.
     """
-    live = [one for one in reports if not one.final]
+    live = [report for report in reports if not report.final]
     for name, queue in queues.items():
-        nodes = [one.standstill for one in live if name in one.queues]
-        stalled = [one for one in nodes if one and one["seconds"] >= _limit(one)]
-        prefetched = queue.unacknowledged - sum(one.running.get(name, 0) for one in live)
+        nodes = [report.standstill for report in live if name in report.queues]
+        stalled = [node for node in nodes if node and node["seconds"] >= _limit(node)]
+        prefetched = queue.unacknowledged - sum(report.running.get(name, 0) for report in live)
         waiting = queue.ready + max(prefetched, 0)
         if name in paused or not waiting or not stalled or len(stalled) < len(nodes):
             continue
-        usual = [one["usual"] for one in stalled if one["usual"] is not None]
+        usual = [stall["usual"] for stall in stalled if stall["usual"] is not None]
         what = (
             f"queue {name} {'has' if usual else 'may have'} stalled: {waiting} tasks wait, and none has"
-            f" finished for {duration(min(one['seconds'] for one in stalled))}. All slots run"
-            f" {list_names(sorted({task for one in stalled for task in one['tasks']}))}, and "
+            f" finished for {duration(min(stall['seconds'] for stall in stalled))}. All slots run"
+            f" {list_names(sorted({task for stall in stalled for task in stall['tasks']}))}, and "
         )
         what += (
             f"runs usually take up to {duration(int(max(usual)) + 1)}" if usual else "no earlier run is known"

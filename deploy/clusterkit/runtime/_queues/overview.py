@@ -40,18 +40,18 @@ def read(get: Callable[[str], Any], store: redis.Redis, names: Sequence[str], vh
     """
     minute = "lengths_age=60&lengths_incr=5&msg_rates_age=60&msg_rates_incr=5"
     items = {
-        item["name"]: {key: one for key, one in item.items() if one != []}  # RabbitMQ's empty object
+        item["name"]: {key: value for key, value in item.items() if value != []}  # RabbitMQ's empty object
         for item in get(f"queues/{quote(vhost, safe='')}?{minute}&columns={_COLUMNS}")
     }
     queues = {name: Queue.from_api(item) for name, item in items.items()}
     reports, paused = [*counters.read(store).values()], pauses.read(store, names)
-    consumed = {*paused, *(name for one in reports if not one.final for name in one.queues)}
+    consumed = {*paused, *(name for report in reports if not report.final for name in report.queues)}
     found = [
         *health.of_queues(queues, names, _served(store, names), consumed),
         *health.of_stalls(queues, reports, paused),
     ]
     problems = [(name, f"queue {name} is not declared") for name in names if name not in queues]
-    problems += [(one.name, one.what) for one in found if not one.is_remark]
+    problems += [(queue.name, queue.what) for queue in found if not queue.is_remark]
     short = {name: what.removeprefix(f"queue {name} ") for name, what in problems}
     return {
         "queues": [
@@ -62,7 +62,7 @@ def read(get: Callable[[str], Any], store: redis.Redis, names: Sequence[str], vh
         ],
         "problems": [what for _, what in problems],
         "delayed": sum(
-            one.get("messages", 0) for name, one in items.items() if name.startswith(DELAY_PREFIX)
+            item.get("messages", 0) for name, item in items.items() if name.startswith(DELAY_PREFIX)
         ),
     }
 
@@ -92,7 +92,7 @@ def last_hour(
 
 
 def _samples(item: dict[str, Any], key: str) -> list[int]:
-    return [one["sample"] for one in (item.get(key) or {}).get("samples", ())]
+    return [sample["sample"] for sample in (item.get(key) or {}).get("samples", ())]
 
 
 def _served(store: redis.Redis, names: Sequence[str]) -> set[str]:
@@ -100,7 +100,7 @@ def _served(store: redis.Redis, names: Sequence[str]) -> set[str]:
     expected = counters.expected(store)
     nodes = [
         *expected.get("external", {}).values(),
-        *((one, False) for one in expected.get("nodes", {}).values()),
+        *((node, False) for node in expected.get("nodes", {}).values()),
     ]
     return {name for name in names if {optional for queues, optional in nodes if name in queues} != {True}}
 
@@ -114,12 +114,14 @@ def _numbers(item: dict[str, Any], reports: list[counters.Report], paused: Colle
     growth = item.get("messages_details", {}).get("avg_rate", 0)
     is_served = queue.consumers and name not in paused
     # The fast path does not track its tasks one by one, but a node with one queue runs nothing else.
-    running = sum(one.busy if one.queues == (name,) else one.running.get(name, 0) for one in reports)
+    running = sum(
+        report.busy if report.queues == (name,) else report.running.get(name, 0) for report in reports
+    )
     return {
         "ready": ready,
         "running": min(running, queue.unacknowledged),  # a report is older than the broker's count
         "unacknowledged": queue.unacknowledged,
-        "deferred": sum(one.deferred.get(name, 0) for one in reports),
+        "deferred": sum(report.deferred.get(name, 0) for report in reports),
         "consumers": queue.consumers,
         "in_rate": max(out + growth, 0),  # RabbitMQ's publish rate omits delayed tasks
         "out_rate": out,

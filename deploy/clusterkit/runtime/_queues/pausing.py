@@ -43,7 +43,7 @@ def sync_pauses(app: Celery, nodes: int, seconds: float = 0) -> dict[str, PauseS
     replies = app.control.broadcast(
         PAUSES_COMMAND, reply=True, timeout=max(seconds, _REPLY_TIMEOUT), limit=nodes
     )
-    return {name: reply for one in replies or () for name, reply in one.items()}
+    return {name: reply for answer in replies or () for name, reply in answer.items()}
 
 
 def obstacle(state: PauseState, queue: str, *, paused: bool) -> str:

@@ -60,8 +60,8 @@ def read(app: Celery, store: Any, prefix: str = "") -> Json:
             why = "runs a release with an older clusterkit" if reply else _SILENT + _BLOCKED.get(pool, "")
             unknown.append(f"worker node {node} {why}")
         total += reply.get("total", 0)
-        tasks += [{**one, "node": node, "pool": pool} for one in reply.get("tasks", ())]
-    return {"tasks": sorted(tasks, key=lambda one: -one["seconds"]), "total": total, "unknown": unknown}
+        tasks += [{**task, "node": node, "pool": pool} for task in reply.get("tasks", ())]
+    return {"tasks": sorted(tasks, key=lambda task: -task["seconds"]), "total": total, "unknown": unknown}
 
 
 def stack(app: Celery, store: Any, task_id: str, seconds: float = 0) -> Json:
@@ -75,8 +75,8 @@ def stack(app: Celery, store: Any, task_id: str, seconds: float = 0) -> Json:
         ClusterUnreachableError: a node that may run the task does not answer, or cannot read the stack.
     """
     found = read(app, store, task_id)
-    task_id = task_ids.expand(task_id, (one["id"] for one in found["tasks"]))
-    runs = [one for one in found["tasks"] if one["id"] == task_id]
+    task_id = task_ids.expand(task_id, (task["id"] for task in found["tasks"]))
+    runs = [task for task in found["tasks"] if task["id"] == task_id]
     if not runs and found["unknown"]:
         raise ClusterUnreachableError(
             f"task {task_id} was not found, but {'; '.join(found['unknown'])}", next_step=_STATUS
@@ -92,8 +92,8 @@ def stack(app: Celery, store: Any, task_id: str, seconds: float = 0) -> Json:
         )
     notes = [note for flag, note in _NOTES.items() if profile.get(flag)]
     notes += (
-        f"Another run has the same ID: {one['name']} has run for {one['seconds']:,.0f} s on {one['node']}."
-        for one in runs[1:]
+        f"Another run has the same ID: {run['name']} has run for {run['seconds']:,.0f} s on {run['node']}."
+        for run in runs[1:]
     )
     return task | {
         "stack": [profile["frames"][index] for index in profile["stacks"][0][0]],
@@ -110,8 +110,8 @@ def speedscope(task: Json) -> str:
     sampled = {"type": "sampled", "name": f"{task['name']}[{task['id']}]", "unit": "seconds"}
     data = {"samples": [indexes for indexes, _ in profile["stacks"]], "weights": weights}
     frames = [
-        {"name": f"{one['name']}:{one['line']}", "file": one["file"], "line": one["line"]}
-        for one in profile["frames"]
+        {"name": f"{frame['name']}:{frame['line']}", "file": frame["file"], "line": frame["line"]}
+        for frame in profile["frames"]
     ]
     return json.dumps(
         {
@@ -129,7 +129,7 @@ def _ask(app: Celery, command: str, nodes: list[str], **arguments: Any) -> dict[
         raise ClusterUnreachableError(
             f"the broker is not responding: {error!r}", next_step=_STATUS
         ) from error
-    return {node: reply for one in replies or () for node, reply in one.items()}
+    return {node: reply for answer in replies or () for node, reply in answer.items()}
 
 
 def _sample(app: Celery, task: Json, seconds: float) -> Profile:
@@ -158,13 +158,15 @@ def _sample_solo(store: Any, task: Json, seconds: float) -> Profile:
     samples: list[tuple[int, ...]] = []
     for number in range(max(round(seconds / _SOLO_INTERVAL), 1)):
         time.sleep(_SOLO_INTERVAL * bool(number))
-        for one in _of_solo(store, task["node"]).get("tasks", ()):
-            if (one["id"], one["started"]) == (task["id"], task["started"]) and one.get("stack"):
-                frames += (frame for frame in one["stack"] if frame not in frames)
-                samples.append(tuple(map(frames.index, one["stack"])))
+        for solo_task in _of_solo(store, task["node"]).get("tasks", ()):
+            if (solo_task["id"], solo_task["started"]) == (task["id"], task["started"]) and solo_task.get(
+                "stack"
+            ):
+                frames += (frame for frame in solo_task["stack"] if frame not in frames)
+                samples.append(tuple(map(frames.index, solo_task["stack"])))
     if not samples:
         return {"error": "the task has finished, or the node runs in degraded mode"}
-    stacks = [(list(one), count * _SOLO_INTERVAL) for one, count in Counter(samples).most_common()]
+    stacks = [(list(location), count * _SOLO_INTERVAL) for location, count in Counter(samples).most_common()]
     return {
         "frames": frames,
         "stacks": stacks,

@@ -68,7 +68,9 @@ return 1
 def store_settings(cluster: ClusterFile) -> dict[str, Any]:
     """Return Celery's settings for the cluster's result store."""
     # No passwords: `celery inspect conf` and the worker's banner show these settings.
-    addresses = ";".join(f"redis://{one.host}:{one.port}/{one.database}" for one in store_addresses(cluster))
+    addresses = ";".join(
+        f"redis://{address.host}:{address.port}/{address.database}" for address in store_addresses(cluster)
+    )
     return {
         "result_backend": backend_setting(f"{__name__}:Backend", addresses),
         "redis_backend_use_ssl": None,  # `store_client` sets up TLS
@@ -140,8 +142,8 @@ def _copy_result(task: Any, task_id: str, retval: Any, state: str, **_: Any) -> 
 
 def tasks_of(result: Any) -> Iterator[Any]:
     """Yield the result of each task in a group, including nested groups."""
-    for one in result.results:
-        yield from tasks_of(one) if isinstance(one, ResultSet) else [one]
+    for member in result.results:
+        yield from tasks_of(member) if isinstance(member, ResultSet) else [member]
 
 
 def _mark_finished_groups(group: Any) -> None:
@@ -149,10 +151,10 @@ def _mark_finished_groups(group: Any) -> None:
 
     Celery 5.7 never marks a ``GroupResult`` as ready if all its results arrived before it was created.
     """
-    for one in group.results:
-        if isinstance(one, ResultSet):
-            _mark_finished_groups(one)
-    if group.results and not group.on_ready.ready and all(one.on_ready.ready for one in group.results):
+    for result in group.results:
+        if isinstance(result, ResultSet):
+            _mark_finished_groups(result)
+    if group.results and not group.on_ready.ready and all(result.on_ready.ready for result in group.results):
         group.on_ready()
 
 
@@ -195,9 +197,9 @@ class Backend(EncodingBackend):
 
     def iter_native(self, result: Any, **options: Any) -> Iterator[Any]:
         """Yield a group's results as they arrive, without waiting for tasks that ignore their result."""
-        for one in tasks_of(result):
-            if one.ignored:
-                one.on_ready(one)
+        for task in tasks_of(result):
+            if task.ignored:
+                task.on_ready(task)
         _mark_finished_groups(result)
         return super().iter_native(result, **options)  # type: ignore[no-any-return]
 
@@ -361,13 +363,13 @@ class Backend(EncodingBackend):
         unfinished: set[str] = set()
         for start in range(0, len(results), revokes.BATCH):
             batch, found = results[start : start + revokes.BATCH], {}
-            values = self.client.mget([self.get_key_for_task(one.id) for one in batch])
-            for one, stored in zip(batch, values, strict=True):
+            values = self.client.mget([self.get_key_for_task(member.id) for member in batch])
+            for member, stored in zip(batch, values, strict=True):
                 meta = self.decode_result(stored) if stored else {"status": states.PENDING}
                 if meta["status"] in states.READY_STATES:
-                    remember(one, meta)
+                    remember(member, meta)
                 else:
-                    found[one.id] = meta["status"]
+                    found[member.id] = meta["status"]
             revoked = self.ensure(lambda found: [*self.revoked_of(found)], (found,))
             unfinished |= found.keys() - {meta["task_id"] for meta in revoked}
         return unfinished
@@ -381,10 +383,10 @@ class Backend(EncodingBackend):
         if not ids or not store.exists(revokes.KEY):
             return
         for start in range(0, len(ids), revokes.BATCH):
-            batch = {one: revokes.members_of(one) for one in ids[start : start + revokes.BATCH]}
+            batch = {task_id: revokes.members_of(task_id) for task_id in ids[start : start + revokes.BATCH]}
             scores = iter(store.zmscore(revokes.KEY, list(chain.from_iterable(batch.values()))))
-            for one, members in batch.items():
-                meta = revokes.outcome(one, unfinished[one], list(islice(scores, len(members))))
+            for task_id, members in batch.items():
+                meta = revokes.outcome(task_id, unfinished[task_id], list(islice(scores, len(members))))
                 if "result" in meta:
                     yield meta
 

@@ -379,7 +379,7 @@ def client_of(app: Celery) -> Any:
 def stalled(store: Any, requests: Iterable[Any]) -> list[dict[str, Any]]:
     """Return `Report.stalled` for a worker's running ``requests``, from the times of their last writes."""
     now = time.time()
-    old = [one for one in requests if now - (one.time_start or now) > _stalled_after(one)]
+    old = [request for request in requests if now - (request.time_start or now) > _stalled_after(request)]
     found = []
     for request, position in _positions(store, old):
         if position.get("steps") and (seconds := now - position["at"]) > _stalled_after(request):
@@ -399,7 +399,7 @@ def _stalled_after(request: Any) -> float:
 
 
 def _positions(store: Any, requests: list[Any]) -> list[tuple[Any, dict[str, Any]]]:
-    records = store.mget([key_of(one.request_dict) for one in requests]) if requests else []
+    records = store.mget([key_of(request.request_dict) for request in requests]) if requests else []
     positions = (json.loads((record or b"").partition(b" ")[2] or "{}") for record in records)
     return [*zip(requests, positions, strict=True)]
 

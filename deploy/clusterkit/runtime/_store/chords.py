@@ -74,7 +74,9 @@ class ChordBackend(ReplicatedBackend):
         for part in _final_tasks(body):
             outer = maybe_signature(part.options.get("chord"))
             if outer and (callbacks := part.options.get("link_error")):
-                others = [one for end in _final_tasks(outer) for one in end.options.get("link_error") or ()]
+                others = [
+                    errback for end in _final_tasks(outer) for errback in end.options.get("link_error") or ()
+                ]
                 part.options["link_error"] = without_errbacks(callbacks, others)
         group_id = header_result_args[0]
         self.client.delete(*(self.get_key_for_group(group_id, kind) for kind in _COUNTER_SUFFIXES))
@@ -150,7 +152,7 @@ class ChordBackend(ReplicatedBackend):
             pipe.eval(_COUNT, len(keys), *keys, *args)
 
         words = ("EVALSHA", _COUNT_DIGEST, len(keys), *keys, *args, "once")
-        command = [one if isinstance(one, bytes) else str(one).encode() for one in words]
+        command = [word if isinstance(word, bytes) else str(word).encode() for word in words]
         result = next(iter(_unstored.get() or ()), None)
         reply = self.try_together(result, command) if len(args[1]) <= SMALL_VALUE else None
         if reply:

@@ -247,7 +247,7 @@ class _Sentinels(Sentinel):
                 errors["{host}:{port}".format_map(sentinel.connection_pool.connection_kwargs)] = error
                 continue
             if state and self.check_master_state(state, service_name):  # type: ignore[no-untyped-call]
-                self.sentinels = [sentinel, *(one for one in known if one is not sentinel)]
+                self.sentinels = [sentinel, *(address for address in known if address is not sentinel)]
                 return state["ip"], state["port"]
         if len(errors) < len(known):
             # Without the other errors: a failover must not count as a refused login.
@@ -255,7 +255,7 @@ class _Sentinels(Sentinel):
                 f"the Sentinels know no working master ({len(errors)} of {len(known)} did not"
                 " answer): a failover is in progress, or most hosts of the result store are down"
             )
-        if all(isinstance(one, redis.exceptions.AuthenticationError) for one in errors.values()):
+        if all(isinstance(error, redis.exceptions.AuthenticationError) for error in errors.values()):
             raise next(iter(errors.values()))
         found = "; ".join(f"{address}: {error}" for address, error in errors.items())
         raise MasterNotFoundError(f"cannot connect to any Sentinel: {found}")

@@ -121,16 +121,16 @@ def chords_of(request: Mapping[str, Any]) -> set[str]:
     """Return the group ids of the chords that wait for the task of ``request``, directly or not."""
     with contextlib.suppress(Exception):  # a malformed signature fails when it is sent, not here
         steps = _steps({"options": {**request, "group_id": request.get("group")}})
-        members = [one["options"] for kind, one in steps if kind == "member"]
-        return {one["group_id"] for one in members if one.get("chord")}
+        members = [step["options"] for kind, step in steps if kind == "member"]
+        return {member["group_id"] for member in members if member.get("chord")}
     return set()
 
 
 def _link(links: Record, signature: Mapping[str, Any]) -> None:
     """Add the task ``signature``, the steps after it, and the groups and chords that enclose them."""
     previous = ""
-    for _, (kind, one) in zip(range(MAX_STEPS + 2), _steps(signature), strict=False):
-        options = one["options"]
+    for _, (kind, step) in zip(range(MAX_STEPS + 2), _steps(signature), strict=False):
+        options = step["options"]
         if kind == "task":
             key = f"task:{options['task_id'][:LONGEST]}"
         else:  # Celery gives a group that is a chord's body the id of the chord's header
@@ -141,8 +141,8 @@ def _link(links: Record, signature: Mapping[str, Any]) -> None:
             links += [(previous, "group", key), (f"members:{key}", _cut(options["task_id"]), index)]
         else:
             links += [(previous, "after", key), (key, "before", previous)] if previous else []
-            size = kind != "task" and str(len(one["kwargs"]["tasks"]))
-            links.append((key, "size", size) if size else (key, "name", _cut(one["task"])))
+            size = kind != "task" and str(len(step["kwargs"]["tasks"]))
+            links.append((key, "size", size) if size else (key, "name", _cut(step["task"])))
         previous = key
 
 
@@ -190,7 +190,7 @@ def recorded_ids(store: redis.Redis) -> list[str]:
     """Return the ids of the tasks in the last `MAX_RECORDS` records. Unlike a scan, Flower may do this."""
     keys: Any = store.lrange(_INDEX, 0, -1)
     prefix = f"{HISTORY}task:".encode()
-    return [one.removeprefix(prefix).decode(errors="replace") for one in keys if one.startswith(prefix)]
+    return [key.removeprefix(prefix).decode(errors="replace") for key in keys if key.startswith(prefix)]
 
 
 def mark_resent(store: redis.Redis, task_id: str, sent: object) -> None:

@@ -164,5 +164,9 @@ def recorder(app: Celery, node: str) -> Recorder:
 def read(store: redis.Redis, fingerprints: Iterable[str]) -> dict[str, Rejection]:
     """Return the stored `Rejection` for each message fingerprint, omitting fingerprints that have none."""
     wanted = list(fingerprints)
-    found: list[Any] = store.mget([PREFIX + one for one in wanted]) if wanted else []
-    return {one: Rejection(**json.loads(record)) for one, record in zip(wanted, found, strict=True) if record}
+    found: list[Any] = store.mget([PREFIX + task_id for task_id in wanted]) if wanted else []
+    return {
+        task_id: Rejection(**json.loads(record))
+        for task_id, record in zip(wanted, found, strict=True)
+        if record
+    }

@@ -112,7 +112,9 @@ class ReplicatedBackend(BaseBackend):
             notices.append([b"PUBLISH", key, data])
         wait = [[b"WAIT", b"1", b"%d" % _CONFIRM_TIMEOUT]] if self.cluster.store_is_replicated else []
         commands = [*writes, *wait, *notices]
-        is_split = wait and notices and sum(len(word) for one in commands for word in one) > _ONE_SEGMENT
+        is_split = (
+            wait and notices and sum(len(word) for command in commands for word in command) > _ONE_SEGMENT
+        )
         with server_waits.request():
             replies: list[bytes] | None = self.client.try_once(commands[:-1] if is_split else commands)
             if not replies or (wait and replies[len(writes)] == b":0"):

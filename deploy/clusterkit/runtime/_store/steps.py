@@ -87,7 +87,7 @@ class Run:
 
     def progress(self) -> list[tuple[str, str, bool]]:
         """Return the name, cursor and completion of each step that has made progress."""
-        return [(one.name, one.value, one.finished) for one in self.steps if one.value or one.finished]
+        return [(step.name, step.value, step.finished) for step in self.steps if step.value or step.finished]
 
     @property
     def has_moved(self) -> bool:
@@ -96,7 +96,7 @@ class Run:
 
     def dump(self, steps: list[Position] | None = None, **more: Any) -> str:
         """Return the task's position as JSON text."""
-        rows = [list(vars(one).values()) for one in steps or self.steps]
+        rows = [list(vars(step).values()) for step in steps or self.steps]
         return json.dumps({"format": 2, "count": self.count, "steps": rows, **more})
 
     def __enter__(self) -> Self:
@@ -170,7 +170,7 @@ class Run:
         An error outside any step, or during an interruption, may concern any earlier item, as when a buffer
         cannot be flushed. So the loops that this run has reached start again.
         """
-        steps = [replace(one) for one in self.steps]
+        steps = [replace(step) for step in self.steps]
         if not isinstance(self.error, Exception):  # a refusal keeps the position for a corrected release
             is_doubtful = self.error or self._began_during_error
             is_inside = not is_doubtful and (self.is_in_step or self._is_from_step(error))

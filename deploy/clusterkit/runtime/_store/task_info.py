@@ -67,9 +67,11 @@ def whole_id(store: Any, text: str) -> str:
     """
     if not task_ids.is_short(text):
         return text
-    keys = [one.decode(errors="replace") for one in store.scan_iter(f"*{text}*", count=10_000)]
+    keys = [key.decode(errors="replace") for key in store.scan_iter(f"*{text}*", count=10_000)]
     prefixes = f"{HISTORY}task:", "celery-task-meta-"
-    return task_ids.expand(text, (key[len(one) :] for key in keys for one in prefixes if key.startswith(one)))
+    return task_ids.expand(
+        text, (key[len(prefix) :] for key in keys for prefix in prefixes if key.startswith(prefix))
+    )
 
 
 def describe(
@@ -100,7 +102,9 @@ def describe(
         "progress": progress,
         "next_retry": last.get("due") if task["state"] == states.RETRY else None,
         "parent": None if parent == task_id else parent,  # a task sends its own retry
-        "children": [one for one in _sent_ids(result.get("children") or []) if one != task_id][:10],
+        "children": [child_id for child_id in _sent_ids(result.get("children") or []) if child_id != task_id][
+            :10
+        ],
         "action": "" if is_unmatched else _action(task["state"], last),
         "workflow": steps,
         "waiting": _waiting(steps),
@@ -123,7 +127,7 @@ def describe(
         "An attempt has no recorded end, so it may still be running and change the state.": (
             task["state"] in states.READY_STATES
             and len(task["attempts"]) > 1
-            and any(one["state"] == states.STARTED for one in task["attempts"])
+            and any(attempt["state"] == states.STARTED for attempt in task["attempts"])
         ),
         "The app has its own result backend, so results and progress are not shown.": file.app_backend,
         "The result store has no result: the task ignores its result, or the result was forgotten, was"
@@ -139,7 +143,7 @@ def describe(
             (result.get("retries") or event.get("retries") or 0) >= max(len(task["attempts"]), 1)
         ),
         "The app's backend has the chord's size, so members that have not started may be missing.": (
-            file.app_backend and any(one["kind"] == "chord" for one in steps)
+            file.app_backend and any(step["kind"] == "chord" for step in steps)
         ),
         "Its group or chord was not recorded, or the record has expired.": result.get("group_id")
         and not steps,
@@ -156,13 +160,15 @@ def describe(
 
 def _tasks(store: Any, ids: list[str], events: Callable[[str], Json], *, with_results: bool) -> list[Json]:
     with store.pipeline(transaction=False) as pipe:
-        for one in ids:
-            pipe.hgetall(f"{HISTORY}task:{one[: history.LONGEST]}").zmscore(
-                revokes.KEY, revokes.members_of(one)
+        for task_id in ids:
+            pipe.hgetall(f"{HISTORY}task:{task_id[: history.LONGEST]}").zmscore(
+                revokes.KEY, revokes.members_of(task_id)
             )
-            settled.result(pipe, one if with_results else "")
+            settled.result(pipe, task_id if with_results else "")
         found = iter(pipe.execute())
-    return [_task(one, _decoded(next(found)), next(found), next(found), events(one)) for one in ids]
+    return [
+        _task(task_id, _decoded(next(found)), next(found), next(found), events(task_id)) for task_id in ids
+    ]
 
 
 def _task(task_id: str, links: Json, marks: list[float | None], stored: bytes | None, event: Json) -> Json:
@@ -204,8 +210,8 @@ def _task(task_id: str, links: Json, marks: list[float | None], stored: bytes | 
         "state": str(state),
         "error": error[:_LONGEST] if state != states.SUCCESS else "",
         "attempts": [
-            _attempt(one, before, attempts[number:])
-            for number, (before, one) in enumerate(pairwise([{}, *attempts]), 1)
+            _attempt(attempt, before, attempts[number:])
+            for number, (before, attempt) in enumerate(pairwise([{}, *attempts]), 1)
         ],
         "is_revoked": any(marks[:2]) and state not in states.READY_STATES,
         "links": links,
@@ -215,7 +221,7 @@ def _task(task_id: str, links: Json, marks: list[float | None], stored: bytes | 
 
 def _is_other_message(sent: float | None, attempts: list[Json]) -> bool:
     """Return whether the message that was sent at the time ``sent`` is certainly none of ``attempts``."""
-    return all(sent and one.get("sent") and one["sent"] != sent for one in attempts)
+    return all(sent and attempt.get("sent") and attempt["sent"] != sent for attempt in attempts)
 
 
 def _attempt(fields: Json, before: Json, later: list[Json]) -> Json:
@@ -262,18 +268,21 @@ def _group(store: Any, kind: str, name: str, links: Json, events: Callable[[str]
     key, members, counts = f"{HISTORY}members:{kind}:{name}", list[Json](), Counter[str]()
     for rank, state in _RANKS.items():
         scores = rank, rank + SPAN - 1
-        ids = [one.decode() for one in store.zrange(key, *scores, byscore=True, offset=0, num=SHOWN)]
+        ids = [
+            member_id.decode() for member_id in store.zrange(key, *scores, byscore=True, offset=0, num=SHOWN)
+        ]
         if rank == history.SUCCEEDED:  # their results may be large
             tasks = _tasks(store, ids, events, with_results=False)
-            members += [_brief(one) | {"state": state, "error": ""} for one in tasks]
+            members += [_brief(task) | {"state": state, "error": ""} for task in tasks]
         else:
             members += map(_brief, _tasks(store, ids, events, with_results=True))
         counts[state] += store.zcount(key, *scores) - len(ids)
-    counts = Counter(one["state"] for one in members) + counts
+    counts = Counter(member["state"] for member in members) + counts
     # Celery deletes a chord's size when the last member has finished.
     sizes = store.mget([f"celery-taskset-meta-{name}{suffix}" for suffix in (".s", ".t")])
     size = max(
-        sum(int(one or 0) for one in sizes) if kind == "chord" and sizes[0] else 0, int(links.get("size", 0))
+        sum(int(size or 0) for size in sizes) if kind == "chord" and sizes[0] else 0,
+        int(links.get("size", 0)),
     )
     others: str = states.PENDING
     finished = store.scard(f"celery-taskset-meta-{name}.d") if kind == "chord" else 0
@@ -283,12 +292,14 @@ def _group(store: Any, kind: str, name: str, links: Json, events: Callable[[str]
             {state: counts[state] for state in (*sorted(FAILURES), states.SUCCESS)}
         )
         counts += Counter({_FINISHED: finished - counts.total()})
-        known, shown = dict(outcomes), {one["id"] for one in members}
-        counts += Counter(one["state"] for one in members if known and one["id"] not in known)
-        failed = [one for one, state in known.items() if state in FAILURES and one not in shown]
+        known, shown = dict(outcomes), {member["id"] for member in members}
+        counts += Counter(member["state"] for member in members if known and member["id"] not in known)
+        failed = [
+            member_id for member_id, state in known.items() if state in FAILURES and member_id not in shown
+        ]
         members += map(_brief, _tasks(store, failed[:SHOWN], events, with_results=True))
-        members = [one | {"state": known.get(one["id"], one["state"])} for one in members]
-    members.sort(key=lambda one: (one["state"] not in FAILURES, one["state"] == states.SUCCESS))
+        members = [member | {"state": known.get(member["id"], member["state"])} for member in members]
+    members.sort(key=lambda member: (member["state"] not in FAILURES, member["state"] == states.SUCCESS))
     counts += Counter({others: size - counts.total()})
     # Nothing records the size of a plain group that a producer sends. A member's index can reveal gaps.
     has_gaps = not counts or any(store.zcount(key, rank + counts.total(), rank + SPAN - 1) for rank in _RANKS)
@@ -296,7 +307,7 @@ def _group(store: Any, kind: str, name: str, links: Json, events: Callable[[str]
     state = next(iter(counts), states.PENDING) if len(counts) <= 1 else states.STARTED
     return {
         "id": name,
-        "name": ", ".join(list(dict.fromkeys(one["name"] for one in members if one["name"]))[:3]),
+        "name": ", ".join(list(dict.fromkeys(member["name"] for member in members if member["name"]))[:3]),
         "state": states.FAILURE if counts.keys() & FAILURES else state,
         "size": counts.total(),
         "label": f"{kind} of {'' if is_exact else 'at least '}{counts.total():,}",
@@ -311,16 +322,16 @@ def _outcomes(store: Any, chord: str) -> list[tuple[str, str]]:
     if (store.memory_usage(key, samples=10_000) or 0) <= _MAX_OUTCOME_BYTES:
         read = store.lrange if store.type(key) == b"list" else store.zrange  # `result_chord_ordered`
         with contextlib.suppress(ValueError):
-            return [tuple(stored_results.decode(one)[1:3]) for one in read(key, 0, -1)]
+            return [tuple(stored_results.decode(encoded)[1:3]) for encoded in read(key, 0, -1)]
     return []
 
 
 def _waiting(steps: list[Json]) -> str:
     """Return a sentence about the first failed step, or else about the step that the workflow has reached."""
     unstarted = states.PENDING, states.IGNORED  # the last step of a replacement has the replaced task's state
-    reached = max((number for number, one in enumerate(steps) if one["state"] not in unstarted), default=0)
-    failed = [one for one in steps if one["state"] in FAILURES]
-    for step in (*failed, *(one for one in steps[reached:] if one["state"] != states.SUCCESS)):
+    reached = max((number for number, step in enumerate(steps) if step["state"] not in unstarted), default=0)
+    failed = [step for step in steps if step["state"] in FAILURES]
+    for step in (*failed, *(step for step in steps[reached:] if step["state"] != states.SUCCESS)):
         if step["kind"] == "task":
             return f"{'Stopped at' if failed else 'Waiting for'} {step['name']} ({step['state']})."
         lost = sum(count for state, count in step["counts"].items() if state in FAILURES)
@@ -345,7 +356,9 @@ def _action(state: str, last: Json) -> str:
 
 def _sent_ids(children: list[Any]) -> list[str]:
     """Return the task ids in ``children``, which are in the form of Celery's ``as_tuple``."""
-    return [one for (name, _), members in children for one in (_sent_ids(members) if members else [name])]
+    return [
+        sent_id for (name, _), members in children for sent_id in (_sent_ids(members) if members else [name])
+    ]
 
 
 def _brief(task: Json) -> Json:

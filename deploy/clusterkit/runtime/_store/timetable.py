@@ -36,7 +36,7 @@ def failures(store: Any) -> dict[str, int]:
     """Return how many runs in a row each enabled entry has failed. Empty without a current report."""
     report = json.loads(store.get(REPORT) or "{}")
     entries = report["entries"] if "at" in report and not _is_stale(report) else ()
-    return {one["name"]: one.get("failures", 0) for one in entries if one["enabled"]}
+    return {entry["name"]: entry.get("failures", 0) for entry in entries if entry["enabled"]}
 
 
 def _is_stale(report: dict[str, Any]) -> bool:
@@ -88,7 +88,9 @@ def run(store: Any, name: str, timeout: float = TIMEOUT) -> str:
     if "error" in answer:
         raise ClusterkitError(f"the scheduler could not send {name!r}: {answer['error']}", next_step=check)
     if "id" not in answer:
-        hint = did_you_mean(name, [one["name"] for one in read(store)["entries"]], otherwise="Its entries")
+        hint = did_you_mean(
+            name, [entry["name"] for entry in read(store)["entries"]], otherwise="Its entries"
+        )
         raise BadInputError(
             f"the schedule has no entry {name!r}. {hint}", next_step="clusterkit schedule list"
         )

@@ -35,7 +35,7 @@ class Watch:
 
     def ignore_open(self) -> None:
         """Disregard Django's transactions that are open now, such as the one around a test."""
-        self._ignored = {one.alias: _depth(one) for one in _django_connections()}
+        self._ignored = {connection.alias: _depth(connection) for connection in _django_connections()}
 
     def start(self) -> None:
         """Watch the calling thread or coroutine."""
@@ -47,13 +47,15 @@ class Watch:
 
     def in_django(self) -> bool:
         """Return whether the task has opened a transaction in Django."""
-        return any(_depth(one) > self._ignored.get(one.alias, 0) for one in self._connections)
+        return any(
+            _depth(connection) > self._ignored.get(connection.alias, 0) for connection in self._connections
+        )
 
     def has_uncommitted(self) -> bool:
         """Return whether `in_django`, or whether SQLAlchemy has changes that are not committed."""
         return bool(
             (self._connections and self.in_django())
-            or (self._written and any(one.is_active for one in self._written))
+            or (self._written and any(transaction.is_active for transaction in self._written))
             or (self._sessions and any(map(_has_changes, self._sessions)))
         )
 

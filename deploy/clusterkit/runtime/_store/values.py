@@ -53,22 +53,22 @@ def _pack(value: Any) -> Any:
     elif isinstance(value, _SCALARS):
         return value
     if kind is list:
-        return [_pack(one) for one in value]
+        return [_pack(item) for item in value]
     if kind is dict and all(type(key) is str and not key.startswith("__") for key in value):
-        return {key: _pack(one) for key, one in value.items()}
+        return {key: _pack(item) for key, item in value.items()}
     if kind in _COLLECTIONS.values():
-        members = [_pack(one) for one in (map(list, value.items()) if kind is dict else value)]
+        members = [_pack(item) for item in (map(list, value.items()) if kind is dict else value)]
         return {_TAG: [kind.__name__, members if kind in {tuple, dict} else sorted(members, key=repr)]}
     raise ValueError(f"this one contains a value of the type {kind.__name__}")
 
 
 def _unpack(value: Any) -> Any:
     if isinstance(value, list):
-        return [_unpack(one) for one in value]
+        return [_unpack(item) for item in value]
     if not isinstance(value, dict):
         return value
     if _TAG not in value:
-        return {key: _unpack(one) for key, one in value.items()}
+        return {key: _unpack(item) for key, item in value.items()}
     name, content = value[_TAG]
     if name == "zone":
         return content[0].replace(tzinfo=ZoneInfo(content[1]), fold=content[2])

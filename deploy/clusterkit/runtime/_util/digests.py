@@ -39,10 +39,10 @@ def digest(items: Sequence[Any]) -> str:
     """
     found = hashlib.blake2b(digest_size=8)
     try:
-        for one in [items] if isinstance(items, range) else items:
-            found.update(_text(one).encode() + b"\n")
+        for item in [items] if isinstance(items, range) else items:
+            found.update(_text(item).encode() + b"\n")
     except RecursionError:
-        raise TypeError(type(one).__name__) from None
+        raise TypeError(type(item).__name__) from None
     return found.hexdigest()
 
 
@@ -55,7 +55,7 @@ def _text(value: Any) -> str:
     if isinstance(value, Sequence):
         return f"[{','.join(map(_text, value))}]"
     if dataclasses.is_dataclass(value):
-        return _text([getattr(value, one.name) for one in dataclasses.fields(value)])
+        return _text([getattr(value, field.name) for field in dataclasses.fields(value)])
     if getattr(value, "pk", None) is not None:
         return type(value).__name__ + _text(value.pk)
     raise TypeError(type(value).__name__)

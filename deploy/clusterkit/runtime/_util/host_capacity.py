@@ -24,7 +24,7 @@ def measure() -> dict[str, float]:
     """
     places = (os.environ.get("CLUSTERKIT_HOME", "/"), "/var/log")
     disks = [os.statvfs(place) for place in filter(os.path.exists, places)]  # an image may have no /var/log
-    disk = min(disks, key=lambda one: one.f_bavail / max(one.f_blocks, 1))
+    disk = min(disks, key=lambda disk: disk.f_bavail / max(disk.f_blocks, 1))
     host = memory.of_host()
     return {
         "disk_free_bytes": disk.f_bavail * disk.f_frsize,

@@ -36,7 +36,8 @@ def nodes_of(queues: Iterable[Mapping[str, Any]], query: Query) -> list[dict[str
     known = [queue for queue in queues if queue.get("members") and "online" in queue]
     online = {node for queue in known for node in queue["online"]}
     alarms = {
-        (one["node"], one["resource"]) for one in (query("health/checks/alarms") or {}).get("alarms", ())
+        (alarm["node"], alarm["resource"])
+        for alarm in (query("health/checks/alarms") or {}).get("alarms", ())
     }
     names = {node for queue in known for node in queue["members"]} | {node for node, _ in alarms}
     return [
@@ -75,7 +76,7 @@ def members_down(
         for name in sorted({min(quorum), *critical} - {name for _, name in down}):
             states = query(f"queues/quorum/{quote(vhost, safe='')}/{quote(name, safe='')}/status")
             if isinstance(states, list):
-                down |= {(one["Node Name"], name) for one in states if one.get("Raft State") in BROKEN}
+                down |= {(state["Node Name"], name) for state in states if state.get("Raft State") in BROKEN}
             elif name in critical and len(quorum[name]["members"]) >= _REDUNDANT:
                 down.add((UNKNOWN, name))
     found: dict[str, list[str]] = {}

@@ -34,7 +34,7 @@ def expand(text: str, known: Iterable[str]) -> str:
     ids = set(known)
     if text in ids or not is_short(text):
         return text
-    found = sorted(one for one in ids if one.startswith(text) and _WHOLE.fullmatch(one))
+    found = sorted(task_id for task_id in ids if task_id.startswith(text) and _WHOLE.fullmatch(task_id))
     if len(found) > 1:
         raise BadInputError(
             f"{len(found)} task IDs start with {text}: {', '.join(found[:5])}", next_step="pass the whole ID"

@@ -54,7 +54,7 @@ def _embedded(payload: Any) -> Iterator[tuple[dict[str, Any], int | None]]:
         case [_, _, _]:
             values = list(payload)
         case {"task": _}:
-            values = [{key: one for key, one in payload.items() if key != "task"}]
+            values = [{key: value for key, value in payload.items() if key != "task"}]
         case _:
             return
     # No recursion, and each container once: a body may be nested deeply, and a pickled one may have cycles.

@@ -137,8 +137,10 @@ class ClusterFile:
                 )
             for key in filter(content.get, ("ca_file", "store_ca_file")):
                 content[key] = str(Path(path).absolute().parent / content[key])
-            known = {one.name: content[one.name] for one in fields(cls) if one.name in content}
-            tuples: dict[str, Any] = {key: tuple(one) for key, one in known.items() if isinstance(one, list)}
+            known = {field.name: content[field.name] for field in fields(cls) if field.name in content}
+            tuples: dict[str, Any] = {
+                key: tuple(value) for key, value in known.items() if isinstance(value, list)
+            }
             return cls(**known | tuples)
         except FileNotFoundError as error:
             raise NoClusterError(
@@ -153,7 +155,9 @@ class ClusterFile:
 
     def to_json(self) -> dict[str, Any]:
         """Return the file's content as a JSON-serializable dict."""
-        return {key: list(one) if isinstance(one, tuple) else one for key, one in asdict(self).items()}
+        return {
+            key: list(value) if isinstance(value, tuple) else value for key, value in asdict(self).items()
+        }
 
     @property
     def vhost(self) -> str:

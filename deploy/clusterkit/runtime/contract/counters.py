@@ -73,7 +73,7 @@ def sender_of(headers: Mapping[str, Any]) -> str | None:
 
 
 def _known(kind: type[Any], data: dict[str, Any]) -> dict[str, Any]:
-    return {one.name: data[one.name] for one in fields(kind) if one.name in data}
+    return {field.name: data[field.name] for field in fields(kind) if field.name in data}
 
 
 @dataclass
@@ -304,7 +304,7 @@ class Counters:
         """Return the number of successful tasks and their total run time in seconds."""
         with self._lock:
             counted = self._tasks.values()
-            return sum(one.succeeded for one in counted), sum(one.ran.sum for one in counted)
+            return sum(counts.succeeded for counts in counted), sum(counts.ran.sum for counts in counted)
 
     def outcomes(self, but: str, *, with_latest: bool) -> Outcomes:
         """Return the counters by which a rollout compares releases, except those of the task ``but``."""
@@ -317,8 +317,12 @@ class Counters:
             latest = {task: list(self._latest[task]) for task in newest[:MAX_NAMES]}
             latest |= {task: list(self._latest[task])[-_FEW_RUNS:] for task in newest[MAX_NAMES:]}
             return {
-                "recent": sum(at > since for task, one in self._starts.items() if task != but for at in one),
-                "tasks": {task: {one: getattr(of, one) for one in fields} for task, of in tasks.items()},
+                "recent": sum(
+                    at > since for task, start in self._starts.items() if task != but for at in start
+                ),
+                "tasks": {
+                    task: {field: getattr(of, field) for field in fields} for task, of in tasks.items()
+                },
                 "senders": {
                     sender: {task: dict(runs) for task, runs in sent.items() if task in tasks}
                     for sender, sent in self._senders.items()
@@ -460,7 +464,11 @@ def read(store: redis.Redis) -> dict[str, Report]:
     index: Any = store.zrange(INDEX, 0, -1)
     nodes = [node.decode() for node in index]
     found: list[Any] = store.mget([PREFIX + node for node in nodes]) if nodes else []
-    return {node: Report.from_json(json.loads(one)) for node, one in zip(nodes, found, strict=True) if one}
+    return {
+        node: Report.from_json(json.loads(encoded))
+        for node, encoded in zip(nodes, found, strict=True)
+        if encoded
+    }
 
 
 def failures(store: redis.Redis, queue: str, minutes: Iterable[int]) -> list[int]:

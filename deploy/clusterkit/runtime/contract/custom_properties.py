@@ -38,8 +38,10 @@ def pack(headers: dict[str, Any], properties: dict[str, Any]) -> tuple[dict[str,
     """
     if properties.keys() <= _CELERYS:
         return headers, properties
-    native = {name: one for name, one in properties.items() if name in _CELERYS or _is_amqp(name, one)}
-    custom = {name: one for name, one in properties.items() if name not in native and _is_json(name, one)}
+    native = {name: value for name, value in properties.items() if name in _CELERYS or _is_amqp(name, value)}
+    custom = {
+        name: value for name, value in properties.items() if name not in native and _is_json(name, value)
+    }
     if not custom:
         return headers, native
     text = json.dumps(custom)

@@ -63,7 +63,7 @@ class Failure:
         found = headers.get(FAILURE)
         if not isinstance(found, dict) or "x-death" in headers:
             return None
-        return cls(**{one.name: str(found.get(one.name) or "") for one in fields(cls)})
+        return cls(**{field.name: str(found.get(field.name) or "") for field in fields(cls)})
 
 
 def capacity(policy: Mapping[str, Any], messages: int, size: int) -> int:

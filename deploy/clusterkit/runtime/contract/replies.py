@@ -89,8 +89,8 @@ def with_short_paths(traceback: str) -> str:
 def stack_text(frames: list[Frame]) -> str:
     """Return ``frames``, the outermost call first, in the format of a traceback."""
     text = "\n".join(
-        f'  File "{one["file"]}", line {one["line"]}, in {one["name"]}\n    {one["source"]}'.rstrip()
-        for one in frames
+        f'  File "{frame["file"]}", line {frame["line"]}, in {frame["name"]}\n    {frame["source"]}'.rstrip()
+        for frame in frames
     )
     return with_short_paths(text)
 

@@ -65,7 +65,7 @@ def short_arguments(arguments: Iterable[Any]) -> list[Any]:
 
     If the arguments still exceed 1 MiB as JSON, convert every argument to a string and truncate it.
     """
-    short = [shortened(one) if isinstance(one, str) else one for one in arguments]
+    short = [shortened(argument) if isinstance(argument, str) else argument for argument in arguments]
     if len(json.dumps(short)) <= _MAX_ARGUMENTS_JSON:
         return short
-    return [shortened(str(one)) for one in short]
+    return [shortened(str(value)) for value in short]

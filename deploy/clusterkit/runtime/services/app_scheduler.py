@@ -23,7 +23,7 @@ _log = get_logger("celery.beat")
 def require_entries(scheduler: Any) -> None:
     """Raise the error of an entry of `beat_schedule` that django-celery-beat's ``scheduler`` could not store.
 
-    django-celery-beat only logs the error. `_checks.collect.schedule` finds most errors earlier, but has no database.
+    django-celery-beat only logs the error. `clusterkit check` finds most errors earlier, but has no database.
     A subclass with its own ``update_from_dict`` is left alone, because it may convert or skip entries. So is
     an entry with a row: an administrator's edit of that row must not stop every periodic task.
     """
@@ -80,7 +80,7 @@ def add(first: Any, names: list[str], **options: Any) -> list[Scheduler]:
 
 
 def _load_schedule(scheduler: Any) -> None:
-    if any(one.__module__ == "django_celery_beat.schedulers" for one in type(scheduler).__mro__):
+    if any(base.__module__ == "django_celery_beat.schedulers" for base in type(scheduler).__mro__):
         schedule_changes.in_database(scheduler.app, scheduler.Model)
     scheduler.setup_schedule()
     require_entries(scheduler)

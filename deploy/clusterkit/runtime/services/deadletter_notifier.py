@@ -444,7 +444,7 @@ class Consumer:
         ]
 
     def _settle(self, channel: Any) -> None:
-        for held in [one for one in self._held if one.future.done()]:
+        for held in [message for message in self._held if message.future.done()]:
             self._held.remove(held)
             error = held.future.exception()
             if is_repairable(error):

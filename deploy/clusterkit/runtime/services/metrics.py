@@ -330,7 +330,7 @@ class Metrics:
     def _of_queues(self, queues: Mapping[str, Queue], reports: Collection[Report]) -> Iterator[Value]:
         names = [name for name in self._names if name != DEAD_LETTERS]
         paused = pauses.read(self._store, names)
-        stalled = {one.name for one in health.of_stalls(queues, reports, paused) if not one.is_remark}
+        stalled = {stall.name for stall in health.of_stalls(queues, reports, paused) if not stall.is_remark}
         for name in names:
             yield "clusterkit_queue_paused", (name,), (int(name in paused),)
             if name in queues:
@@ -410,7 +410,9 @@ def _of_worker(worker: tuple[str, str], report: Report) -> Iterator[Value]:
             yield "clusterkit_worker_resized_timestamp_seconds", worker, (report.sizing["since"],)
     if report.blocked is not None:
         yield "clusterkit_worker_loop_blocked_seconds_total", worker, (report.blocked,)
-    stalled = {(*worker, one["task"], one["id"], one["step"]): one["seconds"] for one in report.stalled}
+    stalled = {
+        (*worker, stall["task"], stall["id"], stall["step"]): stall["seconds"] for stall in report.stalled
+    }
     yield from (("clusterkit_task_stalled_seconds", call, (seconds,)) for call, seconds in stalled.items())
     for task, counted in report.tasks.items():
         labels = (*worker, task)

@@ -64,8 +64,8 @@ class Reporter:
         self._next_report, self._error = 0.0, ""
         self._all, self._tick = (scheduler, *others), scheduler.tick
         scheduler.tick = self.tick
-        for one in self._all:
-            one.apply_async = functools.partial(self.apply_async, one.apply_async)
+        for candidate in self._all:
+            candidate.apply_async = functools.partial(self.apply_async, candidate.apply_async)
 
     def apply_async(self, send: Any, /, entry: Any, *args: Any, **options: Any) -> Any:
         """Send the task of ``entry`` with a scheduler's own method ``send``, and remember its id."""
@@ -104,11 +104,14 @@ class Reporter:
     def _serve(self) -> None:
         if not self._next_report:  # the first tick: continue the previous scheduler's record
             self._store.delete(CRASH)
-            for one in json.loads(self._store.get(REPORT) or "{}").get("entries", ()):
-                name, before = one["name"], one.get("failures", 0) - (one["outcome"] in _FAILED)
-                runs = [*[_NO_RUN | {"outcome": states.FAILURE}] * before, {key: one[key] for key in _NO_RUN}]
+            for entry in json.loads(self._store.get(REPORT) or "{}").get("entries", ()):
+                name, before = entry["name"], entry.get("failures", 0) - (entry["outcome"] in _FAILED)
+                runs = [
+                    *[_NO_RUN | {"outcome": states.FAILURE}] * before,
+                    {key: entry[key] for key in _NO_RUN},
+                ]
                 self._runs[name] = deque([*runs, *self._runs[name]], maxlen=_RECENT)
-                self._counts[name] = one.get("run_count", 0)
+                self._counts[name] = entry.get("run_count", 0)
             self._next_report = time.monotonic()
         answers = {}
         for request in self._store.smembers(REQUESTS):
@@ -153,9 +156,9 @@ class Reporter:
             rows = scheduler.Model.objects.select_related("interval", "crontab", "solar", "clocked")
             return list(rows.order_by("-enabled", "name")[:limit] if name is None else rows.filter(name=name))
         if not isinstance(scheduler, RedBeatScheduler):
-            return [one for one in scheduler.schedule.values() if name in {None, one.name}][:limit]
+            return [entry for entry in scheduler.schedule.values() if name in {None, entry.name}][:limit]
         found, keys = [], self._store.zrangebyscore(DUE, "-inf", "+inf", 0, limit) if name is None else ()
-        for key in [one.decode() for one in keys] if name is None else [PREFIX + name]:
+        for key in [key.decode() for key in keys] if name is None else [PREFIX + name]:
             with contextlib.suppress(KeyError):
                 found.append(scheduler.Entry.from_key(key, app=scheduler.app))
         return found
@@ -163,7 +166,7 @@ class Reporter:
     def _report(self) -> None:
         started = time.monotonic()
         self._next_report = started + _MIN_PAUSE
-        entries = [entry for one in self._all for entry in self._entries(one)]
+        entries = [entry for scheduler in self._all for entry in self._entries(scheduler)]
         notes = [f"Only {_MAX_ENTRIES:,} of the entries are listed."] if len(entries) > _MAX_ENTRIES else []
         if self._cluster.app_scheduler:
             notes.append(
@@ -171,18 +174,18 @@ class Reporter:
                 " and it may not follow these rules and next runs."
             )
             notes += self._left_out(entries) if len(entries) <= _MAX_ENTRIES else []
-        for name in self._runs.keys() - {one.name for one in entries}:
+        for name in self._runs.keys() - {entry.name for entry in entries}:
             del self._runs[name]
         host = os.environ.get("CLUSTERKIT_HOST") or socket.gethostname()
         report = {
             "scheduler": f"{host}, process {os.getpid()}",
             "at": datetime.now(UTC).isoformat(timespec="seconds"),
             "notes": notes,
-            "entries": sorted(map(self._describe, entries[:_MAX_ENTRIES]), key=lambda one: one["name"]),
+            "entries": sorted(map(self._describe, entries[:_MAX_ENTRIES]), key=lambda entry: entry["name"]),
         }
         if digest := os.environ.get(DIGEST_VARIABLE):
             report["export"] = digest
-        self._counts = {one.name: getattr(one, "total_run_count", 0) for one in entries}
+        self._counts = {entry.name: getattr(entry, "total_run_count", 0) for entry in entries}
         self._store.set(REPORT, json.dumps(report))
         pause = _PAUSE_FACTOR * (time.monotonic() - started)
         self._next_report = started + min(max(pause, _MIN_PAUSE), _MAX_PAUSE)
@@ -190,7 +193,7 @@ class Reporter:
     def _left_out(self, entries: list[Any]) -> list[str]:
         """Return a note, and log it once, if ``entries`` lack a part of `beat_schedule`."""
         missing = sorted(
-            {*map(str, self._scheduler.app.conf.beat_schedule)} - {str(one.name) for one in entries}
+            {*map(str, self._scheduler.app.conf.beat_schedule)} - {str(entry.name) for entry in entries}
         )
         note = f"No scheduler has loaded these entries of beat_schedule: {', '.join(missing)}."
         if missing and missing != self._missing:
@@ -295,4 +298,4 @@ def _every(number: float, unit: str) -> str:
 def _ranges(values: Any, names: Any) -> str:
     runs = itertools.groupby(enumerate(sorted(values)), lambda pair: pair[1] - pair[0])
     ends = ([str(names[value]) for _, value in run] for _, run in runs)
-    return ", ".join(f"{one[0]} to {one[-1]}" if one[2:] else ", ".join(one) for one in ends)
+    return ", ".join(f"{end[0]} to {end[-1]}" if end[2:] else ", ".join(end) for end in ends)

@@ -32,7 +32,7 @@ def provided(kind: str, config: pytest.Config, settings: dict[str, Any]) -> Iter
     inventory = config.getini("clusterkit_inventory")
     # PYTHONPATH would mix the app's packages into the command's environment.
     environment = {
-        name: one for name, one in os.environ.items() if name not in {CONFIG_VARIABLE, "PYTHONPATH"}
+        name: value for name, value in os.environ.items() if name not in {CONFIG_VARIABLE, "PYTHONPATH"}
     }
     with (
         tempfile.TemporaryFile("w+", errors="replace") as log,

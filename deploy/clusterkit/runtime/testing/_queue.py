@@ -102,8 +102,8 @@ class TaskQueue:
         name = _name_of(task)
         filters = {"args": None if args is None else list(args), "kwargs": kwargs, "queue": queue}
         wanted = {key: value for key, value in filters.items() if value is not None}
-        named = [one for one in self.sent if one.name == name]
-        found = [one for one in named if all(value == getattr(one, key) for key, value in wanted.items())]
+        named = [call for call in self.sent if call.name == name]
+        found = [call for call in named if all(value == getattr(call, key) for key, value in wanted.items())]
         if len(found) != count:
             details = "".join(f", {key}={value!r}" for key, value in wanted.items())
             listing = _listing(list(dict.fromkeys([*found, *named, *self.sent])))
@@ -229,7 +229,7 @@ class TaskQueue:
             )
         earlier = len(self.sent)
         result = signature.apply_async()
-        sent = next((one for one in self.sent[earlier:] if one.id == result.id), None)
+        sent = next((call for call in self.sent[earlier:] if call.id == result.id), None)
         if sent is None:
             raise AssertionError(
                 f"apply_async() of {signature.task} sent no message, so there is no task to run;"
@@ -244,7 +244,7 @@ class TaskQueue:
         sent = message.describe()
         for attempt in range(_ATTEMPTS):
             result = _deliver(message, interruptions, redelivered=redelivered and not attempt)
-            retry = next((one for one in self._waiting if one.id == sent.id), None)
+            retry = next((call for call in self._waiting if call.id == sent.id), None)
             if retry is None:
                 return result
             message = self._waiting.pop(retry)
@@ -326,7 +326,7 @@ def _find(name: str, sender: Celery) -> Task:
             app.loader.import_default_modules()  # `include` and autodiscovery, as when a worker starts
         if name in app.tasks:
             return app.tasks[name]
-    known = sorted(one for one in sender.tasks if not one.startswith(("celery.", "clusterkit.")))
+    known = sorted(task for task in sender.tasks if not task.startswith(("celery.", "clusterkit.")))
     raise AssertionError(
         f"cannot run the unknown task {name!r}: import its module, or correct the name."
         f" {did_you_mean(name, known, otherwise='Tasks')}"

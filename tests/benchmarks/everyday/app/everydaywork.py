@@ -107,7 +107,7 @@ def small_groups(run: Run) -> None:
         sent = group([increment.s(number) for number in numbers]).delay()
         run.calls.append(time.perf_counter() - started)
         run.runs += numbers
-        run.results |= {one.id: number + 1 for one, number in zip(sent.results, numbers, strict=True)}
+        run.results |= {member.id: number + 1 for member, number in zip(sent.results, numbers, strict=True)}
         del sent
         run.wait()
         time.sleep(0.05)  # for the last results and events

@@ -131,7 +131,7 @@ def provide(cluster: Cluster) -> tuple[str, ...]:
 def store(cluster: Cluster) -> str:
     """Return the path of the result store that the playbooks get."""
     (packages,) = host_requirements.packages(cluster).values()
-    return next(one["provides"][0] for one in packages if "valkey-server" in one["names"])
+    return next(package["provides"][0] for package in packages if "valkey-server" in package["names"])
 
 
 def run_store(cluster: Cluster) -> list[str]:
@@ -167,7 +167,7 @@ def test_concurrent_and_later_installs_share_one_download(channel: Channel) -> N
     packages = conda.pinned(channel.lock)
     with ThreadPoolExecutor(4) as pool:
         found = list(pool.map(lambda _: servers.cached(packages, lambda _: None), range(8)))
-    assert all(one.valkey.exists() for one in found)
+    assert all(servers.valkey.exists() for servers in found)
     assert len(channel.requests) == 1
 
 
@@ -273,7 +273,7 @@ def test_remote_hosts_keep_the_distributions_packages(inventory: Inventory, chan
     hosts = inventory.load()
     assert (provide(hosts), channel.requests) == ((), [])
     assert servers.rabbitmq_paths(hosts) == ("/usr/lib/rabbitmq/bin/rabbitmq-server", "")
-    assert [one["names"][0] for one in host_requirements.preflight_packages(hosts)["h1"]][:2] == [
+    assert [package["names"][0] for package in host_requirements.preflight_packages(hosts)["h1"]][:2] == [
         *SYSTEM_PATHS
     ]
 

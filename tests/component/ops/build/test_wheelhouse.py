@@ -114,7 +114,7 @@ def test_overrides_requirements_and_lock_file_take_precedence_over_the_kit(  # n
         wheel(kit.parent / "index", "redis", offered)
     resolved, pins = pack(kit.parent, kit, shop(kit.parent, needs, locked=locked), *overrides)
     assert pins == [f"redis=={version}", "runtime==1", "shop==1"]
-    assert [remark in one for one in resolved.remarks] == ([True] if remark else [])
+    assert [remark in actual for actual in resolved.remarks] == ([True] if remark else [])
 
 
 def test_does_not_downgrade_an_indirect_dependency_for_the_kits_version(tmp_path: Path, kit: Path) -> None:

@@ -103,7 +103,7 @@ def test_finds_unknown_commands_and_options(text: str, *, is_wrong: bool) -> Non
 
 def test_every_command_in_a_message_or_guide_exists(texts: dict[str, str]) -> None:
     assert sum(len(COMMAND.findall(text)) for text in texts.values()) > 500
-    assert [f"{name}: {one}" for name, text in texts.items() for one in mistakes(text)] == []
+    assert [f"{name}: {mistake}" for name, text in texts.items() for mistake in mistakes(text)] == []
 
 
 def test_no_message_or_guide_uses_a_make_alias(texts: dict[str, str]) -> None:

@@ -115,12 +115,12 @@ def listed_in_help(*group: str) -> dict[str, list[str]]:
 
 
 @pytest.mark.parametrize(
-    "group", ["", *(name for name, one in parser().commands.items() if hasattr(one, "commands"))]
+    "group", ["", *(name for name, command in parser().commands.items() if hasattr(command, "commands"))]
 )
 def test_help_lists_every_command_once(group: str) -> None:
     commands = (parser().commands[group] if group else parser()).commands
     listed = [name for names in listed_in_help(*group.split()).values() for name in names if " " not in name]
-    assert sorted(listed) == sorted(name for name, one in commands.items() if not one.hidden)
+    assert sorted(listed) == sorted(name for name, command in commands.items() if not command.hidden)
 
 
 def test_help_starts_with_the_first_steps_and_the_everyday_commands() -> None:

@@ -165,10 +165,10 @@ def dead_letter(**headers: Any) -> DeadLetter:
 def test_failed_shows_arguments_unless_redacted(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    one = dead_letter(argsrepr="('secret of Ann',)")
-    failed._show(one.to_json(redact=False, whole=True))
+    letter = dead_letter(argsrepr="('secret of Ann',)")
+    failed._show(letter.to_json(redact=False, whole=True))
     assert "secret of Ann" in capsys.readouterr().out
-    failed._show(one.to_json(redact=True, whole=True))
+    failed._show(letter.to_json(redact=True, whole=True))
     shown = capsys.readouterr().out
     assert "shop.ping" in shown
     assert "Ann" not in shown
@@ -210,10 +210,13 @@ def test_audit_shows_commands_verbatim_including_the_running_one(
         with lock.cluster_lock(inventory.load()):
             running = call("cluster", "audit")
     assert "cluster release --source shop[redis]" in running.output
-    assert [one["outcome"] for one in json.loads(call("cluster", "audit", "--json").output)] == ["ok", "ok"]
+    assert [entry["outcome"] for entry in json.loads(call("cluster", "audit", "--json").output)] == [
+        "ok",
+        "ok",
+    ]
     with lock.cluster_lock(inventory.load()):
         found = json.loads(call("cluster", "audit", "--json", "--lines", "1").output)
-    assert [(one["command"], one["outcome"]) for one in found] == [
+    assert [(entry["command"], entry["outcome"]) for entry in found] == [
         ("host drain h1", "ok"),
         ("host drain h1", "running"),
     ]
@@ -235,7 +238,7 @@ def test_producer_list_shows_permissions(call: Call, inventory: Inventory) -> No
     inventory.settings(producers="producers: [{name: web, queues: [cpu], results: false}]")
     (web,) = [line.split() for line in call("producer", "list").output.splitlines() if line.startswith("web")]
     assert web == ["web", "cpu", "no", "no"]
-    names = [one["name"] for one in json.loads(call("producer", "list", "--json").output)]
+    names = [producer["name"] for producer in json.loads(call("producer", "list", "--json").output)]
     assert "web" in names
 
 

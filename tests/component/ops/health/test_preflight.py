@@ -47,12 +47,12 @@ def test_probes_pass_and_leave_nothing_behind(live: LiveCluster) -> None:
     api = session.administrator(live.model)
     before = api.declared(), set(api.queues())
     report = checks.of_servers(live.model, own=True, probe=True)
-    verdicts = {one.name: one.verdict for one in report.checks}
+    verdicts = {check.name: check.verdict for check in report.checks}
     assert verdicts.pop("quorum-queues") == "weaker", "the broker has one node"
     assert set(verdicts.values()) == {"holds"}, report
     assert {"delayed-tasks", "dead-letters", "message-size", "scripts", "no-eviction"} < verdicts.keys()
     assert api.declared()["policies"] == before[0]["policies"]
-    assert {one["name"] for one in api.items(api.scoped("queues"), "name")} <= before[1]
+    assert {queue["name"] for queue in api.items(api.scoped("queues"), "name")} <= before[1]
 
 
 @pytest.mark.parametrize(
@@ -86,7 +86,7 @@ def test_judges_a_foreign_policy(  # noqa: PLR0913, PLR0917
     name = f"theirs{abs(hash((kind, pattern, priority, str(definition))))}"
     with having(live, kind, {"pattern": pattern, "priority": priority, "definition": definition}, name):
         found = flaws(live)
-    assert [(one.verdict, words in one.what) for one in found] == [(verdict, True)] * bool(verdict)
+    assert [(check.verdict, words in check.what) for check in found] == [(verdict, True)] * bool(verdict)
 
 
 def test_a_policy_that_applies_to_no_quorum_queue_is_harmless(live: LiveCluster) -> None:
@@ -103,26 +103,28 @@ def test_only_the_highest_policy_counts_unless_its_pattern_is_unreadable(live: L
             "pattern": pattern,
             "definition": {"target-group-size": 3},
         }
-        assert [one.verdict for one in broker.of_policies(live.model, "/", {}, [], [low, high])] == [verdict]
+        assert [policy.verdict for policy in broker.of_policies(live.model, "/", {}, [], [low, high])] == [
+            verdict
+        ]
 
 
 def test_what_cannot_be_read_or_understood_is_unknown(live: LiveCluster) -> None:
     new = {"name": "new", "pattern": "", "priority": 0, "apply-to": "all", "definition": {"future": [1]}}
-    assert [one.verdict for one in broker.of_policies(live.model, "/", {}, [], [new])] == ["unknown"]
+    assert [policy.verdict for policy in broker.of_policies(live.model, "/", {}, [], [new])] == ["unknown"]
     api = session.administrator(live.model)
     api.vhost = "missing"
-    assert {one.verdict for one in broker.check(live.model, api, {}).checks} == {"unknown"}
+    assert {check.verdict for check in broker.check(live.model, api, {}).checks} == {"unknown"}
 
 
 def test_the_limit_on_queues_must_cover_the_budget(live: LiveCluster) -> None:
     needed = checks.of_servers(live.model, own=True).budget[0].needed
     with having(live, "vhost-limits", {"value": needed}, "max-queues"):
-        found = [(one.name, one.verdict) for one in flaws(live, probe=True)]
+        found = [(flaw.name, flaw.verdict) for flaw in flaws(live, probe=True)]
         assert found == [("limits", "weaker"), ("quorum-queues", "weaker")]
     with having(live, "vhost-limits", {"value": needed - 1}, "max-queues"):
-        assert [one.verdict for one in flaws(live, probe=True)] == ["refused"]
+        assert [flaw.verdict for flaw in flaws(live, probe=True)] == ["refused"]
     with having(live, "vhost-limits", {"value": 5}, "max-connections"):
-        assert [one.verdict for one in flaws(live)] == ["weaker"]
+        assert [flaw.verdict for flaw in flaws(live)] == ["weaker"]
 
 
 def test_a_reached_limit_on_connections_is_an_error_that_the_status_can_report(live: LiveCluster) -> None:
@@ -147,7 +149,7 @@ def test_refuses_a_broker_that_does_not_dead_letter(
     monkeypatch.setattr(probes.Probes, "_receive", impatiently)
     override = {"pattern": f"^{topology.PROBE_PREFIX}", "priority": 2**16, "definition": {"max-length": 9}}
     with having(live, "policies", override):
-        found = {one.name: one.verdict for one in flaws(live, probe=True)}
+        found = {flaw.name: flaw.verdict for flaw in flaws(live, probe=True)}
     assert (found["dead-letters"], found["message-size"]) == ("refused", "unknown")
 
 
@@ -173,7 +175,10 @@ def test_status_reports_what_is_set_later(live: LiveCluster) -> None:
         "no append-only file": "valkey-cli config set appendonly yes",
         "denies EVAL": "allow EVAL",
     }.items():
-        assert [fix in one for one in found.problems if what in one] == [True], (what, found.problems)
+        assert [fix in problem for problem in found.problems if what in problem] == [True], (
+            what,
+            found.problems,
+        )
         assert what not in str(found.blockers)
 
 

@@ -71,7 +71,7 @@ def test_files_and_their_commented_examples_match_the_schemas_that_they_name(sho
 @pytest.mark.parametrize("name", ["local", "production"])
 def test_one_cluster_can_use_existing_servers(shop: Path, name: str) -> None:
     scaffold.init(shop, existing=name)
-    for cluster in (loader.load(one, shop) for one in ("local", "production")):
+    for cluster in (loader.load(name, shop) for name in ("local", "production")):
         assert cluster.own_broker == cluster.own_store == bool(cluster.group("brokers"))
         assert cluster.own_broker == (cluster.name != name)
     with pytest.raises(BadInputError, match="init does not create a cluster of that name"):

@@ -191,7 +191,7 @@ def test_each_server_has_its_own_trust_in_a_clone_on_hosts_and_in_an_export(
     roles = extra_vars.for_servers(second, credentials, {})["cluster_roles"]
     assert (bool(roles["rabbitmq"]), bool(roles["valkey"])) == (second.own_broker, second.own_store)
     assert ("upstream brokers" in json.dumps(roles["proxy"])) == second.own_broker
-    on_host = {one["path"]: one["content"] for one in roles["host"]["h2"]["files"]}
+    on_host = {file["path"]: file["content"] for file in roles["host"]["h2"]["files"]}
     worker = cluster_files.cluster_file(second, credentials.secrets, "worker")
     texts = producers.connection_texts(file)
     for key, ca in zip(("ca_file", "store_ca_file"), cas, strict=True):
@@ -231,7 +231,7 @@ def test_commands_for_own_servers_refuse(
 def test_drills_leave_an_existing_server_alone(inventory: Inventory) -> None:
     write(inventory, BROKER)
     found = runs.obstacles(inventory.load())
-    assert all("sets broker_url" in found[one] for one in (Fault.BROKER_NODE, Fault.MEMORY_ALARM))
+    assert all("sets broker_url" in found[fault] for fault in (Fault.BROKER_NODE, Fault.MEMORY_ALARM))
     assert not found.keys() & {Fault.STORE_MASTER, Fault.WORKER_NODE}
 
 

@@ -85,7 +85,7 @@ def test_detects_manual_changes_to_managed_files(
 def test_a_silent_host_and_a_stopped_service_count_as_changes() -> None:
     before = Baseline(hosts={host: ["cores: 2"] for host in ("h1", "h2", "h3")})
     states = (("h1", "worker-cpu", RETIRING), ("h3", "flower", "stopped"), ("new", "flower", "missing"))
-    hosts = Hosts(tuple(ServiceStatus(*one, 0, 0) for one in states))
+    hosts = Hosts(tuple(ServiceStatus(*state, 0, 0) for state in states))
     found = before.changes(hosts, {"h1": ["cores: 2"], "h3": ["cores: 2"], "new": []})
     assert found == {"h2": "cores", "h3": "service flower: stopped"}
 
@@ -190,7 +190,7 @@ def test_a_manual_change_runs_the_roles_of_that_host_or_quorum(  # noqa: PLR0913
     monkeypatch.setattr(baseline, "query_hosts", lambda _: (Hosts(()), deployed.hosts | {host: ["cores: 4"]}))
     monkeypatch.setattr(baseline, "_broker_state", lambda _: [f"version: {broker}"])
     known, _ = baseline.confirmed(cluster, Progress("", [], QUIET))
-    assert {one for hosts in outdated(known, cluster).values() for one in hosts.split()} == visited
+    assert {host for hosts in outdated(known, cluster).values() for host in hosts.split()} == visited
     assert known.facts.keys() == cluster.hosts.keys() - {host}, "a changed host gets the preflight checks"
 
 

@@ -43,7 +43,8 @@ def verdicts(name: str, behaviour: Behaviour) -> dict[tuple[float, float], Count
     print(f"\n{name}: {dict(sum(found.values(), Counter()))}; % stopped/passed at {RATES} per second")
     for time in TIMES:
         shares = (
-            [100 * found[time, rate][one] // RELEASES for one in ("stopped", "passed")] for rate in RATES
+            [100 * found[time, rate][outcome] // RELEASES for outcome in ("stopped", "passed")]
+            for rate in RATES
         )
         print(f"{time:>6} s", *(f"{stopped:>5}/{passed:<3}" for stopped, passed in shares))
     return found
@@ -51,7 +52,7 @@ def verdicts(name: str, behaviour: Behaviour) -> dict[tuple[float, float], Count
 
 def test_stops_at_most_one_percent_of_good_releases() -> None:
     found = {name: verdicts(name, behaviour) for name, behaviour in GOOD.items()}
-    total = sum((one for cells in found.values() for one in cells.values()), Counter[str]())
+    total = sum((cell for cells in found.values() for cell in cells.values()), Counter[str]())
     assert total["stopped"] <= FALSE_ALARM * total.total()
     busy = sum((found["The same"][time, rate] for time in TIMES[:3] for rate in RATES[2:]), Counter[str]())
     assert busy["passed"] >= 0.75 * busy.total()
@@ -61,6 +62,6 @@ def test_stops_at_most_one_percent_of_good_releases() -> None:
 def test_stops_a_bad_release_or_does_not_call_it_passed(name: str) -> None:
     found = verdicts(name, BAD[name])
     caught = [found[time, rate] for time in TIMES for rate in (5, 50) if time <= CAUGHT[name]]
-    assert sum(one["stopped"] for one in caught) >= 0.8 * RELEASES * len(caught)
+    assert sum(shares["stopped"] for shares in caught) >= 0.8 * RELEASES * len(caught)
     total = sum(found.values(), Counter[str]())
     assert total["passed"] <= 0.05 * total.total()

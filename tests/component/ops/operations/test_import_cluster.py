@@ -42,7 +42,7 @@ def old(tmp_path: Path) -> Iterator[LiveCluster]:
             pausing.save(store, "cpu", "ann", "an outage")
         broker = session.monitor(cluster.model)
         eventually(
-            lambda: sum(one.messages for one in broker.queues().values()) == len(WAITING) + 1,
+            lambda: sum(queue.messages for queue in broker.queues().values()) == len(WAITING) + 1,
             what="the broker has counted the messages",
             every=1,
         )
@@ -77,12 +77,12 @@ def test_a_dry_run_lists_the_obstacles_and_the_import_then_moves_everything(
         assert store.exists(RESULT)
     moved = json.loads(capsys.readouterr().out)
     assert (moved["waiting"], moved["delayed"], moved["results"]) == (WAITING, {"io": 1}, 1)
-    stopped = [(one.args[0].name, one.args[1]) for one in stops.call_args_list]
+    stopped = [(call.args[0].name, call.args[1]) for call in stops.call_args_list]
     assert stopped == [(old.name, step) for step in ("stop_schedulers", "stop_workers", "down")]
     for queue in (*WAITING, "celery_delayed_17"):
         assert (old.waiting(queue), live.waiting(queue)) == (0, 1), queue
     with transport.connected(live.model) as connection, transport.Reader(connection, DEAD_LETTERS) as reader:
         assert (dead := reader.next(WAIT_TIMEOUT))
         assert dead.headers["x-death"] == DEATHS
-    users = {one["name"] for one in live.shared.api.request("GET", "users")}
-    assert [f"{one.name}.producer" in users for one in (old, live)] == [False, True]
+    users = {user["name"] for user in live.shared.api.request("GET", "users")}
+    assert [f"{cluster.name}.producer" in users for cluster in (old, live)] == [False, True]

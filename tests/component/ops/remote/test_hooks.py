@@ -111,7 +111,7 @@ def test_rollback_only_notifies(deployments: Deployments) -> None:
 def test_hook_output_is_shown_and_audited_without_secrets(deployments: Deployments) -> None:
     deployments.deploy("r1")
     assert "before Århus #1 ***" in deployments.printed.getvalue()
-    assert [(one["hook"], one["code"]) for one in deployments.audit] == [
+    assert [(entry["hook"], entry["code"]) for entry in deployments.audit] == [
         ("before_release", 0),
         ("after_release", 0),
     ]

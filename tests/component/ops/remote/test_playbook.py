@@ -74,7 +74,7 @@ def test_shows_a_hint_for_the_task_that_stops_services() -> None:
     cluster = loader.load("example", Path(__file__).resolve().parents[4])
     listener = playbook._Listener(cluster, playbook.Outcome(), watcher)
     facts = {"ansible_facts": {stopping.FACT: ["flower"]}}
-    for one in (
+    for emitted in (
         event("runner_on_ok", "Record the services to stop", "ansible.builtin.set_fact", res=facts),
         event("runner_on_start", "Check something"),
         event("runner_on_skipped", "Check something"),
@@ -83,7 +83,7 @@ def test_shows_a_hint_for_the_task_that_stops_services() -> None:
         event("runner_on_failed", "Stop the services", "service_control"),
         event("runner_on_start", "Remove the services", "service_control"),
     ):
-        listener.handle(one)
+        listener.handle(emitted)
     assert [call for call in watcher.calls if call != ("start", "Stop")] == [
         ("finish_step", "h4"),
         ("start_step", "h4", "Check something", ""),
@@ -117,7 +117,7 @@ def test_a_result_is_found_by_its_variable_whatever_the_title(inventory: Invento
     role.mkdir(parents=True)
     (role / "main.yml").write_text(yaml.safe_dump([{"block": [task("in a role", register=logs.value)]}]))
     outcome = playbook.run(cluster, "sample", {})
-    found = [[result["msg"] for result in outcome.of(one).values()] for one in (hook, logs, script)]
+    found = [[result["msg"] for result in outcome.of(module).values()] for module in (hook, logs, script)]
     assert found == [["in the play"], ["in a role"], []]
 
 
@@ -183,7 +183,9 @@ def files_with_secret(folder: Path) -> list[Path]:
 
 def playbook_processes(cluster: Cluster) -> list[psutil.Process]:
     path = str(cluster.root / "ansible" / "playbooks" / "sample.yml")
-    return [one for one in psutil.process_iter(["cmdline"]) if path in (one.info["cmdline"] or ())]
+    return [
+        process for process in psutil.process_iter(["cmdline"]) if path in (process.info["cmdline"] or ())
+    ]
 
 
 def test_killed_command_leaves_no_secret_and_no_playbook_without_the_lock(

@@ -108,14 +108,16 @@ def test_git_sees_no_plain_secret_and_no_file_has_a_plain_key(first: Cluster) ->
     assert "deploy/clusters/test/vault.yml" in listed
     password = secrets.of(first).broker["operator"].encode()
     assert not [name for name in listed if password in Path(name).read_bytes()]
-    assert not [one for one in first.root.rglob("*") if one.is_file() and b"PRIVATE KEY" in one.read_bytes()]
+    assert not [
+        path for path in first.root.rglob("*") if path.is_file() and b"PRIVATE KEY" in path.read_bytes()
+    ]
 
 
 def test_new_hosts_and_renewed_certificates_need_no_commit(first: Cluster) -> None:
     job, before = clone(first), deploy(first)
     for cluster in (first, job):
         (cluster.directory / "hosts.yml").write_text(HOSTS.replace("h2:", "h3: , h2:"))
-    first, job = (loader.load("test", one.root) for one in (first, job))
+    first, job = (loader.load("test", operator.root) for operator in (first, job))
     with cluster_lock(job):
         issued = pki.renew(job, addresses.identities(job), ["h1"]).hosts
     assert "h3" in issued

@@ -489,7 +489,8 @@ def test_concurrent_threads_get_the_same_certificates(cluster: Cluster) -> None:
 
 def test_concurrent_processes_get_the_same_certificates(cluster: Cluster) -> None:
     program = (
-        "import sys, vaults; from pathlib import Path; from clusterkit.ops.state.credentials.pki import Identity\n"
+        "import sys, vaults; from pathlib import Path\n"
+        "from clusterkit.ops.state.credentials.pki import Identity\n"
         "found = vaults.certificates(Path(sys.argv[1]), {'h1': Identity(('h1.lab.internal',))})\n"
         "print(found.ca, found.hosts['h1'].certificate, found.hosts['h1'].key)"
     )

@@ -90,7 +90,7 @@ def test_every_user_gets_a_password_of_its_own(cluster: Cluster) -> None:
     assert tuple(secrets.flower) == FLOWER_ROLES == ("admin", "viewer")
     everything = passwords(secrets)
     assert len(set(everything)) == len(everything) == 21
-    assert all(re.fullmatch(r"[A-Za-z0-9]{32}", one) for one in everything)
+    assert all(re.fullmatch(r"[A-Za-z0-9]{32}", password) for password in everything)
 
 
 def test_only_the_owner_can_read_them(cluster: Cluster, path: Path) -> None:
@@ -240,7 +240,7 @@ def test_overwrites_the_partial_file_of_a_killed_process(cluster: Cluster, path:
 def test_repr_hides_the_secrets(cluster: Cluster) -> None:
     secrets = of(cluster)
     shown = repr(secrets) + str(secrets)
-    assert not [one for one in passwords(secrets) if one in shown]
+    assert not [password for password in passwords(secrets) if password in shown]
 
 
 def test_ansible_vault_reads_the_file_with_the_generated_password(cluster: Cluster, path: Path) -> None:

@@ -131,8 +131,8 @@ def test_refuses_another_checkout_until_the_holder_is_killed(ann: Inventory, ben
     eventually(lambda: not lock.holder(ann.load()), what="the lock ends")
     drain(ann, "h1")
     drain(ben, "h1")
-    for one in (ann, ben):
-        found = [(entry.who == "ben", entry.outcome) for entry in audit.entries(pulled(one), 10)]
+    for operator in (ann, ben):
+        found = [(entry.who == "ben", entry.outcome) for entry in audit.entries(pulled(operator), 10)]
         assert found == [(True, "killed"), (False, "ok"), (False, "ok")]
 
 
@@ -417,7 +417,7 @@ def test_archives_survive_the_replacement_of_every_host(
     assert len(list(state_hosts.state("h1").glob("chunks/*"))) == 3 + 2 * 2, "each release adds app and index"
     assert release.targets_of(pulled(ben), "r1") == {TARGET}
     with tarfile.open(release.existing(ben.load(), "r1", {TARGET}).archives[TARGET]) as tar:
-        assert {one.name: file.read() for one in tar if (file := tar.extractfile(one))} == files
+        assert {member.name: file.read() for member in tar if (file := tar.extractfile(member))} == files
 
 
 def test_refuses_an_altered_archive(ann: Inventory, ben: Inventory, state_hosts: StateHosts) -> None:

@@ -43,4 +43,4 @@ def test_refuses_a_celery_that_cannot_turn_off_the_global_prefetch_count() -> No
 
 def test_documentation_explains_each_suspended_guarantee() -> None:
     page = (ROOT / "docs" / "versions.md").read_text().lower()
-    assert [one for one in versions.SUSPENDED if f"| {one.lower()} |" not in page] == []
+    assert [guarantee for guarantee in versions.SUSPENDED if f"| {guarantee.lower()} |" not in page] == []

@@ -189,7 +189,7 @@ def errors_of(folder: Path, code: str, *outbox: str, **keys: Any) -> str:
         "result_backend": "app" if keys.get("app_backend") else "cluster",
     }
     report = Report.of(CLUSTER.model_copy(update=inventory), json.loads(done.stdout))
-    return report.describe(one for one in report.errors if one.id != "missing-queue")
+    return report.describe(error for error in report.errors if error.id != "missing-queue")
 
 
 @pytest.mark.parametrize("stock", [False, True])
@@ -310,7 +310,7 @@ def test_only_warns_about_a_task_whose_serializer_the_app_does_not_accept(
     source = NOISY_APP.replace('["pickle"]', f"[{accepted!r}]")
     done = run_manifest(tmp_path, source.replace("@app.task", "@app.task(serializer='pickle')"))
     found = Report.of(CLUSTER, json.loads(done.stdout)).findings
-    assert [one.id for one in found if "talks.work: pickle" in one.subjects[0]] == [name]
+    assert [finding.id for finding in found if "talks.work: pickle" in finding.subjects[0]] == [name]
 
 
 def test_refuses_a_schedule_entry_that_the_scheduler_would_drop(tmp_path: Path) -> None:

@@ -90,21 +90,21 @@ def stamped(canvas: Any) -> Any:
 
 CANVASES: dict[str, Callable[[Any], Any]] = {
     "plain": lambda app: group(members(app)),
-    "generator": lambda app: group(one for one in members(app)),
+    "generator": lambda app: group(member for member in members(app)),
     "by name": lambda app: group(app.signature("elsewhere", (n,), {"é": [n]}) for n in range(SIZE)),
     "options": lambda app: group(members(app, priority=7, time_limit=5, expires=LATER, headers={"a": 1})),
     "compressed": lambda app: group(members(app, compression="zlib")),
     "hidden arguments": lambda app: group(members(app, argsrepr="(...)")),
     "own header": lambda app: group(members(app, headers={"argsrepr": "hidden"})),
     "stamps": lambda app: stamped(group(members(app))),
-    "own ids": lambda app: group(one.set(task_id=f"é{n:035}") for n, one in enumerate(members(app))),
+    "own ids": lambda app: group(member.set(task_id=f"é{n:035}") for n, member in enumerate(members(app))),
     "equal but different": lambda app: group(
-        [one for value in (1, True, 1.0) for one in members(app, link=app.tasks["other"].s(value))]
+        [member for value in (1, True, 1.0) for member in members(app, link=app.tasks["other"].s(value))]
     ),
     "two tasks": lambda app: group([*members(app), *(app.tasks["other"].s(n) for n in range(SIZE))]),
     "two queues": lambda app: group([*members(app), *members(app, queue="cpu"), *members(app)]),
     "chord": lambda app: chord(members(app), app.tasks["other"].s().on_error(app.tasks["one"].si())),
-    "chains": lambda app: group(chain(one, app.tasks["other"].s()) for one in members(app)),
+    "chains": lambda app: group(chain(member, app.tasks["other"].s()) for member in members(app)),
     "chords": lambda app: group([chord(members(app), app.tasks["other"].s()), *members(app)]),
     "chunks": lambda app: app.tasks["one"].chunks([(n,) for n in range(3 * SIZE)], 3),
 }
@@ -175,11 +175,11 @@ def test_a_chord_that_is_not_confirmed_raises_and_the_next_is_sent(
     assert "that were sent and will run" in error.__notes__[-1]
     assert len(error.members_sent) < SIZE
     arrived = {message.headers["id"] for message in taken(faults)[SIZE:]}
-    assert {one.id for one in error.members_sent.values()} <= arrived
+    assert {member.id for member in error.members_sent.values()} <= arrived
 
     producer.deadline = WAIT_TIMEOUT
     result = group(members(app)).delay()
-    assert {one.id for one in result} <= {message.headers["id"] for message in taken(faults)}
+    assert {member.id for member in result} <= {message.headers["id"] for message in taken(faults)}
 
 
 def test_a_queue_that_fills_up_raises_with_the_members_that_were_sent(faults: Faults, app: Any) -> None:
@@ -203,10 +203,12 @@ def test_a_queue_that_fills_up_raises_with_the_members_that_were_sent(faults: Fa
 
 
 def test_a_nested_chord_that_was_sent_in_part_is_unknown(faults: Faults, app: Any) -> None:
-    one = app.tasks["one"]
+    first = app.tasks["one"]
     with pytest.raises(ChannelError, match="NO_ROUTE") as raised:
         group(
-            one.s(0), chord([one.s(1).set(queue="nowhere"), one.s(2)], one.s()), one.s(3).set(queue="nowhere")
+            first.s(0),
+            chord([first.s(1).set(queue="nowhere"), first.s(2)], first.s()),
+            first.s(3).set(queue="nowhere"),
         )()
     error: Any = raised.value
     ran = numbers(faults)
@@ -216,11 +218,16 @@ def test_a_nested_chord_that_was_sent_in_part_is_unknown(faults: Faults, app: An
 
 def test_nested_canvases_need_no_second_producer(faults: Faults, app: Any) -> None:
     app.conf.broker_pool_acquire_timeout = 1
-    one = app.tasks["one"]
+    first = app.tasks["one"]
     with contextlib.ExitStack() as held:
         for _ in range(app.producer_pool.limit - 1):
             held.enter_context(app.producer_or_acquire())
-        group(one.s(0), chord([one.s(1), one.s(2)], one.s()), one.s(3) | one.s(), one.s(4).set(retry=False))()
+        group(
+            first.s(0),
+            chord([first.s(1), first.s(2)], first.s()),
+            first.s(3) | first.s(),
+            first.s(4).set(retry=False),
+        )()
     assert numbers(faults) == [0, 1, 2, 3, 4]
 
 
@@ -281,7 +288,7 @@ def test_a_bad_member_leaves_the_earlier_ones_confirmed(
     with pytest.raises(kind) as raised:
         group(signatures).delay()
     error: Any = raised.value
-    assert {n: one.id for n, one in error.members_sent.items()} == dict(
+    assert {n: member.id for n, member in error.members_sent.items()} == dict(
         enumerate(message.headers["id"] for message in taken(faults))
     )
     assert (len(error.members_sent), error.members_unknown) == (position, {})
@@ -331,7 +338,7 @@ def test_signals_and_routers_see_every_member(faults: Faults, app: Any) -> None:
     ):
         result = group(members(app)).delay()
     assert [message.headers["number"] for message in taken(faults)] == [*range(SIZE)]
-    assert after == [one.id for one in result]
+    assert after == [member.id for member in result]
 
     with app_of(faults) as routed:
         routed.conf.task_routes = [
@@ -443,7 +450,7 @@ def test_results_that_arrive_before_and_during_a_wait_are_complete_and_unsubscri
         assert result.parent.get(timeout=WAIT_TIMEOUT) == [2 * number for number in range(size)]
         rest.join()
         assert numbers(faults) == [[2 * number for number in range(size)]], "the body was sent once"
-        keys = [app.backend.get_key_for_task(one.id) for one in result.parent]
+        keys = [app.backend.get_key_for_task(member.id) for member in result.parent]
         assert None not in operator.backend.client.mget(keys)
         eventually(
             lambda: sum(count for _, count in operator.backend.client.pubsub_numsub(*keys)) <= 1,
@@ -485,7 +492,7 @@ def test_on_a_shared_backend_each_wait_gets_the_messages_of_its_own_tasks(faults
             finish(worker, message, 1)
     for wait, result, own in zip(waits, results, seen, strict=True):
         wait.join()
-        assert {meta["task_id"] for meta in own} <= {one.id for one in result}
+        assert {meta["task_id"] for meta in own} <= {member.id for member in result}
 
 
 def test_a_soft_time_limit_while_a_header_task_is_stored_loses_neither_result_nor_count(

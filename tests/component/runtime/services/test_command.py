@@ -102,7 +102,9 @@ def test_replicas_on_one_host_get_the_nodes_options_and_different_names(export: 
     )
     assert first["command"].endswith(f"--concurrency {5 * capacity.cores_of(Path('/'))}")
     assert second["command"].endswith("--concurrency 3")
-    assert len({one["command"].partition("--hostname away@")[2].split()[0] for one in (first, second)}) == 2
+    assert (
+        len({reply["command"].partition("--hostname away@")[2].split()[0] for reply in (first, second)}) == 2
+    )
     assert (first["variables"]["A"], first["variables"]["B"], first["blocked"]) == ("own", "inventory", [])
 
 
@@ -245,7 +247,7 @@ def test_check_honours_the_inventorys_accepted_findings(export: Export) -> None:
     cluster = CLUSTER.model_copy(update={"accepted_findings": ("soft-limit-above-hard",)})
     export.node = worker.node_file(cluster, WorkerNode(name="away", queues=("default",)))
     output, errors = export.run("check", "--json")
-    assert [one["id"] for one in json.loads(output)["findings"] if one["accepted"]] == [
+    assert [finding["id"] for finding in json.loads(output)["findings"] if finding["accepted"]] == [
         "soft-limit-above-hard"
     ]
     assert "1 accepted" in errors

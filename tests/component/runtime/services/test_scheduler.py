@@ -236,7 +236,7 @@ def test_after_an_outage_each_entry_runs_once_unless_past_its_deadline(app: App)
 def deploy(app: App, kind: str, folder: Path, rule: Any, at: str, until: str) -> None:  # noqa: PLR0913, PLR0917
     """Run a scheduler with the entry ``rule``. The times are a day of June and a local time: `1 10:02:25`."""
     app.time, end = (
-        datetime.fromisoformat(f"2026-06-0{one}").replace(tzinfo=app.timezone) for one in (at, until)
+        datetime.fromisoformat(f"2026-06-0{moment}").replace(tzinfo=app.timezone) for moment in (at, until)
     )
     plan(app, entry=rule)
     app.conf.beat_max_loop_interval, app.conf.redbeat_lock_timeout = 3_600, 3_600

@@ -68,8 +68,8 @@ from clusterkit.runtime.services.scheduler import Scheduler
 @pytest.fixture(scope="module")
 def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
     """Return one server."""
-    with running(tmp_path_factory.mktemp("store"), replicated=False) as one:
-        yield one
+    with running(tmp_path_factory.mktemp("store"), replicated=False) as server:
+        yield server
 
 
 @pytest.fixture
@@ -221,7 +221,7 @@ def test_joins_a_group_whose_results_arrived_before_it_was_restored(store: Store
     for number, task_id in enumerate(ids):
         worker.mark_as_done(task_id, number)
         producer.backend.result_consumer.on_state_change(worker.get_task_meta(task_id), None)
-    restored = producer.GroupResult("inner", [producer.AsyncResult(one) for one in ids])
+    restored = producer.GroupResult("inner", [producer.AsyncResult(task_id) for task_id in ids])
     if is_nested:
         restored = producer.GroupResult("outer", [restored])
     assert restored.join_native(timeout=60) == ([[0, 1]] if is_nested else [0, 1])
@@ -530,8 +530,8 @@ def test_a_refused_forget_or_chord_names_the_inventory_key(store: Store) -> None
     header = [sensor.signature("add", (number, 1)) for number in range(2)]
     with start_worker(worker, perform_ping_check=False, shutdown_timeout=60):
         sent = group(header).apply_async().results
-        results_of_sensor = [AsyncResult(one.id, app=app) for one in sent]
-        assert [one.get(timeout=60, disable_sync_subtasks=False) for one in results_of_sensor] == [1, 2]
+        results_of_sensor = [AsyncResult(result.id, app=app) for result in sent]
+        assert [result.get(timeout=60, disable_sync_subtasks=False) for result in results_of_sensor] == [1, 2]
     with pytest.raises(NotAllowedError, match="producer 'app' may not") as refused:
         results_of_sensor[0].forget()
     assert "`forget: true`" in refused.value.next_step
@@ -579,7 +579,7 @@ def test_caller_gets_revoked_once_no_node_runs_the_task(
     worker.store_result("started", {}, "STARTED")
     store.app("revoker").backend.record_revokes([runs.id, started.id, waits.id])
     worker.record_revokes([revokes.RUNS + runs.id])
-    assert [one.state for one in (runs, started, waits)] == ["PENDING", "STARTED", "PENDING"]
+    assert [result.state for result in (runs, started, waits)] == ["PENDING", "STARTED", "PENDING"]
     monkeypatch.setattr(result_consumer, "_POLL_INTERVAL", 0.1)
     outcomes: list[Any] = []
     waiting = threading.Thread(
@@ -588,8 +588,8 @@ def test_caller_gets_revoked_once_no_node_runs_the_task(
     waiting.start()
     monkeypatch.setattr(revokes, "_REPORT_WINDOW", -60.0)  # the time for a node to report the task has passed
     waiting.join(timeout=300)
-    assert (waits.state, [type(one) for one in outcomes]) == ("REVOKED", [TaskRevokedError])
-    assert [one.state for one in (runs, started)] == ["PENDING", "STARTED"]
+    assert (waits.state, [type(outcome) for outcome in outcomes]) == ("REVOKED", [TaskRevokedError])
+    assert [result.state for result in (runs, started)] == ["PENDING", "STARTED"]
 
 
 def test_transactions_and_scripts_survive_a_restart(tmp_path: Path) -> None:
@@ -723,8 +723,8 @@ def test_a_producer_outlasts_a_failover_that_tilt_mode_postpones(cluster: Store)
         run(sentinel, "SENTINEL", "SET", "results", "down-after-milliseconds", 15_000)
     killed = cluster.master()
     sentinels = [cluster.processes[f"sentinel-{address}"] for address in ADDRESSES]
-    for one in sentinels:
-        one.send_signal(signal.SIGSTOP)
+    for process in sentinels:
+        process.send_signal(signal.SIGSTOP)
     cluster.processes[killed].kill()
     cluster.processes[killed].wait()
     with ThreadPoolExecutor() as threads:
@@ -734,8 +734,8 @@ def test_a_producer_outlasts_a_failover_that_tilt_mode_postpones(cluster: Store)
             threads.submit(ping_store, cluster.file("producer"), 5),
         ]
         time.sleep(10)  # a Sentinel that stalls for 2 s, as on a busy disk, does not act for 30 s
-        for one in sentinels:
-            one.send_signal(signal.SIGCONT)
+        for process in sentinels:
+            process.send_signal(signal.SIGCONT)
         wait_until("the failover", lambda: cluster.master() != killed)
         worker.backend.store_result("during", 42, "SUCCESS")
     assert [call.exception() or call.result() for call in calls] == [42, "SUCCESS", None]

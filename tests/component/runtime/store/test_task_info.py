@@ -35,8 +35,8 @@ Json = dict[str, Any]
 
 @pytest.fixture(scope="module")
 def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
-    with running(tmp_path_factory.mktemp("store"), replicated=False) as one:
-        yield one
+    with running(tmp_path_factory.mktemp("store"), replicated=False) as server:
+        yield server
 
 
 @pytest.fixture(scope="module")
@@ -47,7 +47,7 @@ def worker(store: Store) -> Any:
 def describe(store: Store, task_id: str, event: Json | None = None, **settings: Any) -> Json:
     file = replace(store.file("flower"), **settings)
     with store_client(file, retry_for=0, timeout=WAIT_TIMEOUT) as client:
-        return task_info.describe(client, file, task_id, lambda one: (one == task_id and event) or {})
+        return task_info.describe(client, file, task_id, lambda wanted: (wanted == task_id and event) or {})
 
 
 def record(task_id: str, state: str, started: float = 1.0, error: str = "", **request: Any) -> history.Record:
@@ -66,8 +66,8 @@ go = threading.Event()
 @pytest.fixture(scope="module")
 def busy_store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
     """Return a second store, for the worker, which may still be writing during later tests."""
-    with running(tmp_path_factory.mktemp("busy"), replicated=False) as one:
-        yield one
+    with running(tmp_path_factory.mktemp("busy"), replicated=False) as server:
+        yield server
 
 
 @pytest.fixture(scope="module")
@@ -145,15 +145,17 @@ def test_draws_the_workflow_around_a_task(busy_store: Store, app: Celery, pictur
 
 def test_a_chord_of_10_000_is_summarised_with_a_bounded_number_of_reads(store: Store, worker: Any) -> None:
     states = {9_000: "FAILURE", 9_001: "STARTED"}
-    history.write(worker, [member("big", one, states.get(one, "SUCCESS")) for one in range(9_990)], 600)
+    history.write(
+        worker, [member("big", number, states.get(number, "SUCCESS")) for number in range(9_990)], 600
+    )
     worker.set("celery-taskset-meta-big.s", 10_000)
     admin = store.admin("127.0.0.1")
     admin.config_resetstat()
     task = describe(store, "big-body")
-    assert sum(one["calls"] for one in admin.info("commandstats").values()) < 400
+    assert sum(stats["calls"] for stats in admin.info("commandstats").values()) < 400
     members, body = task["workflow"]
     assert members["counts"] == {"FAILURE": 1, "STARTED": 1, "SUCCESS": 9_988, "PENDING": 10}
-    assert [one["id"] for one in members["members"][:3]] == ["big-9000", "big-9001", "big-0"]
+    assert [member["id"] for member in members["members"][:3]] == ["big-9000", "big-9001", "big-0"]
     assert (members["label"], body["name"], body["state"]) == ("chord of 10,000", "total", "PENDING")
     assert task["waiting"] == "1 of 10,000 members failed. Waiting for 11 of 10,000 members."
 
@@ -203,7 +205,7 @@ def test_says_that_a_chord_in_the_apps_backend_may_have_more_members(
 ) -> None:
     history.write(worker, [member("own", 0, "SUCCESS")], 600)
     notes = describe(store, "own-body", app_backend=app_backend)["notes"]
-    assert any("members that have not started may be missing" in one for one in notes) == app_backend
+    assert any("members that have not started may be missing" in note for note in notes) == app_backend
 
 
 def test_a_replaced_task_waits_for_its_replacement(store: Store, worker: Any) -> None:
@@ -212,7 +214,7 @@ def test_a_replaced_task_waits_for_its_replacement(store: Store, worker: Any) ->
     history.write(worker, [record("replaced", "IGNORED"), record("first", "STARTED", chain=[last])], 600)
     task = describe(store, "replaced")
     assert task["waiting"] == "Waiting for add (STARTED)."
-    assert any("was replaced" in one for one in task["notes"])
+    assert any("was replaced" in actual for actual in task["notes"])
 
 
 def test_does_not_vouch_for_the_steps_that_it_does_not_show(store: Store, worker: Any) -> None:
@@ -233,8 +235,8 @@ def test_keeps_the_latest_attempts_and_marks_one_without_an_outcome(store: Store
         state = "STARTED" if number >= 28 else "RETRY"
         history.write(worker, [record("again", state, 1e9 + number, f"error {number}")], 600)
     attempts = describe(store, "again")["attempts"]
-    assert [one["error"] for one in attempts] == [f"error {number}" for number in range(10, 30)]
-    assert [one["state"] for one in attempts[-3:]] == ["RETRY", "UNKNOWN", "STARTED"]
+    assert [attempt["error"] for attempt in attempts] == [f"error {number}" for number in range(10, 30)]
+    assert [attempt["state"] for attempt in attempts[-3:]] == ["RETRY", "UNKNOWN", "STARTED"]
 
 
 @pytest.mark.parametrize(
@@ -259,8 +261,10 @@ def test_an_attempt_keeps_running_while_another_message_with_its_id_succeeds(
     if is_recorded:
         history.write(worker, [record(task_id, "SUCCESS", 4.0, **second)], 600)
     task = describe(store, task_id)
-    assert (task["state"], [one["state"] for one in task["attempts"]]) == ("SUCCESS", expected)
-    assert any("may still be running" in one for one in task["notes"]) == (expected == ["STARTED", "SUCCESS"])
+    assert (task["state"], [attempt["state"] for attempt in task["attempts"]]) == ("SUCCESS", expected)
+    assert any("may still be running" in actual for actual in task["notes"]) == (
+        expected == ["STARTED", "SUCCESS"]
+    )
 
 
 def test_the_oldest_records_are_deleted_and_all_expire(
@@ -294,7 +298,7 @@ def test_records_wait_while_the_store_fails(
 def test_a_malformed_signature_does_not_block_the_records(store: Store, worker: Any, wrong: Any) -> None:
     task_id, options = str(uuid.uuid4()), {"task_id": wrong, "group_id": "odd", "group_index": 0}
     steps = [{"task": "add", "options": options}, {"task": wrong, "options": {"task_id": "odd"}}]
-    history.write(worker, [record(task_id, "SUCCESS", chain=[one]) for one in steps], 600)
+    history.write(worker, [record(task_id, "SUCCESS", chain=[step]) for step in steps], 600)
     assert describe(store, task_id)["state"] == "SUCCESS"
 
 
@@ -320,7 +324,7 @@ def test_only_flower_reads_histories_and_it_cannot_change_them(store: Store, rol
 def test_says_what_is_missing(store: Store, event: Json, settings: Json, state: str, note: str) -> None:
     task = describe(store, "missing", event, **settings)
     assert task["state"] == state
-    assert any(note in one for one in task["notes"]), task["notes"]
+    assert any(note in actual for actual in task["notes"]), task["notes"]
 
 
 @pytest.mark.parametrize("state", ["FAILURE", history.DEAD])
@@ -332,8 +336,8 @@ def test_a_task_that_was_sent_again_is_pending_until_its_next_run(
     history.write(worker, [record(task_id, state, **first)], 600)
     broker: Any = SimpleNamespace(move=lambda *_: None, remove=id)
     with Results(store.file("retry"), pytest.fail) as results:
-        for one in (task_id, "unrecorded"):
-            message = Message(b"[[], {}, {}]", {}, {"id": one, "task": "add", SENT: sent})
+        for member_id in (task_id, "unrecorded"):
+            message = Message(b"[[], {}, {}]", {}, {"id": member_id, "task": "add", SENT: sent})
             results.resend(DeadLetter.of(message), "io", broker, broker)
     assert not store.admin("127.0.0.1").exists(f"{HISTORY}task:unrecorded")  # it would never expire
     task = describe(store, task_id)
@@ -363,11 +367,11 @@ def test_a_result_is_newer_than_a_recorded_failure_and_has_no_start(store: Store
     backend.store_result("replayed", 3, "SUCCESS", request=Context(task="add", hostname="other"))
     task = describe(store, "replayed")
     assert (task["state"], task["result"], task["error"]) == ("SUCCESS", "3", "")
-    assert [(one["state"], one["node"]) for one in task["attempts"]] == [
+    assert [(attempt["state"], attempt["node"]) for attempt in task["attempts"]] == [
         ("FAILURE", "node"),
         ("SUCCESS", "other"),
     ]
-    assert any("task_events" in one for one in task["notes"])
+    assert any("task_events" in actual for actual in task["notes"])
 
 
 @pytest.mark.parametrize(
@@ -400,7 +404,7 @@ def test_a_resumed_task_waits_from_the_end_of_its_previous_run(store: Store, wor
     first = record("resumed", history.INTERRUPTED, 1e9 + 2, **sent)
     later = json.loads(str(first[0][2]))["ended"] + 5
     history.write(worker, [first, record("resumed", "STARTED", later, **sent)], 600)
-    assert [one["wait"] for one in describe(store, "resumed")["attempts"]] == [2, 5]
+    assert [attempt["wait"] for attempt in describe(store, "resumed")["attempts"]] == [2, 5]
 
 
 @pytest.mark.parametrize("key", [f"{HISTORY}task:", "celery-task-meta-"])
@@ -416,7 +420,10 @@ def test_expands_a_shortened_id_from_a_history_or_a_result(store: Store, key: st
 def test_flower_may_list_the_recorded_ids(store: Store, worker: Any) -> None:
     history.write(worker, [member("listed", 0, "STARTED")], 600)
     with store_client(store.file("flower"), retry_for=0, timeout=WAIT_TIMEOUT) as flower:
-        assert {one for one in history.recorded_ids(flower) if "listed" in one} == {"listed-0", "listed-body"}
+        assert {recorded_id for recorded_id in history.recorded_ids(flower) if "listed" in recorded_id} == {
+            "listed-0",
+            "listed-body",
+        }
 
 
 def test_a_shortened_id_without_a_record_is_neither_revoked_nor_revocable(store: Store, worker: Any) -> None:
@@ -424,7 +431,7 @@ def test_a_shortened_id_without_a_record_is_neither_revoked_nor_revocable(store:
     revokes.add({short: time.time() - 3_600}, worker)
     task = describe(store, short)
     assert (task["state"], task["action"]) == ("UNKNOWN", "")
-    assert [one.partition(",")[0] for one in task["notes"]] == ["This ID looks shortened"]
+    assert [actual.partition(",")[0] for actual in task["notes"]] == ["This ID looks shortened"]
 
 
 def test_an_apps_own_id_that_looks_shortened_is_whole_once_it_has_a_record(store: Store, worker: Any) -> None:

@@ -65,9 +65,9 @@ def looped() -> Iterator[Callable[..., Looped]]:
         return made[-1]
 
     yield make
-    for one in made:
-        one.pool.terminate()
-        one.hub.close()
+    for node in made:
+        node.pool.terminate()
+        node.hub.close()
 
 
 def test_a_process_at_max_tasks_per_child_gets_no_further_task(

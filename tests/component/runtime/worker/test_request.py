@@ -133,7 +133,7 @@ def test_records_the_success_of_a_replayed_task(start_worker: Start, pool: str) 
     worker = recording(start_worker(pool))
     worker.send("plain replayed")
     worker.settled("plain replayed")
-    worker.until(lambda: [one["state"] for one in attempts("replayed")] == ["SUCCESS"])
+    worker.until(lambda: [attempt["state"] for attempt in attempts("replayed")] == ["SUCCESS"])
     assert not attempts("plain")
 
 
@@ -165,7 +165,9 @@ def test_records_the_tasks_own_error(start_worker: Start, pool: str, action: str
     worker = recording(start_worker(pool))
     worker.send("a", again=False, a=action)
     worker.until(lambda: attempts("a"))
-    assert [(one["state"], one["error"]) for one in attempts("a")] == [(state, "LookupError('no row')")]
+    assert [(attempt["state"], attempt["error"]) for attempt in attempts("a")] == [
+        (state, "LookupError('no row')")
+    ]
 
 
 def test_counts_tasks_while_events_are_off() -> None:

@@ -163,7 +163,7 @@ def test_the_report_is_complete_and_self_contained(tmp_path: Path) -> None:
 
 def test_the_chart_has_a_bar_for_each_variant_and_panel() -> None:
     root = ET.fromstring(chart.svg(QUIET))  # noqa: S314 - made here
-    bars = [one for one in root.iter() if one.get("class") in {"plain", "local", "celery"}]
+    bars = [element for element in root.iter() if element.get("class") in {"plain", "local", "celery"}]
     assert len(bars) == 3 * len(QUIET.works[0].measurements)
     assert "green: Celery's pools" in "".join(root.itertext())
 

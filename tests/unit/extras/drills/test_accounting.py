@@ -50,10 +50,10 @@ def make_account(
     window: Window = FAULT_WINDOW,
 ) -> Account:
     found: list[Execution] = executions.collect(records)
-    numbers = {one.number for one in sent}
+    numbers = {publish.number for publish in sent}
     return accounting.make(
         DRILL,
-        {one.number: one for one in sent},
+        {publish.number: publish for publish in sent},
         found,
         dead_letters={task_id(DRILL, number) for number in dead},
         results={
@@ -204,7 +204,7 @@ def test_long_running_task_does_not_count_as_late() -> None:
     sent = [confirmed(1, 50.0), confirmed(2, 104.0), confirmed(3, 105.0)]
     records = [*run(1), *run(2, 104.01, 105.02), *run(3, 107.0, 108.0)]
     found = executions.collect(records)
-    numbered = {one.number: one for one in sent}
+    numbered = {publish.number: publish for publish in sent}
     account = accounting.make(
         DRILL,
         numbered,
@@ -250,10 +250,10 @@ def test_the_publish_log_records_each_outcome(tmp_path: Path) -> None:
         records.refused(1, ValueError("no"))
         records.revoked(0)
     found = publish_log.read(path)
-    assert [one.confirmed for one in found.values()] == [True, False, False]
+    assert [publish.confirmed for publish in found.values()] == [True, False, False]
     assert (found[1].error, found[1].message) == ("ValueError", "no")
     assert found[2].answered is None
-    assert [one.revoked for one in found.values()] == [True, False, False]
+    assert [publish.revoked for publish in found.values()] == [True, False, False]
 
 
 def test_ignores_incomplete_line_in_the_publish_log(tmp_path: Path) -> None:

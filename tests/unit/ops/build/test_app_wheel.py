@@ -122,7 +122,7 @@ def test_reports_what_the_release_lacks_of_an_ignored_requirements_file(
         wheel.extractall(tmp_path / "installed")
     monkeypatch.setattr(app_setup, "installed", (tmp_path / "installed").joinpath)
     manifest = facts.of(Celery(set_as_current=False), [])
-    (rule,) = (one for one in rules.every() if one.id == "ignored-requirements")
+    (rule,) = (rule for rule in rules.every() if rule.id == "ignored-requirements")
     found = rule.apply(SimpleNamespace(exclude_packages=["left-out"]), manifest)
     assert found
     assert found.subjects == ("own is not installed", f"redis is {redis.__version__}, not ==1.0")

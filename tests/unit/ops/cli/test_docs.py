@@ -161,10 +161,12 @@ def test_every_guide_that_the_product_names_exists() -> None:
 @pytest.mark.parametrize("package", ["clusterkit.ops", "clusterkit.runtime"])
 def test_the_architecture_shows_the_packages_and_the_imports_that_the_linter_allows(package: str) -> None:
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["importlinter"]
-    layers = next(one["layers"] for one in contracts["contracts"] if one.get("containers") == [package])
+    layers = next(
+        contract["layers"] for contract in contracts["contracts"] if contract.get("containers") == [package]
+    )
     layer_of = {name.strip(): number for number, layer in enumerate(layers) for name in layer.split("|")}
     text = (DOCS / "architecture.md").read_text(encoding="utf-8")
     picture = next(block for block in CODE_BLOCK.findall(text) if f"%% {package}\n" in block)
     arrows = ARROW.findall(picture)
     assert {name for arrow in arrows for name in arrow if name} == set(layer_of)
-    assert [(one, other) for one, other in arrows if other and layer_of[one] >= layer_of[other]] == []
+    assert [(arrow, other) for arrow, other in arrows if other and layer_of[arrow] >= layer_of[other]] == []

@@ -24,7 +24,9 @@ IN_SHELL = re.compile(
     re.MULTILINE,
 )
 PLACEHOLDER = re.compile(r"[A-Z]+|.*[<$].*|\.\.\.")
-GROUPS = {name: one.commands for name, one in parser().commands.items() if hasattr(one, "commands")}
+GROUPS = {
+    name: command.commands for name, command in parser().commands.items() if hasattr(command, "commands")
+}
 VERBS = {verb for commands in GROUPS.values() for verb in commands}
 #: The Makefile's own targets, and the variables that each accepts.
 OWN_TARGETS = {
@@ -44,7 +46,7 @@ def find(words: list[str]) -> tuple[Any, list[str]]:
 
 
 def options_of(command: Any) -> set[str]:
-    return {"--help", "-h"}.union(*(one.opts + one.secondary_opts for one in command.params))
+    return {"--help", "-h"}.union(*(param.opts + param.secondary_opts for param in command.params))
 
 
 def parse(words: list[str], *, complete: bool) -> None:
@@ -135,12 +137,12 @@ def test_every_command_in_the_documentation_parses() -> None:
     ).split()
     pages = {name: (ROOT / name).read_text(encoding="utf-8") for name in names}
     assert sum(len(list(commands_in(text))) for text in pages.values()) > 500
-    wrong = [f"{name}: {one}" for name, text in pages.items() for one in mistakes(text)]
+    wrong = [f"{name}: {mistake}" for name, text in pages.items() for mistake in mistakes(text)]
     assert not wrong, "\n".join(["a lone `--option` counts for the nearest command of its sentence", *wrong])
 
 
 def test_every_command_has_examples_in_its_help_and_they_parse() -> None:
-    examples = {target: one.help.partition("Examples:")[2] for target, one in make.targets().items()}
+    examples = {target: command.help.partition("Examples:")[2] for target, command in make.targets().items()}
     blocks = {target: f"```sh\n{text}\n```" for target, text in examples.items()}
     assert [target for target, block in blocks.items() if not list(commands_in(block))] == []
-    assert [one for block in blocks.values() for one in mistakes(block)] == []
+    assert [mistake for block in blocks.values() for mistake in mistakes(block)] == []

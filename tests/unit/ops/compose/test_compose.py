@@ -52,8 +52,8 @@ def planned(cluster: Cluster, passwords: Secrets) -> dict[str, Service]:
 def plan(cluster: Cluster, passwords: Secrets, *variants: str) -> dict[str, Service]:
     project = composeplan.project(cluster, list(variants))
     return {
-        one.name: one
-        for one in composeplan.services(project, passwords, app_environment.load(cluster), "r1", CORES)
+        service.name: service
+        for service in composeplan.services(project, passwords, app_environment.load(cluster), "r1", CORES)
     }
 
 
@@ -238,8 +238,8 @@ def test_mounts_writable_directories(cluster: Cluster, planned: dict[str, Servic
     here = moved.cluster.state_dir / "data" / "srv" / "reports"
     assert stat.S_IMODE(here.stat().st_mode) == 0o777
     mounted = {
-        name: one["volumes"]
-        for name, one in yaml.safe_load(moved.mounts_file.read_text())["services"].items()
+        name: service["volumes"]
+        for name, service in yaml.safe_load(moved.mounts_file.read_text())["services"].items()
     }
     assert mounted == {"worker-cpu": [f"{here}:/srv/reports"], "worker-io": [], "worker-default": []}
     assert str(moved.mounts_file) in moved.environment_file.read_text()
@@ -346,7 +346,7 @@ def test_service_is_running_only_when_its_container_is_healthy(
     state = {"Pid": 7, "StartedAt": "2026-01-02T03:04:05.123456789Z", **container}
     labels = {"com.docker.compose.service": "worker-io"}
     monkeypatch.setattr(compose, "_containers", lambda _: [{"Config": {"Labels": labels}, "State": state}])
-    found = {one.name: one for one in compose.services(composeplan.project(cluster, []))}
+    found = {service.name: service for service in compose.services(composeplan.project(cluster, []))}
     assert (found["worker-io"].host, found["worker-io"].state) == ("worker", shown)
     assert found["broker1"].state == "missing"
 
@@ -371,7 +371,7 @@ def test_rejects_cluster_that_is_not_a_compose_project() -> None:
 def test_app_containers_get_the_app_environment(cluster: Cluster, passwords: Secrets) -> None:
     nodes = [node.model_copy(update={"environment": {"A": node.name}}) for node in cluster.worker_nodes]
     varied = cluster.model_copy(update={"environment": {"A": "all"}, "worker_nodes": tuple(nodes)})
-    found = {name: one.environment.get(VARIABLE) for name, one in plan(varied, passwords).items()}
+    found = {name: service.environment.get(VARIABLE) for name, service in plan(varied, passwords).items()}
     assert {name: text for name, text in found.items() if text} == {
         "scheduler": packed({"A": "all"}),
         **{f"worker-{node.name}": packed({"A": node.name}) for node in nodes},

@@ -75,8 +75,8 @@ def test_ignores_the_candidate_that_rabbitmq_packages_replaces(inventory: Invent
 def test_the_guide_has_the_table_and_its_date() -> None:
     guide = (ROOT / "docs/howto/advisories.md").read_text()
     rows = [line.split(" | ", 1)[1] for line in guide.splitlines() if " | CVE-" in line]
-    for row, one in zip(rows, advisories.TABLE, strict=True):
-        public = [version for version in one.fixed if advisories.is_public(one.package, version)]
-        paid = [version.rpartition(".")[0] for version in one.fixed if version not in public]
-        assert row == f"{one.id} | {', '.join(public)} | {', '.join(paid)} |"
+    for row, advisory in zip(rows, advisories.TABLE, strict=True):
+        public = [version for version in advisory.fixed if advisories.is_public(advisory.package, version)]
+        paid = [version.rpartition(".")[0] for version in advisory.fixed if version not in public]
+        assert row == f"{advisory.id} | {', '.join(public)} | {', '.join(paid)} |"
     assert f"as of {advisories.DATE}" in guide

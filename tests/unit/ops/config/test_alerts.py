@@ -366,7 +366,8 @@ def promtool_test(name: str, series: str, *expected: dict[str, Any]) -> dict[str
         "name": name,
         "interval": "30s",
         "input_series": [
-            {"series": one.replace("{", '{cluster="test",'), "values": those} for one, those in values.items()
+            {"series": value.replace("{", '{cluster="test",'), "values": those}
+            for value, those in values.items()
         ],
         "promql_expr_test": expected,
     }

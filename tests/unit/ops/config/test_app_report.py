@@ -51,7 +51,7 @@ def test_compares_a_tasks_limits_with_each_other_and_with_its_nodes(
 ) -> None:
     inventory.nodes(f"name: a, queues: [default]{node}", "name: other, queues: [cpu, io], time_limit: 1")
     found = rules.findings(inventory.load(), limited(work=(soft, hard)))
-    assert {one.id for one in found if "limit" in one.id} == expected
+    assert {finding.id for finding in found if "limit" in finding.id} == expected
 
 
 def test_the_apps_own_time_limit_replaces_the_default(inventory: Inventory) -> None:
@@ -90,7 +90,7 @@ def test_judges_the_schedules_calls(inventory: Inventory) -> None:
     parameters = {"plain": "(to)", "wrapped": "(to)"}
     signatures: Any = {"parameters": parameters, "wrapped": ["wrapped"], "schedule": calls}
     found = rules.findings(inventory.load(), {"tasks": dict.fromkeys(parameters), "signatures": signatures})
-    assert {one.id: one.subjects for one in found if "entry" in one.subjects[0]} == {
+    assert {finding.id: finding.subjects for finding in found if "entry" in finding.subjects[0]} == {
         "unfit-schedule-arguments": ("schedule entry 'plain': plain(to) requires to",),
         "doubtful-schedule-arguments": ("schedule entry 'wrapped': wrapped(to) requires to",),
         "unknown-scheduled-task": ("schedule entry 'gone': gone",),
@@ -110,7 +110,7 @@ def test_reports_a_redis_broker(
     inventory: Inventory, broker: str, calls: list[str], expected: list[str]
 ) -> None:
     found = rules.findings(inventory.load(), {"broker": broker, "source": {"calls": {"redis": calls}}})
-    assert [one.id for one in found if one.id.startswith("redis-broker")] == expected
+    assert [finding.id for finding in found if finding.id.startswith("redis-broker")] == expected
 
 
 def test_asks_for_the_permissions_and_queues_that_the_code_uses(inventory: Inventory) -> None:
@@ -124,7 +124,7 @@ def test_asks_for_the_permissions_and_queues_that_the_code_uses(inventory: Inven
     assert subjects("unknown-queue-in-call", inventory.load(), manifest) == ["a.py:4: queue mail"]
     nodes = fix("unknown-queue-in-call", inventory.load(), manifest).split("`")[1]
     inventory.write(f"celery_app: shop\nproducers: [{{name: site, revoke: true, inspect: true}}]\n{nodes}")
-    assert {one.id for one in rules.findings(inventory.load(), manifest)} == {
+    assert {finding.id for finding in rules.findings(inventory.load(), manifest)} == {
         "changed-defaults",
         "stock-differences",
     }
@@ -191,7 +191,9 @@ def test_every_rule_takes_an_old_manifest_and_an_external_nodes_view() -> None:
 def test_every_rule_is_explained_and_names_only_guides_that_exist() -> None:
     for rule in rules.every():
         assert rule.explanation, rule.id
-        assert [one for one in re.findall(r"docs/[\w/-]+\.md", rule.fix) if not (ROOT / one).exists()] == []
+        assert [
+            page for page in re.findall(r"docs/[\w/-]+\.md", rule.fix) if not (ROOT / page).exists()
+        ] == []
 
 
 @pytest.mark.parametrize(
@@ -205,14 +207,14 @@ def test_the_exit_code_follows_the_severity(
     monkeypatch.setattr(options, "ROOT", inventory.root)
     monkeypatch.setattr(options, "loaded", [])
     monkeypatch.setattr(
-        check, "check", lambda one, _: check.Checked("test", "r", 8, (), Report.of(one, manifest))
+        check, "check", lambda model, _: check.Checked("test", "r", 8, (), Report.of(model, manifest))
     )
     text, as_json = (
         CliRunner().invoke(app, ["check", "-c", "test", *flags, *more]) for more in ([], ["--json"])
     )
     assert (text.exit_code, as_json.exit_code) == (code, code)
     assert ("and 3 more" in text.stdout) is (limits == (4, 2))
-    assert all(one["id"] in text.stdout for one in json.loads(as_json.stdout)["findings"])
+    assert all(finding["id"] in text.stdout for finding in json.loads(as_json.stdout)["findings"])
 
 
 @pytest.mark.parametrize(("multiplier", "expected"), [(1, ["node default"]), (4, [])])

@@ -58,12 +58,12 @@ def test_replicated_cluster_must_accept_that_an_apps_store_has_no_replica(invent
 
 def test_firewall_admits_an_app_to_the_broker_and_to_no_store_but_its_own(cluster: Cluster) -> None:
     def ports(host: str, source: str) -> set[int]:
-        return {one["port"] for one in network.firewall(cluster)[host] if source in one["sources"]}
+        return {rule["port"] for rule in network.firewall(cluster)[host] if source in rule["sources"]}
 
     assert ports("h1", "198.51.100.0/24") == {5671, 15671}
     assert ports("h2", "198.51.100.0/24") == {5671, 15671, 6380}
     assert ports("h2", "203.0.113.0/24") == {5671, 15671, 6381}
-    assert {6380, 6381} < {one["port"] for one in host_requirements.ports(cluster)["h2"]}
+    assert {6380, 6381} < {port["port"] for port in host_requirements.ports(cluster)["h2"]}
     assert advisories.exposure(cluster) == "198.51.100.0/24, 203.0.113.0/24"
 
 
@@ -72,8 +72,8 @@ def test_each_store_has_tls_a_system_user_and_passwords_of_its_own(cluster: Clus
     entries = valkey.entries(cluster, keys.secrets, keys.pki)
     assert [list(entry["apps"]) for entry in entries.values()] == [[], ["billing", "search"], []]
     stores = [entries["h2"], *entries["h2"]["apps"].values()]
-    assert len({one["service_set"]["user"] for one in stores}) == 3
-    assert len({one["server"]["password"] for one in stores}) == 3
+    assert len({store["service_set"]["user"] for store in stores}) == 3
+    assert len({store["server"]["password"] for store in stores}) == 3
     assert "port 0\ntls-port 6380\n" in stores[1]["service_set"]["files"][0]["content"]
     urls = apps.urls(cluster, keys.secrets, cluster.apps[0])
     assert (

@@ -30,7 +30,9 @@ KEPT = {*rules.UNCHANGED.split(), *(name for name in DEFAULTS if name.startswith
 def joined(**own: Any) -> Celery:
     """Return a worker's app whose settings come from an object with a namespace, like Django's."""
     app = Celery("unit", set_as_current=False)
-    app.config_from_object({f"CELERY_{name.upper()}": one for name, one in own.items()}, namespace="CELERY")
+    app.config_from_object(
+        {f"CELERY_{name.upper()}": value for name, value in own.items()}, namespace="CELERY"
+    )
     return join(configure(app), FILE)
 
 
@@ -151,9 +153,9 @@ def test_the_timeouts_cover_the_apps_limit_even_after_the_next_release(
 ) -> None:
     inventory.nodes(f"name: all{node}")
     cluster, _ = deploy(inventory.load(), joined(**own, worker_prefetch_multiplier=2))
-    for one in (cluster, deploy(cluster, joined())[0]):
-        assert topology.consumer_timeout_ms(one, "cpu") == (3 * 2 * longest + 300) * 1_000
-        assert one.stop_timeout_of(one.worker_nodes[0]) == longest + 30
+    for model in (cluster, deploy(cluster, joined())[0]):
+        assert topology.consumer_timeout_ms(model, "cpu") == (3 * 2 * longest + 300) * 1_000
+        assert model.stop_timeout_of(model.worker_nodes[0]) == longest + 30
 
 
 def test_unlimited_prefetch_becomes_enough_to_fill_every_batch(inventory: Inventory) -> None:
@@ -211,7 +213,7 @@ def test_warns_if_the_hosts_compute_different_values_of_a_mapped_setting(invento
     def found(node: str) -> list[tuple[str, ...]]:
         inventory.nodes(node)
         findings = app_report.of(inventory.load(), manifests).findings
-        return [one.subjects for one in findings if one.id == "host-dependent-settings"]
+        return [finding.subjects for finding in findings if finding.id == "host-dependent-settings"]
 
     assert found("name: a") == [("concurrency: 2 on small, 64 on large",)]
     assert found("name: a, concurrency: auto") == []

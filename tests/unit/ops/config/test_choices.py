@@ -35,7 +35,7 @@ def test_warns_if_the_cluster_replaces_what_the_app_may_rely_on(
 ) -> None:
     def found(cluster: object, value: str) -> list[bool]:
         manifest = {"own_settings": {setting: value}}
-        return [bool(subjects(one, cluster, manifest)) for one in (name, "overridden-settings")]
+        return [bool(subjects(rule_id, cluster, manifest)) for rule_id in (name, "overridden-settings")]
 
     assert (found(CLUSTER, own), found(CLUSTER, ordinary)) == ([True, False], [False, True])
     assert found(OWN, own) == [False, False]

@@ -108,7 +108,7 @@ def test_rejects_incomplete_alert_settings(inventory: Inventory, written: str, m
 
 def commands(cluster: Cluster, host: str) -> dict[str, list[str]]:
     """Return the command line of each service that the role has on ``host``."""
-    return {one["name"]: one["command"].split() for one in role.services(cluster, host)}
+    return {service["name"]: service["command"].split() for service in role.services(cluster, host)}
 
 
 def test_single_monitor_listens_on_loopback_only(inventory: Inventory) -> None:
@@ -123,7 +123,7 @@ def test_single_monitor_listens_on_loopback_only(inventory: Inventory) -> None:
     # With that any user of the host could end it.
     assert "--web.enable-lifecycle" not in found["prometheus"]
     assert urls.pages(cluster)["metrics"] == "https://192.0.2.1/prometheus/"
-    open_ports = {one["name"] for one in network.openings(cluster, cluster.hosts["h1"])}
+    open_ports = {opening["name"] for opening in network.openings(cluster, cluster.hosts["h1"])}
     assert not open_ports & {"prometheus", "alertmanager", "alertmanager_peers"}
 
 
@@ -138,7 +138,7 @@ def test_alertmanager_peer_port_is_open_only_to_monitors() -> None:
     cluster = example.model_copy(update={"prometheus": True, "members": members, "hosts": hosts})
     command = commands(cluster, first)["alertmanager"]
     assert "--cluster.listen-address=192.0.2.1:9094" in command
-    assert [one for one in command if "peer=" in one] == ["--cluster.peer=192.0.2.2:9094"]
-    assert any(one.startswith("--cluster.tls-config=") for one in command)
-    (opened,) = [one for one in network.firewall(cluster)[first] if one["name"] == "alertmanager_peers"]
+    assert [argument for argument in command if "peer=" in argument] == ["--cluster.peer=192.0.2.2:9094"]
+    assert any(argument.startswith("--cluster.tls-config=") for argument in command)
+    (opened,) = [rule for rule in network.firewall(cluster)[first] if rule["name"] == "alertmanager_peers"]
     assert (opened["sources"], opened["control"]) == (["192.0.2.2"], False)

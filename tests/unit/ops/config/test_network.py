@@ -152,7 +152,9 @@ def test_reference_lists_every_port(load: Load) -> None:
 
 def test_proxied_services_listen_on_loopback(load: Load) -> None:
     cluster = load()
-    found = [(one.name, one.address) for one in network.listeners(cluster, cluster.hosts["h6"])]
+    found = [
+        (listener.name, listener.address) for listener in network.listeners(cluster, cluster.hosts["h6"])
+    ]
     assert found == [
         ("flower", "192.0.2.6"),
         ("flower_viewer", "127.0.0.1"),

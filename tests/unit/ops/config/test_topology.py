@@ -85,14 +85,16 @@ def declared_by_celery(names: list[str]) -> dict[str, set[Any]]:
 
 def test_matches_celery_declarations_plus_dead_lettering(document: dict[str, Any]) -> None:
     ours: dict[str, set[Any]] = {
-        "exchanges": {(one["name"], one["type"], one["durable"]) for one in document["exchanges"]},
+        "exchanges": {
+            (exchange["name"], exchange["type"], exchange["durable"]) for exchange in document["exchanges"]
+        },
         "queues": {
-            (one["name"], one["durable"], json.dumps(one["arguments"], sort_keys=True))
-            for one in document["queues"]
+            (queue["name"], queue["durable"], json.dumps(queue["arguments"], sort_keys=True))
+            for queue in document["queues"]
         },
         "bindings": {
-            (one["destination_type"], one["source"], one["destination"], one["routing_key"])
-            for one in document["bindings"]
+            (binding["destination_type"], binding["source"], binding["destination"], binding["routing_key"])
+            for binding in document["bindings"]
         },
     }
     celery = declared_by_celery(["default", "cpu", "io"])
@@ -112,7 +114,7 @@ def test_matches_celery_declarations_plus_dead_lettering(document: dict[str, Any
             ("queue", "celery.failed", "celery.failed", "celery.failed"),
         },
     }
-    assert EXCHANGE in {one["name"] for one in document["exchanges"]}
+    assert EXCHANGE in {exchange["name"] for exchange in document["exchanges"]}
 
 
 def test_has_no_duplicates(document: dict[str, Any]) -> None:
@@ -274,7 +276,7 @@ def test_publishers_are_restricted_to_queue_routing_keys(cluster: Cluster) -> No
 
 def test_producer_is_restricted_to_its_own_queues(inventory: Inventory) -> None:
     inventory.settings(producers="producers: [{name: web, queues: [cpu]}, {name: desk, revoke: true}]")
-    permissions = {one.role: one for one in matrix(inventory.load())}
+    permissions = {user.role: user for user in matrix(inventory.load())}
     web, desk = (permissions[f"producer-{name}"].routing_keys for name in ("web", "desk"))
     assert (permissions["producer-web"].configure, permissions["producer-web"].read) == ("^$", "^$")
     for keys, allowed in ((web, {"cpu"}), (desk, {"cpu", "io", "default"})):
@@ -312,7 +314,7 @@ def test_consumer_timeout_covers_all_prefetched_tasks(
     inventory.nodes(f"name: long, {node}", "name: short, queues: [io, default], time_limit: 1")
     cluster = inventory.load()
     assert consumer_timeout_ms(cluster) == milliseconds
-    policies = {one["name"]: one["definition"] for one in definitions(cluster, SECRETS)["policies"]}
+    policies = {policy["name"]: policy["definition"] for policy in definitions(cluster, SECRETS)["policies"]}
     assert policies["cpu"]["consumer-timeout"] == milliseconds
 
 
@@ -326,8 +328,8 @@ def test_consumer_timeout_is_per_queue(inventory: Inventory) -> None:
 def test_definitions_stay_inside_the_scope(cluster: Cluster) -> None:
     found = definitions(cluster, replace(SECRETS, scope=Scope.named("shop")))
     assert found.pop("vhosts") == [{"name": "shop"}]
-    assert {one["name"] for one in found.pop("users")} == {f"shop.{role}" for role in ROLES}
-    assert {one["vhost"] for items in found.values() for one in items} == {"shop"}
+    assert {user["name"] for user in found.pop("users")} == {f"shop.{role}" for role in ROLES}
+    assert {item["vhost"] for items in found.values() for item in items} == {"shop"}
 
 
 @pytest.mark.parametrize(("scope", "owned"), [(Scope(), "node-a"), (Scope.named("node-b"), "node-b.node-a")])

@@ -77,10 +77,10 @@ def test_keda_scales_to_zero_only_if_the_node_may(inventory: Inventory, keys: st
 
 
 def test_new_settings_replace_the_pods(inventory: Inventory) -> None:
-    one, same, other = (
+    first, same, other = (
         examples(inventory, f", concurrency: {size}")["deployment.yaml"] for size in (1, 1, 2)
     )
-    assert one == same != other
+    assert first == same != other
 
 
 @pytest.mark.parametrize(

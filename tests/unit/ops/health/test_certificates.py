@@ -227,7 +227,7 @@ def test_fetches_the_certificate_that_a_server_presents(
     seen = certificates._presented("127.0.0.1", serve(made.hosts["h1"]), 60)
     assert seen.not_valid_after_utc == today + left
     other = vaults.certificates(tmp_path / "other", IDENTITIES)
-    cas = [x509.load_pem_x509_certificate(one.ca.encode()) for one in (made, other)]
+    cas = [x509.load_pem_x509_certificate(identity.ca.encode()) for identity in (made, other)]
     assert [certificates._issued(seen, ca) for ca in cas] == [True, False]
 
 

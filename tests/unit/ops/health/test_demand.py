@@ -53,9 +53,9 @@ def test_the_wait_is_that_of_queue_list_if_a_node_has_other_queues(
     work(10)
     monkeypatch.setattr(demand, "time", SimpleNamespace(sleep=work, monotonic=lambda: clock[0]))
     monkeypatch.setattr(Broker, "get", lambda *_: items)  # real rates never hold still
-    (found,) = (one for one in demand.watch(live.model) if one.node == "both")
+    (found,) = (node for node in demand.watch(live.model) if node.node == "both")
     listed = overview.read(lambda _: items, store_client(live.file("flower"), retry_for=0), queues, "/")
-    assert found.wait == max(one["wait"] for one in listed["queues"]) == 45
+    assert found.wait == max(queue["wait"] for queue in listed["queues"]) == 45
 
 
 @pytest.mark.parametrize(

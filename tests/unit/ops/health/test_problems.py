@@ -110,7 +110,7 @@ def test_advises_no_outage_for_a_running_broker_that_does_not_answer(
 def test_advises_starting_stopped_servers(cluster: Cluster) -> None:
     services = (service("rabbitmq", "fatal"), service("valkey-sentinel", "stopped"))
     found = problems.of_unreachable(cluster, services, {"brokers": API_ERROR, "results": API_ERROR})
-    assert [one.fix for one in found] == [
+    assert [problem.fix for problem in found] == [
         f"check the log with `clusterkit cluster logs --service {name} --cluster test`,"
         " then start the service with `clusterkit cluster up --cluster test`"
         for name in ("rabbitmq", "valkey-sentinel")
@@ -123,7 +123,7 @@ def test_ignores_retiring_service_and_advises_preflight_for_unreachable_host(
     cluster: Cluster,
 ) -> None:
     found = problems.of_services(cluster, (service("worker-cpu", "retiring"), service("host", "unreachable")))
-    assert [one.fix for one in found] == [
+    assert [problem.fix for problem in found] == [
         "run `clusterkit cluster preflight --cluster test` to find the cause"
     ]
 
@@ -146,7 +146,7 @@ def test_advises_compose_commands_for_a_compose_cluster(containers: Cluster) -> 
         *problems.of_outbox(containers, None),
     ]
     assert len(found) == 5
-    assert [str(one) for one in found if "clusterkit cluster " in str(one)] == []
+    assert [str(problem) for problem in found if "clusterkit cluster " in str(problem)] == []
     assert found[0].fix == "clusterkit compose up"
     assert found[1].fix.endswith("then run `clusterkit compose status`")
     assert found[2].fix.endswith("compose.env restart worker-cpu`")
@@ -178,6 +178,8 @@ def test_reports_a_deployment_that_did_not_finish(
     for outcome, code in endings:
         audit.write(cluster, audit.AuditEntry("noon", "alice@control", 1, "cluster up --json", outcome, code))
     found = problems.of_deployment(cluster)
-    assert ["by alice@control at noon did not finish" in one.what for one in found] == [True] * is_problem
+    assert ["by alice@control at noon did not finish" in problem.what for problem in found] == [
+        True
+    ] * is_problem
     (cluster.state_dir / snapshot.BASELINE).touch()
     assert problems.of_deployment(cluster) == [], "the deployment had changed nothing"

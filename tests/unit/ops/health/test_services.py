@@ -74,7 +74,7 @@ def test_reports_missing_services_unreachable_hosts_and_clock_offsets(
         {task_name: {first: {"stdout": "now=1797971752\r\n"}}}, [Failure(task_name, second, {})], ran
     )
     found = services.of_systemd(cluster, outcome)
-    assert [(one.host, one.name, one.state) for one in found.services] == [
+    assert [(service.host, service.name, service.state) for service in found.services] == [
         *((first, name, "missing") for name in ("rabbitmq", "valkey", "scheduler", "flower")),
         (second, "host", "unreachable"),
     ]
@@ -114,7 +114,7 @@ def test_truncated_reply_counts_as_a_timeout(inventory: Inventory) -> None:
     cluster = inventory.load()
     cut = {host: {"stdout": OUTPUT[:at]} for host, at in zip(cluster.hosts, (700, -3), strict=True)}
     found = services.of_systemd(cluster, Outcome({Task.QUERY_UNITS: cut}))
-    assert [one.state for one in found.services] == ["no answer in time"] * 2
+    assert [service.state for service in found.services] == ["no answer in time"] * 2
 
 
 @pytest.mark.parametrize(

@@ -232,7 +232,7 @@ def test_a_paused_queue_is_healthy_if_its_nodes_know_of_it(state: dict[str, bool
     store: Any = Store()
     store[f"{pauses.PREFIX}cpu"] = json.dumps(record.to_json())
     found = status_of(CLUSTER, app, broker, store, lambda: Hosts(()))
-    assert [problem in one for one in found.problems] == ([True] if problem else [])
+    assert [problem in actual for actual in found.problems] == ([True] if problem else [])
     views.show(found, Console(file=(output := io.StringIO()), width=200))
     assert "queue cpu was paused by ann at 2026-12-29T15:00:00+00:00: a [bad] day" in output.getvalue()
 
@@ -407,7 +407,7 @@ def without(section: str, name: str) -> Declared:
 @pytest.mark.parametrize(("timeout", "problems"), [(1, 1), (10**10, 0)])
 def test_reports_only_a_consumer_timeout_that_is_too_short(timeout: int, problems: int) -> None:
     declared = fitted(topology.declared(CLUSTER), VERSION)
-    (policy,) = (one for one in declared["policies"] if one["name"] == "cpu")
+    (policy,) = (policy for policy in declared["policies"] if policy["name"] == "cpu")
     policy["definition"]["consumer-timeout"] = timeout
     assert len(collect(declared=declared).problems) == problems
 
@@ -420,7 +420,7 @@ def test_reports_missing_queues_exchanges_bindings_and_policies() -> None:
         ({**DECLARED, "bindings": DECLARED["bindings"][1:]}, "binding celery.dead -> celery.dead is not"),
         (without("policies", "cpu"), "policy cpu is different from the inventory"),
         (
-            {**DECLARED, "policies": [one | {"apply-to": "exchanges"} for one in DECLARED["policies"]]},
+            {**DECLARED, "policies": [policy | {"apply-to": "exchanges"} for policy in DECLARED["policies"]]},
             "different from the inventory",
         ),
         ({**DECLARED, "exchanges": []}, "exchange celery.failed and 30 more are not declared"),
@@ -464,7 +464,7 @@ def test_advises_undraining_a_host_that_consumes_the_queue(inventory: Inventory)
         drain_marks.without(cluster), 0, Hosts(()), version=VERSION, queues=queues, declared=DECLARED
     )
     found = queue_problems.check(known, ())
-    (command,) = (one.fix for one in found if one.what == "queue io has no consumer")
+    (command,) = (problem.fix for problem in found if problem.what == "queue io has no consumer")
     assert command == "clusterkit host undrain h2 --cluster test"
 
 
@@ -489,7 +489,7 @@ def test_reports_full_queue() -> None:
 def test_reports_a_full_or_nearly_full_queue_of_failed_tasks(
     ready: int, each: int, kind: str, setting: str
 ) -> None:
-    (policy,) = (one["definition"] for one in DECLARED["policies"] if one["name"] == "celery.failed")
+    (policy,) = (policy["definition"] for policy in DECLARED["policies"] if policy["name"] == "celery.failed")
     queue = Queue("celery.failed", "quorum", ready, 1, 1, settings=policy, size=(ready + 1) * each)
     found = collect(queues={**QUEUES, queue.name: queue})
     assert len(found.findings) == bool(kind)

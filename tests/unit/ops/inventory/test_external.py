@@ -66,7 +66,11 @@ def test_refuses_a_key_that_cannot_apply_to_an_external_node(inventory: Inventor
 
 def test_refuses_an_external_node_with_stock_settings(inventory: Inventory) -> None:
     inventory.write(f"{ALONE}{QUEUES}drills: true\ncelery_settings: stock\n")
-    assert [one for one in inventory.problems if one.endswith("does not work with celery_settings: stock")]
+    assert [
+        problem
+        for problem in inventory.problems
+        if problem.endswith("does not work with celery_settings: stock")
+    ]
 
 
 @pytest.mark.parametrize("key", ["scale_to_zero: true", "grace_period: 10", "may_declare_queues: true"])
@@ -138,7 +142,9 @@ def test_export_refuses_a_queue_that_is_not_deployed(inventory: Inventory) -> No
 
 def test_node_has_its_own_login_and_certificate(inventory: Inventory) -> None:
     cluster = mixed(inventory).model_copy(update={"client_certificates": "required", "app_queues": ("own",)})
-    broker, store = ({one.role: one for one in module.matrix(cluster)} for module in (topology, result_acl))
+    broker, store = (
+        {user.role: user for user in module.matrix(cluster)} for module in (topology, result_acl)
+    )
     assert broker["node-web"].write == broker["worker"].write
     assert replace(store["node-web"], role="worker") == store["worker"]
     assert "scaler-web" in broker.keys() - store.keys()
@@ -169,7 +175,10 @@ def test_node_may_declare_queues_by_default_only_in_a_cluster_of_0_5_0_and_its_e
 ) -> None:
     cluster = mixed(inventory, key)
     passwords = replace(secrets.generate(cluster.own_users), scope=scope)
-    granted = {one["user"]: one for one in topology.definitions(cluster, passwords)["permissions"]}
+    granted = {
+        permission["user"]: permission
+        for permission in topology.definitions(cluster, passwords)["permissions"]
+    }
     own, hosted = (granted[scope.user_prefix + user]["configure"] for user in ("node-web", "worker"))
     assert (own == hosted) == may_declare
     monkeypatch.setattr(secrets, "of", lambda _: passwords)
@@ -178,9 +187,9 @@ def test_node_may_declare_queues_by_default_only_in_a_cluster_of_0_5_0_and_its_e
 
 def test_worker_networks_reach_only_the_ports_that_nodes_and_scalers_need(inventory: Inventory) -> None:
     cluster = mixed(inventory).model_copy(update={"worker_networks": ("10.1.0.0/16",)})
-    hosts = {name: one.model_copy(update={"address": "192.0.2.1"}) for name, one in cluster.hosts.items()}
+    hosts = {name: host.model_copy(update={"address": "192.0.2.1"}) for name, host in cluster.hosts.items()}
     rules = network.firewall(cluster.model_copy(update={"hosts": hosts}))["h1"]
-    assert {one["name"] for one in rules if "10.1.0.0/16" in one["sources"]} == {
+    assert {rule["name"] for rule in rules if "10.1.0.0/16" in rule["sources"]} == {
         "amqp",
         "management",
         "results",
@@ -190,8 +199,10 @@ def test_worker_networks_reach_only_the_ports_that_nodes_and_scalers_need(invent
 def test_queue_of_a_node_that_may_scale_to_zero_pages_nobody_and_gets_no_drill(inventory: Inventory) -> None:
     cluster = mixed(inventory, ", scale_to_zero: true, pool: threads")
     rules = alerts.rules(cluster, "job")["groups"][0]["rules"]
-    own = [one for one in rules if one["alert"] == "ClusterkitQueueWithoutConsumer" and '"io"' in one["expr"]]
-    assert [(one["labels"]["severity"], one["for"]) for one in own] == [("ticket", "1h")]
+    own = [
+        rule for rule in rules if rule["alert"] == "ClusterkitQueueWithoutConsumer" and '"io"' in rule["expr"]
+    ]
+    assert [(rule["labels"]["severity"], rule["for"]) for rule in own] == [("ticket", "1h")]
     assert "io" not in {*loaded_queues(cluster), *pool_queues(cluster).values()}
 
 
@@ -202,10 +213,10 @@ def judged(cluster: Cluster, replicas: dict[str, list[str]], waiting: int = 0) -
     workers: dict[str, dict[str, Any]] = {
         "stats": dict.fromkeys(consumed, stats),
         "active": dict.fromkeys(consumed, ()),
-        "active_queues": {name: [{"name": one} for one in queues] for name, queues in consumed.items()},
+        "active_queues": {name: [{"name": queue} for queue in queues] for name, queues in consumed.items()},
     }
     declared = fitted(topology.declared(cluster), "4.0.5")
-    queues = {one["name"]: Queue(one["name"], "quorum", 0, 0, 1) for one in declared["queues"]}
+    queues = {queue["name"]: Queue(queue["name"], "quorum", 0, 0, 1) for queue in declared["queues"]}
     queues["io"] = Queue("io", "quorum", waiting, 0, 0)
     broker = Node("rabbit", running=True, memory_alarm=False, disk_alarm=False, partitioned_from=())
     found = {"brokers": (broker,), "version": "4.0.5", "queues": queues, "declared": declared}
@@ -215,7 +226,7 @@ def judged(cluster: Cluster, replicas: dict[str, list[str]], waiting: int = 0) -
 def test_status_counts_replicas_and_a_stopping_one_is_no_problem(inventory: Inventory) -> None:
     found = judged(mixed(inventory), {"web@a": ["io"], "web@b": ["io"], "web@c": []})
     assert found.problems == ()
-    assert [(one.name, one.retiring) for one in found.nodes[2:]] == [
+    assert [(node.name, node.retiring) for node in found.nodes[2:]] == [
         ("web@a", False),
         ("web@b", False),
         ("web@c", True),
@@ -226,7 +237,7 @@ def test_status_reports_a_node_without_a_replica_unless_it_may_scale_to_zero(inv
     node, queue = judged(mixed(inventory), {"web@stopping": []}).problems
     assert node.startswith("worker node web@*: has no replica")
     assert queue.startswith("queue io has no consumer")
-    assert all("clusterkit worker export web" in one for one in (node, queue))
+    assert all("clusterkit worker export web" in finding for finding in (node, queue))
     found = judged(mixed(inventory, ", scale_to_zero: true"), {}, waiting=3)
     assert found.problems == ()
     assert found.remarks[0].startswith("3 tasks wait in queue io, whose nodes are scaled to zero")

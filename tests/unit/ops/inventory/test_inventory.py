@@ -263,7 +263,7 @@ def test_app_source_may_list_requirements(
 )
 def test_refuses_invalid_requirements(inventory: Inventory, line: str, problem: str) -> None:
     inventory.settings(x=line)
-    assert [problem in one for one in inventory.problems] == [True]
+    assert [problem in actual for actual in inventory.problems] == [True]
 
 
 def test_parses_extras_in_app_source(inventory: Inventory) -> None:

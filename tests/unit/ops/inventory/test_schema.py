@@ -14,7 +14,7 @@ from tests.unit.ops.conftest import Inventory
 
 PUBLISHED = ROOT / "docs/reference"
 #: Without labs, which other tests create and remove.
-SHIPPED = sorted(one for one in ROOT.glob("deploy/clusters/*/") if not (one / ".gitignore").exists())
+SHIPPED = sorted(path for path in ROOT.glob("deploy/clusters/*/") if not (path / ".gitignore").exists())
 
 
 def errors(schema: Path, text: str) -> list[str]:

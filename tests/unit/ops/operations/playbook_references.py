@@ -109,7 +109,9 @@ def _is_skipped(task: dict[str, Any], scope: Scope) -> bool:
     entries = scope.get("cluster_roles", {}).get(role)
     is_stranger = entries is not None and scope["inventory_hostname"] not in entries
     known = {
-        name: one for name, one in scope.items() if one is not _UNKNOWN and not isinstance(one, _Template)
+        name: value
+        for name, value in scope.items()
+        if value is not _UNKNOWN and not isinstance(value, _Template)
     }
     conditions = task.get("when", [])
     for condition in conditions if isinstance(conditions, list) else [conditions]:
@@ -166,8 +168,13 @@ def complaints(cluster: Cluster, name: str, given: Scope) -> list[str]:
             scope = {**_variables(play.get("vars", {})), **given}
             scope |= {"inventory_hostname": host.name, "group_names": host.groups}
             roles = [
-                {"name": "", "import_role": {"name": one["role"]}, "vars": one, "when": one.get("when", [])}
-                for one in play.get("roles", ())
+                {
+                    "name": "",
+                    "import_role": {"name": role["role"]},
+                    "vars": role,
+                    "when": role.get("when", []),
+                }
+                for role in play.get("roles", ())
             ]
             problems = _walk([*roles, *play.get("tasks", ())], scope, facts, ANSIBLE / "playbooks")
             found += [f"{name}: {play['name']} on {host.name}: {problem}" for problem in problems]

@@ -67,8 +67,8 @@ class Nodes:
         self.commands.append(command)
         usual = {"pid": 1, "recent": 15 * self.rate, "example": "Traceback"}
         found: dict[str, Any] = {
-            one: {**self.counted[one].outcomes("", with_latest=True), **usual, **self.changes.get(one, {})}
-            for one in nodes
+            node: {**self.counted[node].outcomes("", with_latest=True), **usual, **self.changes.get(node, {})}
+            for node in nodes
         }
         return {node: reply for node in nodes if (reply := self.replies.get(node, found[node]))}
 

@@ -15,9 +15,11 @@ KEY = ("cpu", "pay")
 
 
 def look(new: Sample, old: Sample, outcome: str = "failed", task: str = "pay") -> Look:
-    def runs(one: Sample) -> Runs:
-        succeeded = one.runs - one.bad * (outcome != SLOW)
-        return +Runs({"started": one.runs, "succeeded": succeeded, "timed": succeeded, outcome: one.bad})
+    def runs(sample: Sample) -> Runs:
+        succeeded = sample.runs - sample.bad * (outcome != SLOW)
+        return +Runs(
+            {"started": sample.runs, "succeeded": succeeded, "timed": succeeded, outcome: sample.bad}
+        )
 
     return {("cpu", task): (runs(new), runs(old))}
 
@@ -26,9 +28,9 @@ def after(*looks: Look, names: int = 20, history: Runs | None = None) -> Trial:
     """Return the trial after ``looks``, or after the first that stops the release."""
     trial = Trial(names)
     trial.history[KEY].update(history or {})
-    for one in looks:
+    for look in looks:
         if not trial.regression:
-            trial.add(one)
+            trial.add(look)
     return trial
 
 
@@ -46,7 +48,7 @@ def test_a_look_adds_no_evidence_on_average_if_the_releases_are_equal(new: int, 
 
 
 def test_needs_more_evidence_for_more_task_names() -> None:
-    few, many = (after(*[look(Sample(1, 2), Sample(0, 2))] * 60, names=one).regression for one in (1, 50))
+    few, many = (after(*[look(Sample(1, 2), Sample(0, 2))] * 60, names=count).regression for count in (1, 50))
     assert few
     assert many
     assert 25 < many.score / few.score < 100
@@ -54,8 +56,8 @@ def test_needs_more_evidence_for_more_task_names() -> None:
 
 @pytest.mark.parametrize("outcome", [*BAD_OUTCOMES, SLOW])
 def test_reports_the_task_the_outcome_and_both_rates(outcome: str) -> None:
-    one = look(Sample(9, 10), Sample(1, 10), outcome) | look(Sample(9, 9), Sample(9, 9), task="x")
-    found = after(*[one] * 5).regression
+    verdict = look(Sample(9, 10), Sample(1, 10), outcome) | look(Sample(9, 9), Sample(9, 9), task="x")
+    found = after(*[verdict] * 5).regression
     assert found
     assert (found.task, found.outcome) == ("pay", outcome)
     assert (str(found.new), str(found.old)) == ("45 of 50 runs (90%)", "5 of 50 runs (10%)")

@@ -195,7 +195,7 @@ def test_returns_each_host_to_service_before_the_next(
     assert host_upgrade.upgrade(five, plan_for("h4", "h1"), QUIET).hosts == ("h4", "h1")
     # Two worker nodes on each of three hosts; h1 has none to be drained.
     assert actions == ["drain h4", "up with 6", "up with 6"]
-    assert [one["host_upgraded"] for name, one in handed.runs if name == "host_upgrade"] == ["h4", "h1"]
+    assert [run["host_upgraded"] for name, run in handed.runs if name == "host_upgrade"] == ["h4", "h1"]
     assert drain_marks.marks(five) == ()
 
 

@@ -64,10 +64,10 @@ def source_of(server: Store, query: str = "") -> RedisSource:
 def take(source: RedisSource, queue: str, limit: int = 100) -> list[Any]:
     source.queues(everywhere=True)
     found = source.read(queue, limit)
-    for one in found:
-        if one.message:
-            one.remove()
-    return [one.message for one in found]
+    for message in found:
+        if message.message:
+            message.remove()
+    return [message.message for message in found]
 
 
 @pytest.mark.parametrize(
@@ -87,9 +87,9 @@ def test_reads_the_most_urgent_task_first_and_reverses_its_priority(
     source = source_of(server, query)
     assert (source.queues(), source.mistakes(), source.obstacles()) == ({"mail": 4}, [], [])
     taken = take(source, "mail", 1) + take(source, "mail")
-    found = [(one.headers["task"], one.properties["priority"]) for one in taken]
+    found = [(message.headers["task"], message.properties["priority"]) for message in taken]
     assert found == [("first", 9), ("second", 9), ("middle", 6), ("lazy", 0)]
-    assert [one.headers["clusterkit-priority"] for one in taken] == [0, 0, 3, 9]
+    assert [message.headers["clusterkit-priority"] for message in taken] == [0, 0, 3, 9]
     assert source_of(server, query).queues() == {}
 
 
@@ -142,7 +142,7 @@ def test_undecodable_messages_stay_and_block_nothing(server: Store, old: Any) ->
         app.send_task("add")
     source = source_of(server)
     assert take(source, "celery", 3) + take(source, "unacked") == [None] * 4
-    assert [one.headers["task"] for one in take(source, "celery", 3)] == ["add"]
+    assert [message.headers["task"] for message in take(source, "celery", 3)] == ["add"]
     assert (source.queues(), old.llen("celery"), old.hlen("unacked")) == ({}, 3, 1)
 
 
@@ -178,7 +178,7 @@ def test_finds_the_queue_of_an_unacknowledged_message(
         assert queue(connection.default_channel).get()
         source = source_of(server)
         assert source.queues() == {"videos": 1}
-        assert [one.headers["task"] for one in take(source, "videos")] == ["convert"]
+        assert [message.headers["task"] for message in take(source, "videos")] == ["convert"]
         assert not old.exists("unacked", "unacked_index")
 
 
@@ -220,7 +220,7 @@ def test_a_dry_run_compares_the_messages_with_the_clusters_serializers(  # noqa:
         body = "text" if sent == "raw" else [[], {}, {}]
         producer.publish(body, "cpu", serializer=sent, headers={"task": "add"}, declare=[Queue("cpu", "cpu")])
     report = job(inventory, server, serializers=accepted).survey(dry_run=True)
-    assert [problem in one for one in report.problems] == [True] * bool(problem)
+    assert [problem in actual for actual in report.problems] == [True] * bool(problem)
     assert warning in " ".join(report.warnings)
 
 
@@ -289,7 +289,7 @@ def test_refuses_a_half_finished_chord_only_if_its_results_cannot_be_copied(  # 
         group = json.loads(old.rpop("cpu"))["headers"]["group"]
         app.backend.on_chord_part_return(Context(id="b", group=group, group_index=0), "SUCCESS", 1)
     problems = job(inventory, server, 1, allow_missing=True).survey(dry_run=True).problems
-    assert [one.endswith(f"Group ids: {group}") for one in problems] == [True] * is_refused
+    assert [problem.endswith(f"Group ids: {group}") for problem in problems] == [True] * is_refused
     Copier(ServerUrl.parse(address(server, 1), ""), old, replicated=False).copy()
     assert old.zcard(f"celery-taskset-meta-{group}.j") == (not is_refused)
 

@@ -58,7 +58,7 @@ def test_skips_a_host_on_request_and_then_until_it_is_back(
     cluster, down = inventory.load(), ["h1"]
     cluster.state_dir.mkdir(parents=True)
     monkeypatch.setattr(
-        checks, "services", lambda _: [ServiceStatus(one, "host", UNREACHABLE, 0, 0) for one in down]
+        checks, "services", lambda _: [ServiceStatus(name, "host", UNREACHABLE, 0, 0) for name in down]
     )
     assert membership.skip(cluster, PROGRESS, servers=False).skipped == ()
     assert membership.skip(cluster, PROGRESS, unreachable=True).skipped == (), "`up` needs the broker"

@@ -142,7 +142,7 @@ def test_restored_entry_neither_skips_nor_repeats_a_run(
     _, store = two_stores(server, decode=True)
     schedule.write(store, before)
     schedule.restore(store, [weekly("saved", 1, 9)], replace=replace)
-    assert [one.fields for one in schedule.read(store)] == [weekly(*after).fields]
+    assert [entry.fields for entry in schedule.read(store)] == [weekly(*after).fields]
 
 
 def test_dynamic_entry_moves_once(server: Store) -> None:

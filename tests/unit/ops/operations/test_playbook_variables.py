@@ -110,7 +110,7 @@ def test_maintenance_playbooks_read_only_defined_variables(cluster: Cluster, nam
 def test_a_broker_that_has_left_the_inventory_is_removed_without_an_entry(cluster: Cluster) -> None:
     found = complaints(cluster, "broker_remove", extra_vars.for_brokers(cluster) | SWITCHES)
     # h2 is no broker, so it stands in for the leaving host, and is never among those that stay.
-    assert [one for one in found if not re.match(r"broker_remove: (Check that|Forget).* on h2", one)] == []
+    assert [item for item in found if not re.match(r"broker_remove: (Check that|Forget).* on h2", item)] == []
 
 
 @pytest.mark.parametrize("name", ["down", "destroy", "logs", "stop_schedulers", "stop_workers"])
@@ -196,7 +196,7 @@ def test_ca_rotation_trusts_both_cas_while_it_reissues_certificates(cluster: Clu
     rotate.rotate(cluster, QUIET, ca=True, revoke=True)
     first_run, *steps, last = handed.runs
     trusting, issuing, settled = (store_files(variables, "h1") for _, variables in steps)
-    assert [one["ca.pem"].count("BEGIN CERTIFICATE") for one in (trusting, issuing, settled)] == [2, 2, 1]
+    assert [files["ca.pem"].count("BEGIN CERTIFICATE") for files in (trusting, issuing, settled)] == [2, 2, 1]
     assert trusting["cert.pem"] == first.hosts["h1"].certificate
     assert issuing["cert.pem"] != first.hosts["h1"].certificate
     assert first.ca not in settled["ca.pem"]

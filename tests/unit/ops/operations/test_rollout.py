@@ -172,7 +172,7 @@ def test_withdraws_removed_tasks_before_the_workers_switch_and_adds_new_ones_aft
     step, hosts = start(old, new)
     step.activate((("h1",),), step.new_entry())
     assert hosts.calls == [*first, "rollout new: worker", f"clients {' '.join(sorted(new))}"]
-    assert [(one.id, one.complete) for one in step.record.entries] == [("old", True), ("new", True)]
+    assert [(entry.id, entry.complete) for entry in step.record.entries] == [("old", True), ("new", True)]
 
 
 @pytest.mark.parametrize("how", ["up", "release"])
@@ -185,7 +185,7 @@ def test_restores_withdrawn_tasks_and_the_scheduler_if_the_canary_fails(
         step.activate((("h1",), ("h2",)), step.new_entry())
     assert hosts.calls[3:] == ["clients tasks.a tasks.b", "rollout old: scheduler"]
     assert f"clusterkit cluster {how} again" in failed.value.next_step
-    assert [one.id for one in step.record.entries] == ["old"]
+    assert [entry.id for entry in step.record.entries] == ["old"]
 
 
 @pytest.mark.parametrize(
@@ -204,7 +204,9 @@ def test_records_the_signatures_and_knows_the_way_back(
     step.check(allow_missing=False)
     assert given == {"accept": False, "is_back": is_back}
     step.activate((("h1",),), None if undoes else step.new_entry())
-    assert [one.signatures for one in compatibility.running(step.record)] == [hosts.manifest["signatures"]]
+    assert [release.signatures for release in compatibility.running(step.record)] == [
+        hosts.manifest["signatures"]
+    ]
 
 
 def test_old_nodes_get_their_concurrency_back_if_the_canary_fails(
@@ -296,7 +298,7 @@ def test_regression_returns_every_host_to_the_old_release(
     assert hosts.workers[2:] == back
     assert stopped.value.next_step.startswith("run clusterkit failed retry --release new ")
     assert not step.record.unfinished
-    assert [(one.id, one.outcome) for one in step.record.withdrawn] == [("new", "stopped")]
+    assert [(release.id, release.outcome) for release in step.record.withdrawn] == [("new", "stopped")]
     assert "failures during the comparison: 0 on the new release, 0 on the old" in str(stopped.value)
 
 
@@ -353,7 +355,7 @@ def test_ctrl_c_withdraws_the_release_until_all_worker_hosts_have_switched(
     with pytest.raises(InterruptedByUserError) as interrupted:
         step.activate((("h1",), ("h2", "h3"), ("h4",)), step.new_entry())
     assert (hosts.calls[1:], hosts.workers[2:]) == (["rollout old: worker"] * len(back), back)
-    assert [one.outcome for one in step.record.withdrawn] == ["interrupted"] * len(back)
+    assert [release.outcome for release in step.record.withdrawn] == ["interrupted"] * len(back)
     assert ("failed retry --release new" in interrupted.value.next_step) is bool(back)
     step.record.refuse_stopped(CLUSTER, "new")
 
@@ -393,7 +395,7 @@ def test_release_without_evidence_goes_on_unless_the_inventory_requires_it(
     refusal = r"withdrawn on the canary h1: .* not enough evidence.*\nnot seen .*: tasks.a\n"
     with pytest.raises(ReleaseError, match=refusal) if is_required else contextlib.nullcontext():
         step.activate((("h1",),), step.new_entry())
-    (new,) = (one for one in (*step.record.withdrawn, *step.record.entries) if one.id == "new")
+    (new,) = (release for release in (*step.record.withdrawn, *step.record.entries) if release.id == "new")
     assert (new.verdict, new.complete) == ("not enough evidence", not is_required)
     step.record.refuse_stopped(CLUSTER, "new")
 
@@ -579,8 +581,8 @@ def record(tmp_path: Path) -> Record:
     return Record(tmp_path / "releases.json", [])
 
 
-def roll(record: Record, one: ReleaseEntry) -> None:
-    record.start(one)
+def roll(record: Record, entry: ReleaseEntry) -> None:
+    record.start(entry)
     record.complete()
 
 
@@ -614,7 +616,7 @@ def test_withdraws_a_release_that_failed_on_the_canary(record: Record) -> None:
     roll(record, entry("one"))
     record.start(entry("two"))
     record.abandon()
-    assert [one.id for one in record.entries] == ["one"]
+    assert [entry.id for entry in record.entries] == ["one"]
 
 
 def test_history_keeps_failed_and_interrupted_releases(tmp_path: Path) -> None:
@@ -627,8 +629,8 @@ def test_history_keeps_failed_and_interrupted_releases(tmp_path: Path) -> None:
     record.abandon()
     roll(Record.load(cluster), entry("two"))
     record = Record.load(cluster)
-    assert [one.id for one in record.entries] == ["one", "two"]
-    assert [(one.id, one.outcome) for one in record.withdrawn] == [
+    assert [entry.id for entry in record.entries] == ["one", "two"]
+    assert [(release.id, release.outcome) for release in record.withdrawn] == [
         ("bad", "failed"),
         ("killed", "interrupted"),
     ]
@@ -681,14 +683,14 @@ def test_redeploying_the_same_release_adds_no_entry(record: Record) -> None:
     record.deployed("one", "up", ".", {})
     record.deployed("one", "up", ".", {})
     record.deployed("two", "up", ".", {})
-    assert [one.id for one in record.entries] == ["one", "two"]
+    assert [entry.id for entry in record.entries] == ["one", "two"]
 
 
 def test_keeping_the_release_discards_an_unfinished_one(record: Record) -> None:
     roll(record, entry("one"))
     record.start(entry("two"))
     record.discard_unfinished()
-    assert [one.id for one in record.entries] == ["one"]
+    assert [entry.id for entry in record.entries] == ["one"]
 
 
 def test_rollback_is_pinned_until_the_next_release(record: Record) -> None:
@@ -710,14 +712,14 @@ def test_saves_and_loads_the_record(tmp_path: Path) -> None:
     cluster: Cluster = CLUSTER.model_copy(update={"root": tmp_path})
     cluster.state_dir.mkdir(parents=True)
     roll(Record.load(cluster), entry("one"))
-    assert [one.id for one in Record.load(cluster).entries] == ["one"]
+    assert [entry.id for entry in Record.load(cluster).entries] == ["one"]
 
 
 def test_release_list_is_not_truncated_on_a_narrow_terminal() -> None:
     entry = releases.new_entry("1f0c2a9b7d3e", "rollback", "git+https://example.org/a/long/address@v2", {})
     entry = replace(entry, when="2026-12-17T22:23:05+00:00", who="alice@control.example.org")
     output = io.StringIO()
-    one = rollout.KnownRelease(entry, ("h1", "h2"), ("h1", "h2"), current=True)
-    views.show_releases(CLUSTER, [one], Console(file=output, width=80))
+    known = rollout.KnownRelease(entry, ("h1", "h2"), ("h1", "h2"), current=True)
+    views.show_releases(CLUSTER, [known], Console(file=output, width=80))
     assert "1f0c2a9b7d3e *  2026-12-17 22:23  " in output.getvalue()
     assert "…" not in output.getvalue()

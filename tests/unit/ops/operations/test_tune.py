@@ -152,8 +152,8 @@ def test_keeps_sample_tasks_in_flight_until_stopped() -> None:
         sent.append(task_id)
         assert len(watch.in_flight) <= 5
         if len(sent) % 5 == 0:  # four of every five succeed
-            for one in sent[-4:]:
-                watch.succeeded({"hostname": "cpu@h1", "timestamp": 1.0, "runtime": 0.1, "uuid": one})
+            for event in sent[-4:]:
+                watch.succeeded({"hostname": "cpu@h1", "timestamp": 1.0, "runtime": 0.1, "uuid": event})
         if len(watch.in_flight) == 5:
             watch.stopped.set()
 

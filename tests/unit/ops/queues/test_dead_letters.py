@@ -214,7 +214,7 @@ def test_search_and_kind_select_by_what_is_shown(
 
     def listed(**options: Any) -> list[str]:
         failed.list_failed(as_json=True, **options)
-        return [one["id"] for one in json.loads(capsys.readouterr().out)["failed"]]
+        return [failure["id"] for failure in json.loads(capsys.readouterr().out)["failed"]]
 
     monkeypatch.setattr(failed, "load_deployed", Mock(return_value=cluster))
     dead.queued = [failure(1, "KeyError", "('tenant-1',)"), failure(2, "MyKeyError", "(***)")]

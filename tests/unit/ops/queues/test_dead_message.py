@@ -148,7 +148,9 @@ def test_selects_failed_tasks_by_their_release_or_sender_and_everything_by_its_p
     found = [failed("r1"), failed("r2"), failed(""), failed("r1", sender="r2")]
     assert [*map(Selection(release="r2").matches, found)] == [False, True, False, True]
     assert all(map(during.matches, found))
-    reasons = [one for one in REASONS if during.matches(dead_letter(deaths=[DEATH | {"reason": one}]))]
+    reasons = [
+        reason for reason in REASONS if during.matches(dead_letter(deaths=[DEATH | {"reason": reason}]))
+    ]
     assert reasons == ["rejected", "delivery_limit"]
     assert not during.matches(dead_letter(deaths=[DEATH | {"time": DIED.replace(second=6)}]))
 

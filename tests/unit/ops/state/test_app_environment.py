@@ -129,7 +129,7 @@ def test_reports_changed_names_and_stores_no_values(
     assert first.remarks() == []
     first.save()
     assert changes().remarks() == []
-    since = {one.name: one.since for one in variable_changes.secrets_of(complete.load())}
+    since = {secret.name: secret.since for secret in variable_changes.secrets_of(complete.load())}
     monkeypatch.setenv("OUR_TOKEN", "another")
     complete.settings(x=ALL.replace("LOG: json", "NEW: x"))
     second = changes()
@@ -141,14 +141,17 @@ def test_reports_changed_names_and_stores_no_values(
     second.save()
     assert "another" not in second.path.read_text()
     assert second.path.stat().st_mode & 0o077 == 0
-    now = {one.name: one.since for one in variable_changes.secrets_of(complete.load())}
+    now = {secret.name: secret.since for secret in variable_changes.secrets_of(complete.load())}
     assert (now["KEY"], now["DATABASE"]) == (since["KEY"], since["DATABASE"])
 
 
 def test_lists_secrets_with_source_and_services(complete: Inventory) -> None:
     file = complete.directory / "group_vars" / "all.yml"
     file.write_text(file.read_text().replace("name: cpu", "name: cpu, secrets: {TOKEN: {command: echo x}}"))
-    listed = {(one.name, one.source): one.services for one in variable_changes.secrets_of(complete.load())}
+    listed = {
+        (secret.name, secret.source): secret.services
+        for secret in variable_changes.secrets_of(complete.load())
+    }
     everybody = ("scheduler", "worker-cpu", "worker-io")
     assert listed == {
         ("DATABASE", "file secrets.yml"): everybody,

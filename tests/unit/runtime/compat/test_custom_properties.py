@@ -86,7 +86,7 @@ def test_an_ordinary_message_has_no_header_for_custom_options(app: Celery) -> No
         chord([take.clone(), take | take], take.clone()).apply_async()
         delivery = {"routing_key": "celery", "redelivered": True}
         app.tasks["take"].signature_from_request(Context(id="a", origin="o", delivery_info=delivery)).delay()
-    assert [HEADER in one.content.headers for one in messages] == [False] * len(messages) != []
+    assert [HEADER in message.content.headers for message in messages] == [False] * len(messages) != []
 
 
 def test_an_option_that_is_not_json_is_left_out_with_a_warning(app: Celery) -> None:
@@ -119,7 +119,7 @@ def test_the_apps_backend_gets_the_custom_options_of_a_dead_letter(app: Celery) 
     details = {"state": "FAILURE", "body": "", "headers": {HEADER: '{"user": 1}'}}
     error = app.backend.prepare_exception(DeadLetterError("rejected"))
     app.tasks[ERRBACKS].apply((request, error, details), throw=True)
-    assert [one.properties for one in seen] == [{"user": 1}]
+    assert [message.properties for message in seen] == [{"user": 1}]
 
 
 def test_headers_and_task_ids_have_fewer_types_than_on_redis(app: Celery, through_redis: Any) -> None:

@@ -25,13 +25,13 @@ def test_a_stack_omits_another_run_with_the_same_name_and_id() -> None:
         await asyncio.gather(child())
 
     name, task_id = "add", "same"
-    runs = [event_loop.Waiter(one(), f"{name}[{task_id}]") for one in (waiting, parent)]
-    for one in runs:
-        one.start()
+    runs = [event_loop.Waiter(function(), f"{name}[{task_id}]") for function in (waiting, parent)]
+    for run in runs:
+        run.start()
     try:
         assert blocks.wait(WAIT_TIMEOUT)
-        own = [[name for file, _, name in one.stack() if file == __file__] for one in runs]
+        own = [[name for file, _, name in run.stack() if file == __file__] for run in runs]
     finally:
         release.set()
-    assert all(one.wait(WAIT_TIMEOUT) for one in runs)
+    assert all(run.wait(WAIT_TIMEOUT) for run in runs)
     assert own == [["waiting"], ["parent", "child"]]

@@ -13,5 +13,7 @@ def test_every_kept_setting_is_exercised_or_has_a_reason_why_not() -> None:
 
 
 def test_every_exercised_setting_has_a_value_other_than_its_default() -> None:
-    changed = {name for one in VARIANTS.values() for name, value in one.items() if value != DEFAULTS[name]}
+    changed = {
+        name for variant in VARIANTS.values() for name, value in variant.items() if value != DEFAULTS[name]
+    }
     assert EFFECTS.keys() - changed == {"beat_schedule"}  # `differentialapp` computes it

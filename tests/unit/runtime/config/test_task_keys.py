@@ -105,9 +105,11 @@ class Plain:
         (Plain(), Plain(), 7),
     ],
 )
-def test_equal_arguments_give_the_same_key(template: str | None, one: Any, equal: Any, other: Any) -> None:
+def test_equal_arguments_give_the_same_key(
+    template: str | None, annotation: Any, equal: Any, other: Any
+) -> None:
     key = rules(debounce=1)["export"].key
-    assert key(template, [one], {}) == key(template, [equal], {}) != key(template, [other], {})
+    assert key(template, [annotation], {}) == key(template, [equal], {}) != key(template, [other], {})
 
 
 def test_refuses_different_rates_for_one_shared_quota() -> None:

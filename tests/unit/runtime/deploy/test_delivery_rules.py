@@ -39,7 +39,7 @@ def manifest_of(tasks: dict[str, dict[str, Any]] | None = None, **settings: Any)
 def found(manifest: Any, **keys: Any) -> dict[str, tuple[str, ...]]:
     cluster = SimpleNamespace(**{"priority_order": "amqp", "force_acks_late": False, "stock": False} | keys)
     own = (rule for rule in RULES.values() if rule.check.__module__ == delivery.__name__)
-    return {one.id: one.subjects for rule in own if (one := rule.apply(cluster, manifest))}
+    return {finding.id: finding.subjects for rule in own if (finding := rule.apply(cluster, manifest))}
 
 
 def test_asks_an_app_from_redis_for_the_key_although_no_task_has_a_priority() -> None:

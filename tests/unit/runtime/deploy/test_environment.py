@@ -50,6 +50,6 @@ def test_a_secret_file_is_private_and_exists_until_the_program_is_killed() -> No
         assert program.stdout
         path = Path(program.stdout.readline().decode().strip())
         assert path.read_bytes() == content
-        assert [one.stat().st_mode & 0o777 for one in (path, path.parent)] == [0o400, 0o700]
+        assert [checked.stat().st_mode & 0o777 for checked in (path, path.parent)] == [0o400, 0o700]
         program.kill()
     eventually(lambda: not path.parent.exists(), what="the folder is deleted")

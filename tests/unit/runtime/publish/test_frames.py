@@ -66,7 +66,7 @@ def test_task_sent_by_name_has_no_default_priority(app: Celery) -> None:
         app.tasks["unit.take"].delay()
         app.send_task("unit.take")
         app.send_task("unit.take", priority=0)
-    assert [one.content.properties.get("priority") for one in messages] == [None, None, 0]
+    assert [message.content.properties.get("priority") for message in messages] == [None, None, 0]
 
 
 def as_celery_sends(app: Celery, args: Any, kwargs: Any, options: Any, task_id: str) -> Any:

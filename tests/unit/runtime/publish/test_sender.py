@@ -29,7 +29,7 @@ def joined(role: str = "worker") -> Celery:
 def senders(app: Celery, send: Callable[[], object], header: str = RELEASE) -> list[str | None]:
     with frames.captured(app) as messages:
         send()
-    return [one.content.properties["application_headers"].get(header) for one in messages]
+    return [message.content.properties["application_headers"].get(header) for message in messages]
 
 
 def sent_by(body: Callable[[Any], object], header: str = RELEASE, /, **request: Any) -> list[str | None]:

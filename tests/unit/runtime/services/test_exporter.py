@@ -76,7 +76,9 @@ def test_reports_certificate_expiry_and_zero_for_another_ca(tmp_path: Path) -> N
         server.handle_error = lambda *_: None  # type: ignore[method-assign]
         threading.Thread(target=server.serve_forever).start()
         with contextlib.closing(server.socket):
-            found = [expiry_of("127.0.0.1", server.server_port, str(one.ca_path)) for one in (own, other)]
+            found = [
+                expiry_of("127.0.0.1", server.server_port, str(identity.ca_path)) for identity in (own, other)
+            ]
             server.shutdown()
     assert found == [own.hosts["h1"].end.timestamp(), 0]
     (unused,) = free_ports(1)

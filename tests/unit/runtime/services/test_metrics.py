@@ -72,9 +72,9 @@ def samples(
     registry.register(collector)
     text = generate_latest(registry).decode()
     return {
-        (one.name, tuple(one.labels[label] for label in LABELS if label in one.labels)): one.value
+        (sample.name, tuple(sample.labels[label] for label in LABELS if label in sample.labels)): sample.value
         for family in text_string_to_metric_families(text)
-        for one in family.samples
+        for sample in family.samples
     }
 
 
@@ -130,7 +130,7 @@ def test_a_task_that_never_ran_has_no_histograms(monkeypatch: pytest.MonkeyPatch
 def test_exports_only_the_costs_that_a_pool_can_attribute(monkeypatch: pytest.MonkeyPatch) -> None:
     costs = {"cpu@h1": counts.Cost(4, 2.0, 1.5, 3, -64, 9), "io@h1": counts.Cost(4, 2.0, None, 0, 0)}
     reports = {node: replace(report(4), costs={"shop.pay": cost}) for node, cost in costs.items()}
-    assert [Report.from_json(asdict(one)) for one in reports.values()] == [*reports.values()]
+    assert [Report.from_json(asdict(report)) for report in reports.values()] == [*reports.values()]
     found = samples(monkeypatch, reports)
     names = "runs_total busy_seconds_total cpu_seconds_total memory_samples_total memory_growth_bytes"
     names += " peak_memory_growth_bytes_total"

@@ -51,7 +51,7 @@ def test_a_pause_that_a_node_has_not_applied_is_not_audited_as_ok(
     shown = asyncio.run(page._audited(asyncio.run(page.action())))
     assert shown.startswith(f"Queue {queue} is paused.")
     assert session.merge_page_actions(live.model) == ""
-    (entry,) = (one for one in audit.entries(live.model, 0) if f"queue pause {queue}" in one.command)
+    (entry,) = (entry for entry in audit.entries(live.model, 0) if f"queue pause {queue}" in entry.command)
     assert (entry.outcome, entry.code) == outcome
     assert ("io@h1 has not confirmed" in entry.error) is (queue == "io")
 
@@ -64,4 +64,4 @@ def test_the_store_keeps_only_the_newest_actions_once_the_log_has_them(live: Liv
     store.rpush(AUDIT, *lines)
     assert session.merge_page_actions(live.model) == ""
     assert set(lines) <= set(audit.lines(live.model))
-    assert [one.decode() for one in store.lrange(AUDIT, 0, -1)] == lines[200:]
+    assert [entry.decode() for entry in store.lrange(AUDIT, 0, -1)] == lines[200:]

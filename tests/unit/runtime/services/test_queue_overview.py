@@ -24,8 +24,8 @@ from clusterkit.runtime.services.flower.site import Site
 
 @pytest.fixture(scope="module")
 def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
-    with running(tmp_path_factory.mktemp("store"), replicated=False) as one:
-        yield one
+    with running(tmp_path_factory.mktemp("store"), replicated=False) as server:
+        yield server
 
 
 def row(store: Store, name: str, *, out: float = 10, growth: float = 0, **more: Any) -> dict[str, Any]:
@@ -88,7 +88,7 @@ def test_last_hour_has_each_failure_once_in_the_queue_that_delivered_it(store: S
         counted.store_failures(flower, {"tag": "hour"}.get, time.time())
     for _ in range(2):
         counted.store_failures(worker, {"tag": "hour"}.get, time.time())
-    stats = {"ack": 50, "ack_details": {"samples": [{"sample": one} for one in (30, 30, 0)]}}
+    stats = {"ack": 50, "ack_details": {"samples": [{"sample": value} for value in (30, 30, 0)]}}
     items = [{"name": "hour", "message_stats": stats}, {"name": "new", "message_stats": []}]
     found = overview.last_hour(lambda _: items, flower, ["hour", "new", "missing"], "/")
     assert (found["hour"]["processed"], sum(found["hour"]["failed"])) == ([20, 0, 30], 3)
@@ -147,8 +147,8 @@ def test_the_banner_applies_the_rules_of_the_status(  # noqa: PLR0913, PLR0917
 ) -> None:
     assert site.problems() == ["the broker does not answer"]
     item = {"name": name, "messages_ready": ready, "effective_policy_definition": {"max-length": 10}}
-    items = [item, *({"name": one} for one in site.file.queues)]
+    items = [item, *({"name": queue} for queue in site.file.queues)]
     monkeypatch.setattr(site.broker, "nodes", lambda: [{"name": "rabbit@h1", "running": True} | node])
     monkeypatch.setattr(site.broker, "queues", lambda: items)
     monkeypatch.setattr(site.broker, "query", lambda path: items if path.startswith("queues/") else None)
-    assert [problem in one for one in site.problems()] == [True] * bool(problem)
+    assert [problem in actual for actual in site.problems()] == [True] * bool(problem)

@@ -34,8 +34,8 @@ class Never(BaseSchedule):
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
-    with running(tmp_path_factory.mktemp("store"), replicated=False) as one:
-        yield one
+    with running(tmp_path_factory.mktemp("store"), replicated=False) as server:
+        yield server
 
 
 @pytest.fixture
@@ -74,7 +74,7 @@ def request(store: Store, scheduler: Any, name: str) -> str:
 
 
 def entries(store: Store) -> dict[str, Any]:
-    return {one["name"]: one for one in timetable.read(client(store, "flower"))["entries"]}
+    return {entry["name"]: entry for entry in timetable.read(client(store, "flower"))["entries"]}
 
 
 @pytest.mark.parametrize("own", ["", "celery.beat:Scheduler"])
@@ -167,7 +167,7 @@ def test_reports_an_entry_whose_last_three_runs_failed_until_one_succeeds(
     def problems() -> list[str]:
         scheduler.app.tasks["add"].ignore_result = where != "result"
         scheduler.tick()
-        return [one.what for one in health.of_schedule(timetable.failures(client(store, "flower")))]
+        return [problem.what for problem in health.of_schedule(timetable.failures(client(store, "flower")))]
 
     scheduler = start(store)
     monkeypatch.setattr(schedule_reporter, "_UNRECORDED", timedelta(days=1))

@@ -76,5 +76,5 @@ def test_a_result_that_cannot_be_decompressed_is_a_value_error(stored: bytes) ->
 )
 def test_another_method_of_compression_is_reported(method: str, backend: str, count: int) -> None:
     manifest = facts.of(configure(Celery(set_as_current=False, result_compression=method)), [])
-    (rule,) = (one for one in rules.every() if one.id == "result-compression")
+    (rule,) = (rule for rule in rules.every() if rule.id == "result-compression")
     assert len(list(rule.check(SimpleNamespace(result_backend=backend), manifest))) == count

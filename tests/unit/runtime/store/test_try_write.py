@@ -23,8 +23,8 @@ KEY = b"celery-task-meta-one"
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[Store]:
-    with running(tmp_path, replicated=False) as one:
-        yield one
+    with running(tmp_path, replicated=False) as server:
+        yield server
 
 
 @pytest.fixture

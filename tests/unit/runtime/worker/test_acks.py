@@ -79,8 +79,8 @@ def test_sends_nothing_before_the_next_loop_iteration(loop: Loop) -> None:
 
 
 def test_a_multiple_ack_never_covers_an_unfinished_message(loop: Loop) -> None:
-    one, two, three, four = loop.deliver(1, 2, 3, 4)
-    loop.done(one, three, four)
+    first, two, three, four = loop.deliver(1, 2, 3, 4)
+    loop.done(first, three, four)
     assert loop.run_once() == [[(1, True), (3, False), (4, False)]]
     loop.done(two)
     assert loop.run_once() == [[(2, True)]]
@@ -100,8 +100,8 @@ def test_frees_acknowledged_messages_while_an_earlier_task_still_runs(loop: Loop
 
 
 def test_a_rejected_message_does_not_prevent_a_multiple_ack(loop: Loop) -> None:
-    one, two, three = loop.deliver(1, 2, 3)
-    one.acknowledged = True  # rejected
+    first, two, three = loop.deliver(1, 2, 3)
+    first.acknowledged = True  # rejected
     loop.done(two, three)
     assert loop.run_once() == [[(3, True)]]
 
@@ -145,7 +145,7 @@ def test_sends_no_acks_on_a_closed_connection(loop: Loop) -> None:
 
 def test_an_ack_added_during_a_write_is_sent_in_the_next_iteration(loop: Loop) -> None:
     """This happens in a thread, or while a greenlet waits for the socket to become writable."""
-    one, two, three = loop.deliver(1, 2, 3)
+    first, two, three = loop.deliver(1, 2, 3)
     write = loop.channel.connection.transport.write
 
     def write_slowly(data: bytes) -> None:
@@ -154,7 +154,7 @@ def test_an_ack_added_during_a_write_is_sent_in_the_next_iteration(loop: Loop) -
         write(data)
 
     loop.channel.connection.transport.write = write_slowly
-    loop.done(one)
+    loop.done(first)
     assert loop.run_once() == [[(1, True)]]
     assert loop.run_once() == [[(3, True)]]
 

@@ -125,7 +125,7 @@ def simulate(rule: Rule, tasks: list[tuple[float, float]], size: int, seconds: i
                 arrived, took = queue.popleft()
                 heappush(running, (now + took, took))
                 run.waits.append(now - arrived)
-            now = min([second + 1.0, *(one[0][0] for one in (running, coming) if one)])
+            now = min([second + 1.0, *(item[0][0] for item in (running, coming) if item)])
     assert not coming
     assert not queue
     return run
@@ -138,7 +138,7 @@ PEAK = [(60, 0.8), (120, 16.0), (180, 0.8)]
 
 def compare(rates: list[tuple[int, float]], run_time: float) -> tuple[Run, Run, Run]:
     """Simulate a load with autosizing, with Celery's autoscaler and with a fixed size."""
-    tasks, seconds = list(load(rates, run_time)), int(sum(one[0] for one in rates) + 10 * run_time)
+    tasks, seconds = list(load(rates, run_time)), int(sum(rate[0] for rate in rates) + 10 * run_time)
     return (
         simulate(Sizer(BOUNDS, 1), tasks, 1, seconds),
         simulate(Autoscaler(1, 20), tasks, 1, seconds),

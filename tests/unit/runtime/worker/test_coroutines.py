@@ -153,7 +153,7 @@ def test_the_request_follows_the_coroutine_into_child_tasks_and_threads(worker: 
     worker.start(ids, slots=count, bind=True)
     sent = [worker.send() for _ in range(count)]
     assert {worker.node.outcome(number + 1) for number in range(count)} == {"ack"}
-    assert [worker.app.AsyncResult(one).result for one in sent] == [[one] * 3 for one in sent]
+    assert [worker.app.AsyncResult(task_id).result for task_id in sent] == [[task_id] * 3 for task_id in sent]
     assert not current_task
 
 

@@ -121,7 +121,7 @@ def test_buffers_the_same_task_events_as_celery(options: dict[str, Any]) -> None
         sender.send("task-started", uuid="1")
         sender.send("task-custom", retry=True, timestamp=1.0)
         sender.send("task-succeeded", uuid="1", timestamp=2.0)
-        return [one | {"timestamp": min(one["timestamp"], 3)} for one in sender._group_buffer["task"]]
+        return [event | {"timestamp": min(event["timestamp"], 3)} for event in sender._group_buffer["task"]]
 
     assert buffered(BufferedDispatcher) == buffered(EventDispatcher)
 

@@ -61,7 +61,10 @@ def test_republishes_unstarted_tasks_and_lets_running_tasks_finish(
     worker.release()
     assert worker.settled("gate first second") == ["ack"] * 3
     assert worker.runs == ["gate"]
-    assert {one["id"]: one.get(REDELIVERED) for one in node.copies} == {"first": None, "second": True}
+    assert {duplicate["id"]: duplicate.get(REDELIVERED) for duplicate in node.copies} == {
+        "first": None,
+        "second": True,
+    }
 
 
 def test_a_republished_redelivery_still_counts_as_redelivered(start_worker: Start) -> None:

@@ -128,17 +128,17 @@ def _message(sent: frames.Captured) -> Fuzzed:
 
 @pytest.fixture(scope="module")
 def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
-    with running(tmp_path_factory.mktemp("store"), replicated=False) as one:
-        yield one
+    with running(tmp_path_factory.mktemp("store"), replicated=False) as server:
+        yield server
 
 
 @pytest.fixture
 def worker(store: Store, monkeypatch: pytest.MonkeyPatch) -> Iterator[Worker]:
     monkeypatch.setattr("clusterkit.runtime._worker.receive.redelivery._TIMEOUT", 60.0)
     monkeypatch.setattr(checkpoints, "_TIMEOUT", 60.0)
-    one = Worker(store)
-    with one.node.activated():
-        yield one
+    started = Worker(store)
+    with started.node.activated():
+        yield started
 
 
 # Reused ids.

@@ -72,8 +72,8 @@ class Node:
 
 @pytest.fixture(scope="module")
 def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
-    with running(tmp_path_factory.mktemp("store"), replicated=False) as one:
-        yield one
+    with running(tmp_path_factory.mktemp("store"), replicated=False) as server:
+        yield server
 
 
 @pytest.fixture
@@ -89,7 +89,7 @@ def node(store: Store, monkeypatch: pytest.MonkeyPatch) -> Node:
 
 def verdict(*reports: counters.Report, ready: int = 516, held: int = 2, paused: str = "") -> str:
     found = health.of_stalls({"io": Queue("io", "quorum", ready, held, 1)}, reports, [paused])
-    return next(("remark" if one.is_remark else one.what for one in found), "")
+    return next(("remark" if problem.is_remark else problem.what for problem in found), "")
 
 
 @pytest.mark.parametrize("task", ["pay", "new"])

@@ -101,7 +101,7 @@ WRONG: dict[str, list[Any]] = {
 }
 
 
-@pytest.mark.parametrize(("field", "value"), [(name, one) for name, all_ in WRONG.items() for one in all_])
+@pytest.mark.parametrize(("field", "value"), [(name, case) for name, all_ in WRONG.items() for case in all_])
 def test_rejects_an_invalid_field_by_name_in_headers_and_body(field: str, value: Any) -> None:
     with pytest.raises(MalformedTaskError, match=rf"^header {field} "):
         check(message([[], {}, {}], **{**HEADERS, field: value}))

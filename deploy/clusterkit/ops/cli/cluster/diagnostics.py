@@ -82,7 +82,7 @@ def audit(
     if problem := session.merge_page_actions(loaded):
         typer.echo(f"recent actions on Flower's pages may be missing: {problem}", err=True)
     # An action on a page reaches the log after later commands.
-    found = sorted(record.entries(loaded, 0), key=lambda one: datetime.fromisoformat(one.since))[-lines:]
+    found = sorted(record.entries(loaded, 0), key=lambda entry: datetime.fromisoformat(entry.since))[-lines:]
     running = lock.holder(loaded)
     if running:
         found.append(running)

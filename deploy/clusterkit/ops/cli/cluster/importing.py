@@ -108,7 +108,7 @@ def import_tasks(
     for url, text, variable in ((broker, source, _FROM), (store, results, _RESULTS)):
         if url and url.secrets and text and any(text in argument for argument in sys.argv):
             print_warnings(f"other users of this machine can see the password; pass the URL in ${variable}")
-    names = {old: new or old for old, _, new in (one.partition("=") for one in queue or ())}
+    names = {old: new or old for old, _, new in (mapping.partition("=") for mapping in queue or ())}
     request = importing.Request(broker, store, names, results == "none", allow_missing, force)
     loaded = load_deployed(cluster or DEFAULT_CLUSTER)
     with importing.opened(loaded, request) as job:

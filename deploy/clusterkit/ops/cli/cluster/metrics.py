@@ -89,24 +89,29 @@ def metrics(
         return
     samples = [sample for family in text_string_to_metric_families(found) for sample in family.samples]
     if as_json:
-        print_json([{"name": one.name, "labels": one.labels, "value": one.value} for one in samples])
+        print_json(
+            [
+                {"name": candidate.name, "labels": candidate.labels, "value": candidate.value}
+                for candidate in samples
+            ]
+        )
         return
     for table in _tables(samples):
         stdout.print(table)
-    for one in samples:
-        if one.name == "clusterkit_source_up" and not one.value:
+    for candidate in samples:
+        if candidate.name == "clusterkit_source_up" and not candidate.value:
             logs = loaded.log_command("metrics", "flower")
             print_warnings(
-                f"no metrics from the {SOURCES[one.labels['source']]}: check the log with `{logs}`"
+                f"no metrics from the {SOURCES[candidate.labels['source']]}: check the log with `{logs}`"
             )
 
 
 def _tables(samples: list[Sample]) -> Iterator[Table]:
     for title, (label, columns) in _TABLES.items():
         sums: dict[tuple[str, str], float] = defaultdict(float)
-        for one in samples:
-            if label in one.labels:
-                sums[one.name, one.labels[label]] += one.value
+        for candidate in samples:
+            if label in candidate.labels:
+                sums[candidate.name, candidate.labels[label]] += candidate.value
         # Omit tasks that never ran: their counters are exported as 0.
         rows = sorted(
             {

@@ -38,9 +38,9 @@ def plan(
         if found.changes:
             columns = ("action", "kind", "name", "hosts", "detail")
             table = new_table(f"Plan for cluster {loaded.name}", *columns, whole=columns[:2])
-            for one in found.changes:
-                cells = (one.kind, one.name, ", ".join(one.hosts), one.detail)
-                table.add_row(Text(one.action, _STYLES.get(one.action, "")), *map(Text, cells))
+            for change in found.changes:
+                cells = (change.kind, change.name, ", ".join(change.hosts), change.detail)
+                table.add_row(Text(change.action, _STYLES.get(change.action, "")), *map(Text, cells))
             stdout.print(table)
             verdict = f"{len(found.changes)} change(s) pending. To apply: {loaded.command('cluster up')}"
         for line in (*(f"note: {note}" for note in found.notes), verdict):

@@ -115,7 +115,7 @@ def releases(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> N
     loaded = load_deployed(cluster)
     found = rollout.known(loaded)
     if as_json:
-        print_json([asdict(one) for one in found])
+        print_json([asdict(release) for release in found])
     else:
         views.show_releases(loaded, found, stdout)
 

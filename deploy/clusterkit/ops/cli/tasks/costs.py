@@ -45,9 +45,9 @@ def costs(
         print_json(found)
         return
     rows = new_table("Costs", "task", "pool", *NUMBERS.values(), right=(*NUMBERS.values(),), whole=("pool",))
-    for one in found["tasks"]:
-        names = (Text(readable(one[key])) for key in ("task", "pool"))
-        rows.add_row(*names, *(shown(key, one[key]) for key in NUMBERS))
+    for task in found["tasks"]:
+        names = (Text(readable(task[key])) for key in ("task", "pool"))
+        rows.add_row(*names, *(shown(key, task[key]) for key in NUMBERS))
     stdout.print(rows)
     for note in found["notes"]:
         print_line(readable(note))

@@ -100,7 +100,7 @@ def list_failed(
     for _, failed in dead_letters.read(loaded, selection, _warn, totals.append):
         groups.add(failed)
         newest.appendleft(failed.to_json(redact=redact))
-    counted = [asdict(replace(one, error=HIDDEN) if redact else one) for one in groups.largest_first()]
+    counted = [asdict(replace(group, error=HIDDEN) if redact else group) for group in groups.largest_first()]
     if as_json:
         counts = {"shown": len(newest), "matched": groups.total, "total": totals[0]}
         print_json(
@@ -159,7 +159,9 @@ def show(
 
     loaded, selection = _select(cluster, Selection((name,)), dead=dead)
     _warn_of_gap(loaded, selection.source)
-    found = [one.to_json(redact=redact, whole=True) for one in dead_letters.show(loaded, selection, _warn)]
+    found = [
+        letter.to_json(redact=redact, whole=True) for letter in dead_letters.show(loaded, selection, _warn)
+    ]
     if as_json:
         print_json({"failed": found})
         return
@@ -173,7 +175,7 @@ def _show(fields: dict[str, Any]) -> None:
         if isinstance(value, dict):
             lines += [
                 key,
-                *(f"  {name}: {json.dumps(one, ensure_ascii=False)}" for name, one in value.items()),
+                *(f"  {name}: {json.dumps(item, ensure_ascii=False)}" for name, item in value.items()),
             ]
         elif value != "":
             lines.append(f"{key:11}{readable(str(value))}")

@@ -40,10 +40,13 @@ def list_queues(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -
         print_json(found)
         return
     table = new_table("Queues", "queue", *NUMBERS.values(), right=(*NUMBERS.values(),), whole=("queue",))
-    for one in found["queues"]:
-        table.add_row(one["name"], *(shown(key, one[key]) for key in NUMBERS))
+    for queue in found["queues"]:
+        table.add_row(queue["name"], *(shown(key, queue[key]) for key in NUMBERS))
     stdout.print(table, f"delayed tasks of all queues: {found['delayed']:,}")
-    for note in (*found["problems"], *(Pause(**one["paused"]) for one in found["queues"] if one["paused"])):
+    for note in (
+        *found["problems"],
+        *(Pause(**queue["paused"]) for queue in found["queues"] if queue["paused"]),
+    ):
         stdout.print(str(note), markup=False, highlight=False, soft_wrap=True)
 
 

@@ -34,10 +34,16 @@ def list_entries(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) 
         return
     columns = ("name", "task", "rule", "time zone", "last run", "outcome", "next run")
     table = new_table("Periodic tasks", *columns, whole=("name",))
-    for one in found["entries"]:
-        last = relative(one["last_run"]) if one["last_run"] else "never"
-        due = relative(one["next_run"]) if one["next_run"] else "unknown" if one["enabled"] else "disabled"
-        cells = (one["name"], one["task"], one["rule"], one["timezone"], last, one["outcome"], due)
+    for entry in found["entries"]:
+        last = relative(entry["last_run"]) if entry["last_run"] else "never"
+        due = (
+            relative(entry["next_run"])
+            if entry["next_run"]
+            else "unknown"
+            if entry["enabled"]
+            else "disabled"
+        )
+        cells = (entry["name"], entry["task"], entry["rule"], entry["timezone"], last, entry["outcome"], due)
         table.add_row(*(Text(readable(cell)) for cell in cells))
     stdout.print(table if found["entries"] else "no periodic tasks")
     for line in (f"active scheduler: {found['scheduler'] or 'none'}", *found["notes"]):

@@ -62,10 +62,10 @@ def list_running(
         return
     numbers = "seconds", "memory"
     table = new_table("", "id", *numbers, "task", "queue", "node", right=numbers, whole=("id",))
-    for one in tasks:
-        memory = f"{one['memory'] // 1024:,} MiB" if one["memory"] else ""
-        cells = task_ids.shorten(one["id"]), f"{one['seconds']:,.1f}", memory, one["name"], one["queue"]
-        table.add_row(*(Text(readable(cell)) for cell in (*cells, one["node"])))
+    for task in tasks:
+        memory = f"{task['memory'] // 1024:,} MiB" if task["memory"] else ""
+        cells = task_ids.shorten(task["id"]), f"{task['seconds']:,.1f}", memory, task["name"], task["queue"]
+        table.add_row(*(Text(readable(cell)) for cell in (*cells, task["node"])))
     stdout.print(table)
     print_line(f"{len(tasks):,} of {found['total']:,} running tasks. Next: {loaded.command('task stack ID')}")
 
@@ -113,9 +113,9 @@ def stack(
     if seconds:
         title = f"Busiest lines of {task['profile']['samples']:,} samples"
         table = new_table(title, "own", "with calls", "line", "code", right=("own", "with calls"))
-        for one in task["busiest"]:
-            line = f"{Path(one['file']).name}:{one['line']} in {one['name']}"
-            cells = f"{one['own']:.0%}", f"{one['total']:.0%}", line, one["source"]
+        for frame in task["busiest"]:
+            line = f"{Path(frame['file']).name}:{frame['line']} in {frame['name']}"
+            cells = f"{frame['own']:.0%}", f"{frame['total']:.0%}", line, frame["source"]
             table.add_row(*(Text(readable(cell)) for cell in cells))
         stdout.print(table)
     title = "Most frequent stack" if seconds else "Stack"
@@ -158,11 +158,11 @@ def _progress(current: int, total: int, step: str | None) -> str:
 def _print(task: dict[str, Any]) -> None:
     from clusterkit.runtime._store.task_info import sign
 
-    def line(prefix: str, one: dict[str, Any], *names: str) -> None:
-        symbol, colour = sign(one["state"])
-        words = "  ".join(readable(str(one[name])) for name in names if one.get(name))
-        mark = "  ← this task" if prefix and one.get("id") == task["id"] else ""
-        state = f"{symbol} {readable(one['state'])}  "
+    def line(prefix: str, attempt: dict[str, Any], *names: str) -> None:
+        symbol, colour = sign(attempt["state"])
+        words = "  ".join(readable(str(attempt[name])) for name in names if attempt.get(name))
+        mark = "  ← this task" if prefix and attempt.get("id") == task["id"] else ""
+        state = f"{symbol} {readable(attempt['state'])}  "
         stdout.print(Text.assemble(prefix, (state, colour), words, (mark, "bold")), soft_wrap=True)
 
     line("", task, "name", "id")
@@ -170,11 +170,13 @@ def _print(task: dict[str, Any]) -> None:
     for name in ("queue", "args", "kwargs", "result", "error", "progress", "next_retry", "parent"):
         if task[name]:
             print_line(f"{name.replace('_', ' '):11}{readable(str(task[name]))}")
-    for number, one in enumerate(task["attempts"], 1):
-        times = {name: f"{verb} {one[name]:g} s" for name, verb in _TIMES.items() if one[name] is not None}
-        fields = one | times | {"time": one["started"] or one["ended"]}
+    for number, attempt in enumerate(task["attempts"], 1):
+        times = {
+            name: f"{verb} {attempt[name]:g} s" for name, verb in _TIMES.items() if attempt[name] is not None
+        }
+        fields = attempt | times | {"time": attempt["started"] or attempt["ended"]}
         line(f"attempt {number:<3}", fields, "time", *_TIMES, "node", "release", "error")
-        _print_lines(textwrap.indent(one["detail"], " " * 11))
+        _print_lines(textwrap.indent(attempt["detail"], " " * 11))
     if task["workflow"]:
         print_line(f"workflow   {readable(task['waiting'])}")
     for step in task["workflow"]:

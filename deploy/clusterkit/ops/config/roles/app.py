@@ -32,7 +32,7 @@ def node_file(
     """Return what an external worker node and an external scheduler have in common. See `NodeFile`."""
     declared = app_environment.declared(cluster)
     own = declared.get(f"worker-{name}", declared[app_environment.COMMON])
-    plain = {key: one for key, one in own.items() if isinstance(one, str)}
+    plain = {key: value for key, value in own.items() if isinstance(value, str)}
     kit = {
         "CLUSTERKIT_APP": cluster.celery_app,
         "CLUSTERKIT_RELEASE": UNNAMED_RELEASE,

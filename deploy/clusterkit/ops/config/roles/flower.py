@@ -51,7 +51,7 @@ def instances(cluster: Cluster) -> list[Instance]:
 
 def services(cluster: Cluster) -> list[str]:
     """Return the names of the Flower and metrics exporter services that run on each `monitors` host."""
-    return ["metrics", *(one.name for one in instances(cluster))]
+    return ["metrics", *(instance.name for instance in instances(cluster))]
 
 
 def entries(cluster: Cluster, secrets: Secrets, environments: Mapping[str, str]) -> dict[str, dict[str, Any]]:
@@ -59,7 +59,7 @@ def entries(cluster: Cluster, secrets: Secrets, environments: Mapping[str, str])
     address = _LOOPBACK if cluster.on_hosts else cluster.bind_address
     # Flower's connection timeout is one second, so on hosts the proxy picks a broker that responds.
     broker = f"{address}:{cluster.ports.flower if cluster.on_hosts else cluster.ports.management}"
-    urls = [f"http://{address}:{one.port}{one.path}healthcheck" for one in instances(cluster)]
+    urls = [f"http://{address}:{instance.port}{instance.path}healthcheck" for instance in instances(cluster)]
     return {
         host: {
             "service_set": services_in(environments[host], cluster, secrets, address, broker),
@@ -114,7 +114,7 @@ def services_in(
     }
     found = [service("metrics", f"python -m clusterkit.runtime.services.exporter {file['path']}", file)]
     files = [own, retry, file]
-    (admin,) = (one for one in instances(cluster) if not one.read_only)
+    (admin,) = (instance for instance in instances(cluster) if not instance.read_only)
     page = {
         "admin_page": f"http://{address}:{admin.port}{admin.path}",
         "admin_login": f"admin:{secrets.flower['admin']}",
@@ -122,17 +122,20 @@ def services_in(
         "broker_ca": api.ca_file,
         "external": bool(cluster.external),
     }
-    for one in instances(cluster):
+    for instance in instances(cluster):
         # The read-only instance accepts the admin too, because a browser sends the same credentials to both.
         logins = [
             f"{user}:{secrets.flower[user]}"
-            for user in (sorted(secrets.flower) if one.read_only else ["admin"])
+            for user in (sorted(secrets.flower) if instance.read_only else ["admin"])
         ]
-        content = render("flower", "flower.py.j2", instance=one, logins=logins, **page, **shared)
-        file = {"path": f"{directory}/{one.name}.py", "content": content, "validate": _CHECK_SYNTAX}
+        content = render("flower", "flower.py.j2", instance=instance, logins=logins, **page, **shared)
+        file = {"path": f"{directory}/{instance.name}.py", "content": content, "validate": _CHECK_SYNTAX}
         found.append(
             service(
-                one.name, f"celery --app clusterkit.runtime.app:app flower --conf={file['path']}", retry, file
+                instance.name,
+                f"celery --app clusterkit.runtime.app:app flower --conf={file['path']}",
+                retry,
+                file,
             )
         )
         files.append(file)

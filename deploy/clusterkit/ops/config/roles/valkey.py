@@ -204,8 +204,8 @@ def _programs(cluster: Cluster) -> Sequence[str]:
 def _first_files(cluster: Cluster, addresses: list[str], address: str, master: str) -> list[File]:
     """Return the files that are written only once, because Valkey and Sentinel rewrite them."""
     ids = {
-        one: hashlib.sha1(f"{_MASTER_NAME}{one}".encode(), usedforsecurity=False).hexdigest()
-        for one in addresses
+        address: hashlib.sha1(f"{_MASTER_NAME}{address}".encode(), usedforsecurity=False).hexdigest()
+        for address in addresses
     }
     render = partial(
         _render, ids=ids, address=address, master=master, master_name=_MASTER_NAME, ports=cluster.ports

@@ -153,8 +153,10 @@ def foreign_permissions(facts: Facts) -> Iterator[Finding]:
         return
     vhost = _vhost(facts)
     found, wanted = _by_user(facts.access, vhost), _by_user(facts.expected_access, vhost)
-    tenants = {one["user"] for one in facts.access["permissions"]}
-    tenants -= {one["user"] for one in facts.access["permissions"] if one["vhost"] == vhost}
+    tenants = {permission["user"] for permission in facts.access["permissions"]}
+    tenants -= {
+        permission["user"] for permission in facts.access["permissions"] if permission["vhost"] == vhost
+    }
     up = facts.cluster.command("cluster up")
     for name in sorted(found.keys() | wanted.keys()):
         have, want = found.get(name, {}), wanted.get(name, {})
@@ -211,9 +213,9 @@ def _vulnerable(facts: Facts) -> Iterator[Finding]:
     own = {advisories.RABBITMQ: facts.cluster.own_broker, advisories.VALKEY: facts.cluster.own_store}
     for package, version in running.items():
         if version:  # Redis reports no Valkey version
-            for one in advisories.of_version(facts.cluster, package, version, facts.hosts.checked):
-                fix = one.fix if own[package] else "ask the server's operator whether it has the fixes"
-                yield Finding(one.what, fix, seen=f"{one.seen}; advisories as of {advisories.DATE}")
+            for advisory in advisories.of_version(facts.cluster, package, version, facts.hosts.checked):
+                fix = advisory.fix if own[package] else "ask the server's operator whether it has the fixes"
+                yield Finding(advisory.what, fix, seen=f"{advisory.seen}; advisories as of {advisories.DATE}")
 
 
 def _short(value: Any) -> str:
@@ -231,10 +233,12 @@ def _by_user(access: dict[str, list[dict[str, Any]]], vhost: str) -> dict[str, d
         user["name"]: {"tags": sorted(user["tags"]), "password": user["password_hash"]}
         for user in access["users"]
     }
-    for one in (*access["permissions"], *access["topic_permissions"]):
-        if one["vhost"] != vhost:
+    for permission in (*access["permissions"], *access["topic_permissions"]):
+        if permission["vhost"] != vhost:
             continue
-        place = one.get("exchange") or vhost
-        may = {f"{key} {place}": one[key] for key in ("configure", "write", "read") if key in one}
-        found.setdefault(one["user"], {}).update(may)
+        place = permission.get("exchange") or vhost
+        may = {
+            f"{key} {place}": permission[key] for key in ("configure", "write", "read") if key in permission
+        }
+        found.setdefault(permission["user"], {}).update(may)
     return found

@@ -55,7 +55,7 @@ def _attributes(facts: Facts, name: str) -> dict[str, str]:
     for tasks in facts.workers.get("registered", {}).values():
         for line in tasks:
             task, attributes = _TASK.fullmatch(line).groups("")  # type: ignore[union-attr]  # it matches any line
-            given = dict(one.partition("=")[::2] for one in attributes.split())
+            given = dict(attribute.partition("=")[::2] for attribute in attributes.split())
             if name in given:
                 found[task] = given[name]
     return found

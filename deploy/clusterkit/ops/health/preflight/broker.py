@@ -108,32 +108,36 @@ def of_policies(
     """
     declared = topology.declared(cluster)
     found: list[Check] = []
-    names = [one["name"] for one in declared["queues"]]
-    ours = {one["name"]: one for one in declared["policies"]}
+    names = [queue["name"] for queue in declared["queues"]]
+    ours = {policy["name"]: policy for policy in declared["policies"]}
     for kind, policies in (("policy", user), ("operator policy", operator)):
         if policies is None:
             what = f"the broker did not say whether any {kind} removes messages"
             found.append(Check("policies", Verdict.UNKNOWN, what, _PERMISSION))
             continue
         own = ours if kind == "policy" else {}
-        foreign = [one for one in policies if one["pattern"] != own.get(one["name"], {}).get("pattern")]
+        foreign = [
+            policy for policy in policies if policy["pattern"] != own.get(policy["name"], {}).get("pattern")
+        ]
         matches = {
-            (one["name"], name): _matches(one, name, queues.get(name), kind)
-            for one in foreign
+            (other["name"], name): _matches(other, name, queues.get(name), kind)
+            for other in foreign
             for name in names
         }
         # A deployment resets the priority of its own policy, so only a lowered one counts.
-        ranks = {name: one["priority"] for name, one in own.items()}
+        ranks = {name: policy["priority"] for name, policy in own.items()}
         ranks |= {
-            one["name"]: min(one["priority"], ranks[one["name"]]) for one in policies if one not in foreign
+            policy["name"]: min(policy["priority"], ranks[policy["name"]])
+            for policy in policies
+            if policy not in foreign
         }
         for policy in foreign:
-            higher = [one["name"] for one in foreign if one["priority"] > policy["priority"]]
+            higher = [other["name"] for other in foreign if other["priority"] > policy["priority"]]
             wins = [
                 name
                 for name in names
                 if matches[policy["name"], name] is not False
-                and not any(matches[one, name] for one in higher)
+                and not any(matches[policy, name] for policy in higher)
                 and policy["priority"] >= ranks.get(name, policy["priority"])
             ]
             fix = _policy_fix(cluster, vhost, kind, policy)
@@ -220,7 +224,7 @@ def _budget(cluster: Cluster, existing: Iterable[str], limits: Mapping[str, int]
         topology.declared(cluster),
         len(flower.instances(cluster)) * len(cluster.group("monitors")),
     )
-    durable = {*(one["name"] for one in declared["queues"]), *cluster.app_queues}
+    durable = {*(queue["name"] for queue in declared["queues"]), *cluster.app_queues}
     durable |= {name for name in existing if not _TEMPORARY.match(name)}
     # During a release, an old and a new node run side by side, each with a control queue.
     nodes = 2 * (len(cluster.expected_nodes()) + len(cluster.external))

@@ -48,7 +48,7 @@ class Probes:
     def __init__(self, cluster: Cluster, broker: Broker, connection: Connection) -> None:
         self._cluster, self._broker, self._connection = cluster, broker, connection
         self._name = topology.PROBE_PREFIX + secrets.token_hex(4)
-        self._delay, self._task, self._dead = (f"{self._name}.{one}" for one in ("delay", "task", "dead"))
+        self._delay, self._task, self._dead = (f"{self._name}.{kind}" for kind in ("delay", "task", "dead"))
 
     def run(self, missing_queues: int) -> Iterator[Check]:
         """Yield a check for each probe. The cluster is going to declare ``missing_queues`` more queues."""
@@ -75,7 +75,7 @@ class Probes:
                 yield check
         finally:
             queues = (
-                f"{self._broker.scoped('queues')}/{one}" for one in (self._delay, self._task, self._dead)
+                f"{self._broker.scoped('queues')}/{queue}" for queue in (self._delay, self._task, self._dead)
             )
             for path in (*queues, f"{self._broker.scoped('policies')}/{self._name}"):
                 with contextlib.suppress(ClusterUnreachableError):  # also if it was not created
@@ -96,9 +96,11 @@ class Probes:
 
     def _capacity(self, queues: int) -> _Result:
         """Declare as many queues and exchanges as are missing, because the API reports no such limit."""
-        wanted = {one["name"] for one in topology.declared(self._cluster)["exchanges"]}
+        wanted = {exchange["name"] for exchange in topology.declared(self._cluster)["exchanges"]}
         wanted |= {*self._cluster.app_exchanges, *_CELERY_EXCHANGES}
-        wanted -= {one["name"] for one in self._broker.items(self._broker.scoped("exchanges"), "name")}
+        wanted -= {
+            exchange["name"] for exchange in self._broker.items(self._broker.scoped("exchanges"), "name")
+        }
         channel: Any = self._connection.channel()
         names: list[str] = []
         try:
@@ -114,12 +116,14 @@ class Probes:
 
     def _quorum_queues(self) -> _Result:
         declared = fitted(topology.declared(self._cluster, self._broker.vhost), self._broker.version())
-        policy = next(one for one in declared["policies"] if one["name"] == NOTIFICATIONS)
+        policy = next(policy for policy in declared["policies"] if policy["name"] == NOTIFICATIONS)
         policy["definition"]["dead-letter-routing-key"] = self._dead
         # The priority is for foreign policies that leave out only the cluster's own queues.
         policy |= {"name": self._name, "pattern": f"^{re.escape(self._task)}$", "priority": 2**15}
         self._broker.request("PUT", f"{self._broker.scoped('policies')}/{self._name}", policy)
-        delay = next(one["arguments"] for one in declared["queues"] if one["name"] == f"{DELAY_PREFIX}0")
+        delay = next(
+            queue["arguments"] for queue in declared["queues"] if queue["name"] == f"{DELAY_PREFIX}0"
+        )
         delay |= {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": self._task}
         channel: Any = self._connection.channel()
         for name, own in ((self._dead, {}), (self._task, {}), (self._delay, delay)):
@@ -128,7 +132,9 @@ class Probes:
         queues = self._broker.queues()
         if self._task not in queues or queues[self._task].type != "quorum":
             return Verdict.REFUSED, "the broker did not create a quorum queue when asked to", _REQUIREMENT
-        counts = [len(queues[one].members) for one in (self._task, *self._cluster.queues) if one in queues]
+        counts = [
+            len(queues[queue].members) for queue in (self._task, *self._cluster.queues) if queue in queues
+        ]
         if (replicas := min(filter(None, counts), default=0)) >= _REPLICAS:
             return (
                 Verdict.HOLDS,

@@ -67,19 +67,19 @@ class Report:
     @property
     def flaws(self) -> list[Check]:
         """The checks whose guarantee was not seen to hold."""
-        return [one for one in self.checks if one.verdict is not Verdict.HOLDS]
+        return [check for check in self.checks if check.verdict is not Verdict.HOLDS]
 
     @property
     def refused(self) -> list[Check]:
         """The checks that forbid a deployment."""
-        return [one for one in self.checks if one.verdict is Verdict.REFUSED]
+        return [check for check in self.checks if check.verdict is Verdict.REFUSED]
 
     def refuse(self) -> None:
         """Raise `PreflightError` if a check is refused."""
         if self.refused:
             raise PreflightError(
                 "the app cannot be deployed on these servers:",
-                (f"{one.what}\n    {one.fix}" for one in self.refused),
+                (f"{check.what}\n    {check.fix}" for check in self.refused),
                 next_step="change these settings, then run this command again",
             )
 

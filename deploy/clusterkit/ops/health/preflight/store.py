@@ -69,7 +69,9 @@ def check(cluster: Cluster, store: Redis, replicas: int | None) -> Report:
         redis.exceptions.RedisError: the store does not answer.
     """
     info, replies = info_of(store), _replies(store, *_SCRIPTS, *_COMMANDS)
-    if info.get("cluster_enabled") or any(is_sharded(one) for one in replies if isinstance(one, Exception)):
+    if info.get("cluster_enabled") or any(
+        is_sharded(reply) for reply in replies if isinstance(reply, Exception)
+    ):
         return SHARDED
     scripts, commands = replies[: len(_SCRIPTS)], replies[len(_SCRIPTS) :]
     checks = (

@@ -109,8 +109,8 @@ class Cluster(Settings):
     def all_producers(self) -> tuple[Producer, ...]:
         """The built-in and configured accounts that send tasks. Their `queues` default to all queues."""
         return tuple(
-            one.model_copy(update={"queues": one.queues or tuple(self.queues)})
-            for one in (*BUILTIN_PRODUCERS, *self.producers)
+            producer.model_copy(update={"queues": producer.queues or tuple(self.queues)})
+            for producer in (*BUILTIN_PRODUCERS, *self.producers)
         )
 
     @property
@@ -134,7 +134,11 @@ class Cluster(Settings):
     @property
     def own_users(self) -> list[str]:
         """The names of the users that the inventory adds to the built-in ones."""
-        return [*(one.user for one in self.producers), *self.external_users, *(one.user for one in self.apps)]
+        return [
+            *(producer.user for producer in self.producers),
+            *self.external_users,
+            *(app.user for app in self.apps),
+        ]
 
     @property
     def servers_only(self) -> bool:
@@ -179,7 +183,7 @@ class Cluster(Settings):
 
         ``words`` is the subcommand, and is not quoted.
         """
-        quoted = (shlex.quote(str(one)) for one in arguments)
+        quoted = (shlex.quote(str(argument)) for argument in arguments)
         return " ".join(["clusterkit", words, *quoted, self.option]).rstrip()
 
     def export_command(self, node: str) -> str:
@@ -302,13 +306,15 @@ class Cluster(Settings):
         """
         if not self.app_settings:
             return node.time_limit
-        limits = [self._node_with(one, node).time_limit for one in (AppSettings(), *self.app_settings)]
-        return max(node.time_limit, *limits, *(one.time_limit or 0 for one in self.app_settings))
+        limits = [
+            self._node_with(settings, node).time_limit for settings in (AppSettings(), *self.app_settings)
+        ]
+        return max(node.time_limit, *limits, *(setting.time_limit or 0 for setting in self.app_settings))
 
     def longest_hold_of(self, node: WorkerNode) -> int:
         """Return `WorkerNode.longest_hold` for the worst of this release and the recent ones."""
-        nodes = [node, *(self._node_with(one, node) for one in self.app_settings)]
-        return len(node.queues) * max(one.prefetch_multiplier for one in nodes) * self.longest_task_of(node)
+        nodes = [node, *(self._node_with(setting, node) for setting in self.app_settings)]
+        return len(node.queues) * max(node.prefetch_multiplier for node in nodes) * self.longest_task_of(node)
 
     def stop_timeout_of(self, node: WorkerNode) -> int:
         """Return the graceful shutdown timeout of ``node``, in seconds."""
@@ -343,7 +349,7 @@ class Cluster(Settings):
     def absent(self, seen: Iterable[str]) -> list[tuple[str, WorkerNode]]:
         """Return (`node@*`, node) for each external node that needs a replica and has none in ``seen``."""
         running = {name.partition("@")[0] for name in seen}
-        needed = (one for one in self.external.values() if not (one.scale_to_zero or one.name in running))
+        needed = (node for node in self.external.values() if not (node.scale_to_zero or node.name in running))
         return [(f"{node.name}@{ANY_REPLICA}", node) for node in needed]
 
     def to_ansible(self) -> dict[str, Any]:

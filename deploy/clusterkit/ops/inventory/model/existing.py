@@ -100,18 +100,18 @@ class Existing:
     def passwords(self) -> set[str]:
         """The passwords, as they are and as they appear in a URL."""
         found = [parse(key, url).password for key in URL_KEYS.values() if (url := getattr(self, key))]
-        return {*found, *(quote(one, safe="") for one in found)} - {""}
+        return {*found, *(quote(part, safe="") for part in found)} - {""}
 
 
 def parse(key: str, text: str) -> Url:
     """Parse the value of the inventory key ``key``. Raise ValueError if clusterkit cannot use it."""
-    first, *others = (_parse_one(key, one) for one in text.strip().split(";"))
+    first, *others = (_parse_one(key, url) for url in text.strip().split(";"))
     if others and key == "result_url":
         raise ValueError("must name one address, which leads to the primary")
     shared = (first.scheme, first.user, first.password, first.path)
-    if any((one.scheme, one.user, one.password, one.path) != shared for one in others):
+    if any((other.scheme, other.user, other.password, other.path) != shared for other in others):
         raise ValueError("has several URLs that differ in more than host and port")
-    return Url(first.scheme, tuple(one.addresses[0] for one in (first, *others)), *shared[1:])
+    return Url(first.scheme, tuple(url.addresses[0] for url in (first, *others)), *shared[1:])
 
 
 def _parse_one(key: str, text: str) -> Url:
@@ -132,7 +132,7 @@ def _parse_one(key: str, text: str) -> Url:
             " result_ca_file"
         )
     address = f"{f'[{host}]' if ':' in host else host}:{port or ports[scheme]}"
-    user, password, path = (unquote(one or "") for one in (parts.username, parts.password, parts.path[1:]))
+    user, password, path = (unquote(part or "") for part in (parts.username, parts.password, parts.path[1:]))
     if key == "broker_api_url":
         if "@" in parts.netloc:
             raise ValueError("must have no login: the API is used with the login of broker_url")

@@ -33,7 +33,7 @@ _STORE_TIMEOUT: Final = 30  # seconds
 
 def find(cluster: Cluster, name: str) -> GuestApp:
     """Return the app ``name``. If there is none, raise `BadInputError` and suggest a similar name."""
-    found = {one.name: one for one in cluster.apps}
+    found = {app.name: app for app in cluster.apps}
     if name in found:
         return found[name]
     hint = did_you_mean(name, found, otherwise="It has") if found else ""
@@ -89,7 +89,7 @@ def remove(cluster: Cluster, name: str, console: Console, *, discard: bool = Fal
         PreflightError: the app still has queues, and ``discard`` is false; nothing was changed.
         ClusterUnreachableError, DeployError: a step failed; run the command again.
     """
-    if name in {one.name for one in cluster.apps}:
+    if name in {app.name for app in cluster.apps}:
         raise BadInputError(
             f"cannot remove app {name!r} while it is in the inventory",
             next_step="delete it from `apps`, then repeat this command",
@@ -126,7 +126,7 @@ def refuse_destroy(cluster: Cluster) -> None:
     """Raise `PreflightError` if an app, listed or not yet removed, has queues or may have some."""
     if not keystore.has_secrets(cluster):  # never deployed
         return
-    names = {one.name for one in cluster.apps}
+    names = {app.name for app in cluster.apps}
     with contextlib.suppress(PreflightError):  # a local cluster whose vault is lost can only be destroyed
         names.update(secrets.apps(cluster))
     try:
@@ -143,7 +143,7 @@ def refuse_destroy(cluster: Cluster) -> None:
 
 
 def _vhosts(broker: Broker) -> set[str]:
-    return {one["name"] for one in broker.items("vhosts", "name")}
+    return {vhost["name"] for vhost in broker.items("vhosts", "name")}
 
 
 def _held(cluster: Cluster, name: str) -> str:
@@ -157,7 +157,7 @@ def _held(cluster: Cluster, name: str) -> str:
         return ""
     queues = broker.items(broker.scoped("queues"), "name", "auto_delete", "arguments", "messages")
     # Celery's control and event queues delete themselves.
-    kept = [one for one in queues if not (one["auto_delete"] or "x-expires" in one["arguments"])]
-    counts = [one.get("messages") for one in kept]
+    kept = [queue for queue in queues if not (queue["auto_delete"] or "x-expires" in queue["arguments"])]
+    counts = [queue.get("messages") for queue in kept]
     number = "an unknown number of" if None in counts else f"{sum(filter(None, counts)):,}"
     return f"app {name} has {number} message(s) in {len(kept)} queue(s)" if kept else ""

@@ -100,7 +100,7 @@ def write_texts(folder: Path, texts: dict[str, str]) -> list[Path]:
 
 def find(cluster: Cluster, name: str) -> Producer:
     """Return the producer ``name``. If there is none, raise `BadInputError` and suggest a similar name."""
-    found = {one.name: one for one in cluster.all_producers}
+    found = {producer.name: producer for producer in cluster.all_producers}
     if name in found:
         return found[name]
     raise BadInputError(

@@ -117,7 +117,7 @@ def upgrade(
         ClusterUnhealthyError: data is missing after the upgrade; clients stay blocked.
     """
     cluster = addresses.resolved(cluster)
-    names = [name for one in (_CLOSE, _KHEPRI, _UPGRADE, _OPEN) for name in playbook.phases(cluster, one)]
+    names = [name for step in (_CLOSE, _KHEPRI, _UPGRADE, _OPEN) for name in playbook.phases(cluster, step)]
     phases = list(dict.fromkeys(names))
     with locked_progress(cluster, "upgrade all brokers", phases, console) as progress:
         run = _Run(cluster, state, progress, gate_timeout)

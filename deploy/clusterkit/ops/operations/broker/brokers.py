@@ -134,8 +134,8 @@ def upgrade(
         variables["broker_version"] = next(iter(waiting.values())).candidate
         done = _result(tuple(waiting), _run(cluster, variables, progress), progress.seconds)
         packages = tuple(
-            replace(one, before=_old_version(waiting[one.host]), after=waiting[one.host].candidate)
-            for one in done.turns
+            replace(turn, before=_old_version(waiting[turn.host]), after=waiting[turn.host].candidate)
+            for turn in done.turns
         )
         return RestartResult(packages, done.repairs, progress.seconds, kept)
 

@@ -97,16 +97,16 @@ class Baseline:
         for (host, name), paths in hosts.edited.items():
             if host in found:
                 found[host] = f"service {name} was started with an edited {paths[0]}"
-        for one in hosts.services:
-            if one.host in found and one.state not in {"running", RETIRING}:
-                found[one.host] = f"service {one.name}: {one.state}"
+        for service in hosts.services:
+            if service.host in found and service.state not in {"running", RETIRING}:
+                found[service.host] = f"service {service.name}: {service.state}"
         return {host: what for host, what in found.items() if what}
 
     def outdated(self, roles: Digests) -> Plays:
         """Return the hosts on which each role must run to apply ``roles``. Other roles are left out."""
         plays = {}
         for role, entries in roles.items():
-            hosts = [one for one in entries if self.applied.get(one, {}).get(role) != entries[one]]
+            hosts = [entry for entry in entries if self.applied.get(entry, {}).get(role) != entries[entry]]
             if hosts or (role == "rabbitmq" and not self.broker):
                 plays[role] = list(entries) if role in _CLUSTERED else hosts
         return plays
@@ -137,10 +137,10 @@ def confirmed(cluster: Cluster, progress: Progress) -> tuple[Baseline, Hosts]:
     known = before.of(cluster.hosts.keys() - servers.changes(hosts, _without_the_app(files)).keys())
     for host in changed.keys() & known.applied.keys():  # as after a release: the servers need no visit
         known.applied[host] = {
-            role: one for role, one in known.applied[host].items() if role not in APP_ROLES
+            role: digest for role, digest in known.applied[host].items() if role not in APP_ROLES
         }
-    serving = {one.host for one in hosts.services}  # a drained host may have no service
-    known.facts.update({host: replace(one, running=host in serving) for host, one in known.facts.items()})
+    serving = {service.host for service in hosts.services}  # a drained host may have no service
+    known.facts.update({host: replace(fact, running=host in serving) for host, fact in known.facts.items()})
     # The role then runs anyway, and querying a stopped broker would block until a timeout.
     if not known.hosts.keys() >= set(cluster.group("brokers")):
         return known, hosts
@@ -277,18 +277,24 @@ def _broker_state(cluster: Cluster) -> list[str]:
     version = broker.version()  # a new version has feature flags that a full run must enable
     found = broker.definitions()
     definitions = {
-        section: [one for one in found[section] if one.get("vhost") == broker.vhost]
+        section: [item for item in found[section] if item.get("vhost") == broker.vhost]
         for section in (*_SECTIONS, "bindings")
     }
     of_apps = {apps.vhost(cluster, app.name) for app in cluster.apps}
-    definitions["permissions"] += [one for one in found["permissions"] if one["vhost"] in of_apps]
-    users = {one["user"] for one in definitions["permissions"]}
-    definitions["users"] = [one for one in found["users"] if one["name"] in users]
+    definitions["permissions"] += [
+        permission for permission in found["permissions"] if permission["vhost"] in of_apps
+    ]
+    users = {permission["user"] for permission in definitions["permissions"]}
+    definitions["users"] = [user for user in found["users"] if user["name"] in users]
     nodes = broker.items("nodes", "name", "being_drained")
     queues = broker.items(broker.scoped("queues"), "name", "type", "arguments", "leader", "members", "online")
     declared = topology.declared(cluster)
-    wanted = {one["name"] for kind in ("queues", "exchanges") for one in declared[kind]}
-    bindings = [one for one in definitions["bindings"] if {one["source"], one["destination"]} <= wanted]
+    wanted = {item["name"] for kind in ("queues", "exchanges") for item in declared[kind]}
+    bindings = [
+        binding
+        for binding in definitions["bindings"]
+        if {binding["source"], binding["destination"]} <= wanted
+    ]
     members = (
         {**queue, **{key: sorted(queue.get(key, ())) for key in ("members", "online")}} for queue in queues
     )

@@ -46,7 +46,7 @@ class Checked:
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as a JSON-serializable dict."""
-        return {key: one for key, one in vars(self).items() if key != "report"} | {
+        return {key: value for key, value in vars(self).items() if key != "report"} | {
             "findings": self.report.to_json()
         }
 

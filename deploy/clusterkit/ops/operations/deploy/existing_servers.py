@@ -66,7 +66,7 @@ def resolved(cluster: Cluster, *, force: bool = False) -> Cluster:
             cluster = cluster.with_existing(administrator=_is_administrator(cluster))
         unclaimed = _unclaimed(_servers(cluster))
         for key in unclaimed:
-            old, new = (_place(one, key) for one in (before, found))
+            old, new = (_place(record, key) for record in (before, found))
             if is_deployed and old == new:  # the server has lost its data
                 continue
             if is_deployed and not (force and old):
@@ -105,7 +105,7 @@ def converge(cluster: Cluster, progress: Progress) -> None:
                 store.set(OWNER, json.dumps(_owner(servers)), nx=True)
         _unclaimed(servers)  # of two clusters that start at once, only one has its marker now
         progress.done(
-            f"claimed {' and '.join(_place(cluster.existing, one) for one in unclaimed)}", changed=True
+            f"claimed {' and '.join(_place(cluster.existing, server) for server in unclaimed)}", changed=True
         )
     declare(cluster, servers.secrets, progress)
 

@@ -69,17 +69,17 @@ class VirtualHost:
 
     def exists(self) -> bool:
         """Return whether the login sees the virtual host. An administrator sees all."""
-        return self.broker.vhost in {one["name"] for one in self.broker.items("vhosts", "name")}
+        return self.broker.vhost in {vhost["name"] for vhost in self.broker.items("vhosts", "name")}
 
     def contents(self) -> tuple[list[str], list[str]]:
         """Return the classic queues, and the other objects that would get in the way of a new cluster."""
         found, wanted = self.broker.definitions(), self._wanted()
-        classic = [one["name"] for one in found["queues"] if one.get("type") == "classic"]
-        others = [f"queue {one['name']}" for one in found["queues"] if one["name"] not in classic]
+        classic = [queue["name"] for queue in found["queues"] if queue.get("type") == "classic"]
+        others = [f"queue {queue['name']}" for queue in found["queues"] if queue["name"] not in classic]
         for section in ("exchanges", "policies"):
-            names = {one["name"] for one in wanted[section]}
+            names = {item["name"] for item in wanted[section]}
             others += [
-                title(section, {"name": one["name"]}) for one in found[section] if one["name"] in names
+                title(section, {"name": item["name"]}) for item in found[section] if item["name"] in names
             ]
         return classic, others
 
@@ -101,7 +101,7 @@ class VirtualHost:
         found = {section: found.get(section, []) for section in _SECTIONS}
         steps, conflicts = list(self._obsolete(found, wanted)), []
         for section in _SECTIONS:
-            present = {identity(section, one): one for one in found[section]}
+            present = {identity(section, item): item for item in found[section]}
             for item in wanted[section]:
                 old = present.get(identity(section, item))
                 keys = [key for key in item if old is not None and not _has(section, old, key, item[key])]
@@ -138,13 +138,13 @@ class VirtualHost:
         found, wanted, created = self.broker.definitions(), self._wanted(), self.owner().get("created")
         # A queue that has left the inventory still has its policy.
         old = {
-            one["name"]
-            for one in found["policies"]
-            if one["definition"].get("dead-letter-exchange") == DEAD_LETTERS
-            and one["pattern"] == topology.pattern_of(one["name"])
+            policy["name"]
+            for policy in found["policies"]
+            if policy["definition"].get("dead-letter-exchange") == DEAD_LETTERS
+            and policy["pattern"] == topology.pattern_of(policy["name"])
         }
-        own = {section: {one["name"] for one in wanted[section]} for section in ("queues", "exchanges")}
-        own["policies"] = old | {one["name"] for one in wanted["policies"]}
+        own = {section: {item["name"] for item in wanted[section]} for section in ("queues", "exchanges")}
+        own["policies"] = old | {policy["name"] for policy in wanted["policies"]}
         own["queues"] |= old
         own["exchanges"].add(COMMANDS_EXCHANGE)
         for user in found["users"]:  # first, which disconnects them
@@ -152,11 +152,11 @@ class VirtualHost:
                 self._send(Step(title("users", user), "DELETE", f"users/{quote(user['name'], safe='')}"))
         others = []
         for section, names in own.items():
-            for one in found[section]:
-                name = one["name"]
+            for item in found[section]:
+                name = item["name"]
                 if name in names or (section != "policies" and _OF_CELERY.fullmatch(name)):
-                    if not one.get("exclusive"):  # it ends with its connection
-                        self._send(Step(title(section, one), "DELETE", self._path(section, name)))
+                    if not item.get("exclusive"):  # it ends with its connection
+                        self._send(Step(title(section, item), "DELETE", self._path(section, name)))
                 elif name not in {"", MARKER} and not name.startswith("amq."):
                     others.append(title(section, {"name": name}))
         is_own = created and not others and not self.servers.shared_login
@@ -169,24 +169,32 @@ class VirtualHost:
 
     def _obsolete(self, found: Definitions, wanted: Definitions) -> Iterator[Step]:
         """Yield the deletions. Remove from ``found`` what a deletion takes with it, although it is wanted."""
-        users = {one["name"] for one in wanted["users"]}
-        for one in found["users"]:
-            if one["name"] not in users and re.fullmatch(self.servers.owned_users, one["name"]):
-                yield self._delete("users", one, f"users/{quote(one['name'], safe='')}")
-        listed = {identity(section, one) for section in _SECTIONS for one in wanted[section]}
-        for one in list(found["topic_permissions"]):
-            if one["user"] in users and identity("topic_permissions", one) not in listed:
-                yield self._delete("topic_permissions", one, self._path("topic-permissions", one["user"]))
+        users = {user["name"] for user in wanted["users"]}
+        for user in found["users"]:
+            if user["name"] not in users and re.fullmatch(self.servers.owned_users, user["name"]):
+                yield self._delete("users", user, f"users/{quote(user['name'], safe='')}")
+        listed = {identity(section, item) for section in _SECTIONS for item in wanted[section]}
+        for permission in list(found["topic_permissions"]):
+            if permission["user"] in users and identity("topic_permissions", permission) not in listed:
+                yield self._delete(
+                    "topic_permissions", permission, self._path("topic-permissions", permission["user"])
+                )
                 found["topic_permissions"] = [
-                    x for x in found["topic_permissions"] if x["user"] != one["user"]
+                    kept for kept in found["topic_permissions"] if kept["user"] != permission["user"]
                 ]
         # `queue remove` leaves such a binding. If that queue returns, its tasks would run twice.
-        keys = {(one["source"], one["routing_key"]) for one in wanted["bindings"]}
-        queues = {one["name"] for one in wanted["queues"]}
-        for one in found["bindings"]:
-            is_second = (one["source"], one["routing_key"]) in keys and one["destination"] in queues
-            if is_second and one["destination_type"] == "queue" and identity("bindings", one) not in listed:
-                yield self._delete("bindings", one, self._binding(one, one["properties_key"]))
+        keys = {(binding["source"], binding["routing_key"]) for binding in wanted["bindings"]}
+        queues = {queue["name"] for queue in wanted["queues"]}
+        for binding in found["bindings"]:
+            is_second = (binding["source"], binding["routing_key"]) in keys and binding[
+                "destination"
+            ] in queues
+            if (
+                is_second
+                and binding["destination_type"] == "queue"
+                and identity("bindings", binding) not in listed
+            ):
+                yield self._delete("bindings", binding, self._binding(binding, binding["properties_key"]))
 
     def _delete(self, section: str, item: dict[str, Any], path: str) -> Step:
         return Step(f"{title(section, item)} is not in the definitions", "DELETE", path)

@@ -57,7 +57,7 @@ def skip(cluster: Cluster, progress: Progress, *, unreachable: bool = False, ser
         allowed -= _server_hosts(cluster)
     if not (allowed and cluster.on_hosts):
         return cluster
-    silent = {one.host for one in checks.services(cluster) if one.state in NO_ANSWER}
+    silent = {service.host for service in checks.services(cluster) if service.state in NO_ANSWER}
     rest = cluster.model_copy(update={"skipped": tuple(sorted(silent & allowed))})
     names = ", ".join(rest.skipped)
     if names and cluster.expected_nodes() and not rest.expected_nodes():
@@ -107,9 +107,9 @@ def _unreachable(error: BaseException | None) -> list[str]:
 def leaving(cluster: Cluster) -> dict[str, list[Group]]:
     """Return host -> the groups that the inventory has taken it out of since the last deployment."""
     now, found = _machines(cluster), {}
-    renamed = {_place(name, one) for name, one in now.items()}
+    renamed = {_place(name, placement) for name, placement in now.items()}
     for name, before in deployed.load(cluster).hosts.items():
-        groups = [one for one in before.groups if name not in now or one not in now[name].groups]
+        groups = [group for group in before.groups if name not in now or group not in now[name].groups]
         if groups and (name in now or _place(name, before) not in renamed):
             found[name] = groups
     return found
@@ -128,7 +128,7 @@ def stop_leaving(cluster: Cluster, progress: Progress) -> None:
     record, left = deployed.load(cluster), leaving(cluster)
     later = {host: record.hosts[host] for host in cluster.skipped if left.pop(host, None)}
     sets = {
-        host: [one for group in _SETS if group in groups for one in _SETS[group]]
+        host: [service_set for group in _SETS if group in groups for service_set in _SETS[group]]
         for host, groups in left.items()
     }
     for host in left.keys() - cluster.hosts.keys():
@@ -197,8 +197,8 @@ def _retire(cluster: Cluster, sets: Mapping[str, Sequence[str]], progress: Progr
     shared.check(cluster)
     variables = {**session.base_variables(cluster), "cluster_retired": retired}
     failures = playbook.run(cluster, "retire", variables, progress, partial=True).failures
-    lost = {one.host for one in failures if one.result.get("unreachable")} - cluster.hosts.keys()
-    if failed := [str(one) for one in failures if one.host not in lost]:
+    lost = {failure.host for failure in failures if failure.result.get("unreachable")} - cluster.hosts.keys()
+    if failed := [str(failure) for failure in failures if failure.host not in lost]:
         raise DeployError(
             "\n  ".join(["cannot stop the services that these hosts must no longer run:", *failed]),
             next_step="fix the hosts, or switch a removed host off, then run this command again",

@@ -49,7 +49,7 @@ def merged(changes: Iterable[Change]) -> list[Change]:
     for change in changes:
         hosts.setdefault(replace(change, hosts=()), set()).update(change.hosts)
     found = (replace(change, hosts=tuple(sorted(names))) for change, names in hosts.items())
-    return sorted(found, key=lambda one: (KINDS.index(one.kind), one.name, one.action))
+    return sorted(found, key=lambda change: (KINDS.index(change.kind), change.name, change.action))
 
 
 def compared_definitions(outcome: Outcome) -> bool:
@@ -89,7 +89,7 @@ def _other(cluster: Cluster, step: Step, operators: Sequence[str]) -> Iterator[C
         yield Change(
             "change", "firewall", "rules", (step.host,), f"operators: {', '.join(operators) or 'none'}"
         )
-        yield from (one for one in _files(cluster, step) if not _MANAGER_FILE.match(one.name))
+        yield from (file for file in _files(cluster, step) if not _MANAGER_FILE.match(file.name))
     elif paths:
         yield from _files(cluster, step)
     elif step.module != "release_install":
@@ -128,8 +128,10 @@ def _files(cluster: Cluster, step: Step) -> Iterator[Change]:
 def definitions(cluster: Cluster, lines: Iterable[str]) -> Iterator[Change]:
     """Convert the output ``lines`` of the Ansible module `rabbitmq_definitions` into `Change` objects."""
     found = [_definition(cluster, line) for line in lines]
-    added = {(one.kind, one.name) for one in found if one.action == "add"}
-    yield from (one for one in found if one.action == "add" or (one.kind, one.name) not in added)
+    added = {(change.kind, change.name) for change in found if change.action == "add"}
+    yield from (
+        change for change in found if change.action == "add" or (change.kind, change.name) not in added
+    )
 
 
 def _definition(cluster: Cluster, line: str) -> Change:

@@ -212,7 +212,7 @@ def preflight(cluster: Cluster, console: Console) -> tuple[dict[str, HostFacts],
         _warn_of_advisories(cluster, hosts, progress)
         with vault.read_only():
             report = checks.of_servers(cluster, own=False, probe=True)
-            if cluster.operator_file.exists() and any(one.running for one in hosts.values()):
+            if cluster.operator_file.exists() and any(host.running for host in hosts.values()):
                 report += checks.of_servers(cluster, own=True)
         return hosts, report
 

@@ -122,8 +122,8 @@ class Backup:
                 modes={name: int(mode) for name, mode in content["modes"].items()},
                 shared=_decode(content.get("shared", {})),
                 release=ReleaseEntry(**content["release"]) if content.get("release") else None,
-                paused=tuple(Pause(**one) for one in content.get("paused", ())),
-                drained=tuple(DrainMark(**one) for one in content.get("drained", ())),
+                paused=tuple(Pause(**pause) for pause in content.get("paused", ())),
+                drained=tuple(DrainMark(**mark) for mark in content.get("drained", ())),
                 statics=tuple(content.get("statics", ())),
                 revoked=dict(content.get("revoked", {})),
             )
@@ -303,7 +303,7 @@ def compare_secrets(backup: Backup, cluster: Cluster, directory: Path) -> Secret
     if path.read_bytes() == backup.vault:
         return Secrets.SAME
     ours, saved = (
-        keystore.edition(cluster, one, backup.password) for one in (path.read_bytes(), backup.vault)
+        keystore.edition(cluster, vault, backup.password) for vault in (path.read_bytes(), backup.vault)
     )
     if ours and saved and ours.key == saved.key:
         # `ansible-vault edit` changes a password without a new revision. A lower revision with a later
@@ -411,10 +411,10 @@ def _move_aside(path: Path, aside: Path, *, is_inventory: bool) -> None:
         shutil.move(path, aside / path.name)
         return
     (aside / "inventory").mkdir()
-    for one in sorted(path.iterdir()):
+    for child in sorted(path.iterdir()):
         # The autoscaled machines still exist. Later secrets never move, so an interruption cannot lose them.
-        if one.name not in {loader.SCALED_FILE, loader.VAULT_FILE}:
-            shutil.move(one, aside / "inventory" / one.name)
+        if child.name not in {loader.SCALED_FILE, loader.VAULT_FILE}:
+            shutil.move(child, aside / "inventory" / child.name)
 
 
 def finish_restore(
@@ -486,7 +486,7 @@ def restore_store(backup: Backup, store: Redis, *, replace_entries: bool) -> lis
 
 def later_pauses(backup: Backup, store: Redis, cluster: Cluster) -> list[str]:
     """Describe the pauses that ``backup`` lacks. They stay, because their reason may still hold."""
-    later = pauses.read(store, cluster.queues).keys() - {one.queue for one in backup.paused}
+    later = pauses.read(store, cluster.queues).keys() - {pause.queue for pause in backup.paused}
     return [
         f"queue {name} was paused after the backup, and stays paused: {cluster.command('queue resume', name)}"
         for name in sorted(later)

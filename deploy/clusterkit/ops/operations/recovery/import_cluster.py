@@ -134,7 +134,9 @@ class ClusterImport:
             f"results, revokes, waiting, delayed and failed tasks, and dead letters move to {new}",
             f"all services of {old} stop",
         ]
-        return steps[0] if self.schedule_only else "\n".join(f"{n}. {one}" for n, one in enumerate(steps, 1))
+        return (
+            steps[0] if self.schedule_only else "\n".join(f"{n}. {step}" for n, step in enumerate(steps, 1))
+        )
 
     def run(self, console: Console) -> Report:
         """Move the schedule, then the results, then the messages.
@@ -160,7 +162,7 @@ class ClusterImport:
             if self.schedule_only:
                 return report
             progress.start(_PRODUCERS)
-            producers = {one.user: one.name for one in old.all_producers}
+            producers = {producer.user: producer.name for producer in old.all_producers}
             _disconnect(old, producers | {NODE + name: name for name in old.external}, progress)
             playbook.run(old, "stop_workers", variables, progress)
             _move_results(old, new, report, progress)
@@ -201,11 +203,19 @@ def _missing_tasks(old: Cluster, new: Cluster) -> set[str]:
 
 def _connected_producers(old: Cluster, new: Cluster, broker: Broker) -> Iterator[str]:
     servers = Servers(old, secrets.of(old))
-    names = {user: f"producer {one.name}" for one in old.all_producers for user in servers.users(one.user)}
+    names = {
+        user: f"producer {producer.name}"
+        for producer in old.all_producers
+        for user in servers.users(producer.user)
+    }
     names |= {user: f"external node {name}" for name in old.exported for user in servers.users(NODE + name)}
     connections = broker.items("connections", "user", "peer_host")
     for user, host in sorted(
-        {(one["user"], one["peer_host"]) for one in connections if one.get("user") in names}
+        {
+            (connection["user"], connection["peer_host"])
+            for connection in connections
+            if connection.get("user") in names
+        }
     ):
         yield (
             f"{names[user]} on {host} is still connected to {old.name}: restart it with the cluster"
@@ -226,8 +236,10 @@ def _missing_pauses(old: Cluster, new: Cluster) -> Iterator[str]:
 @contextlib.contextmanager
 def _both_stores(old: Cluster, new: Cluster, *, decode: bool = False) -> Iterator[tuple[Any, Any]]:
     source, target = (
-        store_client(ClusterFile.load(one.operator_file), retry_for=RETRY_TIMEOUT, decode_responses=decode)
-        for one in (old, new)
+        store_client(
+            ClusterFile.load(cluster.operator_file), retry_for=RETRY_TIMEOUT, decode_responses=decode
+        )
+        for cluster in (old, new)
     )
     try:
         with source, target:

@@ -91,12 +91,12 @@ class Reviewer:
         if not isinstance(task, str):
             return found
         own, *later = calls.of_message(task, payload)
-        tasks = {one.task for one in (own, *later) if self._tasks and not one.task.startswith("celery.")}
+        tasks = {step.task for step in (own, *later) if self._tasks and not step.task.startswith("celery.")}
         found.missing_tasks = tasks - self._tasks.keys()
         if parameters := self._parameters.get(task):
             problems = parameters.problems(own.positional, own.keywords)
-            found.unfit_calls = {f"{task} {one.text}" for one in problems}
-        options = [one["options"] for one in calls.steps(payload) if isinstance(one["options"], dict)]
+            found.unfit_calls = {f"{task} {problem.text}" for problem in problems}
+        options = [step["options"] for step in calls.steps(payload) if isinstance(step["options"], dict)]
         found.missing_later_queues = _values(options, "queue") - self._queues.keys()
         found.missing_serializers |= _values(options, "serializer") - self._accepted
         self.chords |= _open_chords(task, message.headers, payload)
@@ -117,7 +117,7 @@ class Reviewer:
 
 
 def _values(options: list[dict[str, Any]], name: str) -> set[str]:
-    return {value for one in options if (value := one.get(name)) and isinstance(value, str)}
+    return {value for option in options if (value := option.get(name)) and isinstance(value, str)}
 
 
 def _open_chords(task: str, headers: dict[str, Any], payload: Any) -> set[str]:
@@ -127,9 +127,11 @@ def _open_chords(task: str, headers: dict[str, Any], payload: Any) -> set[str]:
         case [_, _, dict(embed)]:
             # In a header that is a chain, only the last step belongs to the chord.
             chain = embed["chain"] if isinstance(embed.get("chain"), list) else []
-            steps = [one.get("options") for one in chain if isinstance(one, dict)]
+            steps = [step.get("options") for step in chain if isinstance(step, dict)]
             steps.append({"chord": embed.get("chord"), "group_id": headers.get("group")})
-            return _values([one for one in steps if isinstance(one, dict) and one.get("chord")], "group_id")
+            return _values(
+                [step for step in steps if isinstance(step, dict) and step.get("chord")], "group_id"
+            )
     return set()
 
 

@@ -111,7 +111,9 @@ class Report(Lacks):
 
     def to_json(self) -> dict[str, Any]:
         """Return the report as a JSON-serializable dict."""
-        return {name: sorted(one) if isinstance(one, set) else one for name, one in vars(self).items()}
+        return {
+            name: sorted(value) if isinstance(value, set) else value for name, value in vars(self).items()
+        }
 
 
 @contextlib.contextmanager
@@ -291,7 +293,9 @@ class Import:
                             progress.notify(f"the old queue {readable(queue)} stays: the cluster lacks it")
                         report.missing_queues.add(queue)
                         report.kept[queue] = counts.pop(queue)
-                    batch = [(queue, one) for queue in counts for one in self._source.read(queue, _BATCH)]
+                    batch = [
+                        (queue, message) for queue in counts for message in self._source.read(queue, _BATCH)
+                    ]
                     awaited = "" if batch else self._source.awaited()
                 # After reading: Celery stores a chord's size just before it sends the last header task.
                 if copier and batch:

@@ -135,7 +135,8 @@ class Copier:
         grown: dict[bytes, _Entry] = {}
         prefixes = [_GROUP] if groups_only else [_CELERY] if self._url else _PREFIXES
         scans = (
-            self._old.scan_iter(sources.glob(self._prefix + one), sources.SCAN_COUNT) for one in prefixes
+            self._old.scan_iter(sources.glob(self._prefix + prefix), sources.SCAN_COUNT)
+            for prefix in prefixes
         )
         keys = (key for scan in scans for key in scan if key[start:] not in self._done)
         while True:
@@ -143,17 +144,19 @@ class Copier:
                 if not (batch := list(itertools.islice(keys, _BATCH_SIZE))):
                     break
                 found = [entry._replace(key=entry.key[start:]) for entry in _fetch(self._old, batch)]
-            entries = [one for one in found if not self._url or self._accept(one, everything=everything)]
+            entries = [key for key in found if not self._url or self._accept(key, everything=everything)]
             if self._new is not None:
                 changed = _merge(self._new, entries, replicated=self._replicated)
                 grown |= {
-                    one.key[:-2]: one for one in entries if one.key in changed and one.key[-2:] == b".j"
+                    entry.key[:-2]: entry
+                    for entry in entries
+                    if entry.key in changed and entry.key[-2:] == b".j"
                 }
                 if not self._url:
                     self._old.delete(*batch)
-            self.results += sum(one.key.startswith(_RESULT.encode()) for one in entries)
+            self.results += sum(entry.key.startswith(_RESULT.encode()) for entry in entries)
             self.chords += sum(
-                one.key.startswith(_GROUP.encode()) and one.key[-2:] == b".s" for one in entries
+                entry.key.startswith(_GROUP.encode()) and entry.key[-2:] == b".s" for entry in entries
             )
             if report:
                 report(f"{self.results:,} results copied")
@@ -166,14 +169,14 @@ class Copier:
         is_result, suffix = key.startswith(_RESULT.encode()), key[-2:]
         if not (is_result or key.startswith(_GROUP.encode())) or kind == b"hash":
             return False
-        values = [value] if kind == b"string" else [one[0] if kind == b"zset" else one for one in value]
+        values = [value] if kind == b"string" else [entry[0] if kind == b"zset" else entry for entry in value]
         if self._lengths.get(key) == len(values):
             return False
         try:
             decoded = (
                 []
                 if not is_result and suffix in {b".c", b".d"}
-                else [stored_results.decode(one) for one in values]
+                else [stored_results.decode(stored) for stored in values]
             )
             state = decoded[0]["status"] if is_result else ""
         except (ValueError, TypeError, KeyError):  # the cluster's backend could not read it either

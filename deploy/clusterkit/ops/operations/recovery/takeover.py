@@ -101,7 +101,9 @@ def take_over(cluster: Cluster, console: Console) -> TakeoverResult:
     """
     environment = app_environment.load(cluster)
     cluster = addresses.resolved(cluster)
-    plays = dict.fromkeys(name for one in _PLAYBOOKS for name in playbook.phases(cluster, one))
+    plays = dict.fromkeys(
+        name for playbook_name in _PLAYBOOKS for name in playbook.phases(cluster, playbook_name)
+    )
     phases = [prepare.PREFLIGHT, prepare.BUILD, *plays, checks.PROBE]
     with (
         cluster_lock(cluster, state_only=True),
@@ -145,7 +147,7 @@ def take_over(cluster: Cluster, console: Console) -> TakeoverResult:
         record.update_tasks(tasks, manifest.get("signatures"))
         takeover.finish(cluster)
         checks.verify(cluster, progress, lambda probes: problems.probe_advice(cluster, probes))
-    return TakeoverResult(built.id, resumed, pause, tuple(one.name for one in cluster.producers))
+    return TakeoverResult(built.id, resumed, pause, tuple(producer.name for producer in cluster.producers))
 
 
 def _releases(cluster: Cluster) -> Record:

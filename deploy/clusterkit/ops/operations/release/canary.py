@@ -138,11 +138,11 @@ class Watch:
         reports = _reports(app) if watched else {}
         paused = _paused(app, {queue for pair in watched for queue in pair.queues})
         with self._lock:
-            self._unjudged |= {one.new: "it replaces no running node" for one in pairs if not one.has_old}
+            self._unjudged |= {pair.new: "it replaces no running node" for pair in pairs if not pair.has_old}
             self._unjudged |= {
-                one.new: "it has stop_first" for one in watched if name_of(one) in self._stop_first
+                pair.new: "it has stop_first" for pair in watched if name_of(pair) in self._stop_first
             }
-            self.unpaired += [one.new for one in pairs if not one.has_old]
+            self.unpaired += [pair.new for pair in pairs if not pair.has_old]
             self._awaited -= set(map(name_of, pairs))
             self._beside += watched
             self._reports |= reports
@@ -187,8 +187,8 @@ class Watch:
         # Earlier batches count, so that a release to many hosts does not wait in full for each batch.
         return all(
             looks > MIN_LOOKS
-            and (seen.successes(one).total() >= limits.tasks or now - self._since[one] >= limits.seconds)
-            for one in busy
+            and (seen.successes(node).total() >= limits.tasks or now - self._since[node] >= limits.seconds)
+            for node in busy
         )
 
     def _look(self, ask: Callable[..., Replies], *, of_all: bool) -> None:
@@ -197,7 +197,9 @@ class Watch:
         passed = [pair for pair in self._passed if pair.new not in self._unjudged]
         owners = {pair.old: pair for pair in beside} | {pair.new: pair for pair in (*beside, *passed)}
         stopped = {pair.old for pair in (*self._beside, *self._passed)}
-        others = [one for one in self._reports.keys() - owners - stopped if of_all and not self._missed[one]]
+        others = [
+            node for node in self._reports.keys() - owners - stopped if of_all and not self._missed[node]
+        ]
         compared = [node for pair in beside for node in (pair.new, pair.old)]
         answers = ask(OUTCOMES_COMMAND, [*owners, *others], compared=compared)
         self._looks, self._looked_at = self._looks + 1, time.monotonic()
@@ -205,12 +207,12 @@ class Watch:
             self._missed[node] = 0 if node in answers else self._missed[node] + 1
             self._missed_alone[node] = self._missed_alone[node] + 1 if answers and node not in answers else 0
         replies = {
-            node: completed(one, self._reports.get(node))
-            for node, one in answers.items()
-            if "error" not in one
+            node: completed(answer, self._reports.get(node))
+            for node, answer in answers.items()
+            if "error" not in answer
         }
         new = {pair.new for pair in owners.values()}
-        new |= {node for node, one in self._reports.items() if one.release == self._releases.new}
+        new |= {node for node, report in self._reports.items() if report.release == self._releases.new}
         self._seen.add(replies, beside, passed, new)
         self._report(f"comparing the new release with the old one: {self._seen.successes().total()} runs")
 
@@ -221,7 +223,7 @@ class Watch:
             else:
                 nodes = list(replies if found.by_sender else new & replies.keys())
                 examples = ask(OUTCOMES_COMMAND, nodes, task=found.task, outcome=found.outcome).values()
-                self.example = next(filter(None, (one.get("example") for one in examples)), "")
+                self.example = next(filter(None, (example.get("example") for example in examples)), "")
             return
         for node, pair in owners.items():
             if node in answers and node not in replies:

@@ -143,21 +143,39 @@ class Trial:
         for subject, table in tables.items():
             self._evidence[subject] = _weigh(self._evidence.get(subject) or Evidence(*subject), table)
 
-        beside = [one for one in self._evidence.values() if one.score > _prior(one.looks)]
-        found = [one for one in beside if one.score >= self._threshold and one.new.exceeds(one.old, _WORSE)]
-        self.doubts = {one.task for one in beside if one.score * _DOUBT > _prior(one.looks)}
-        self.suspects = {one.task for one in beside}
-        for one, chance, looks in self._against_history():
-            if one.outcome == "failed" and not one.old.bad:  # or other tasks' runs would end the comparison
-                self.suspects.add(one.task)
-            if chance <= _DOUBT or (one.outcome == "failed" and one.new.bad >= _MIN_BAD and not one.old.bad):
-                self.doubts.add(one.task)
-            is_enough = looks >= _MIN_BAD and one.new.bad >= (_MIN_BAD_CALLS if one.by_sender else _MIN_BAD)
-            if is_enough and chance * self._threshold <= 1 and one.new.exceeds(one.old, _WORSE_THAN_BEFORE):
-                found.append(one)
+        beside = [evidence for evidence in self._evidence.values() if evidence.score > _prior(evidence.looks)]
+        found = [
+            evidence
+            for evidence in beside
+            if evidence.score >= self._threshold and evidence.new.exceeds(evidence.old, _WORSE)
+        ]
+        self.doubts = {
+            evidence.task for evidence in beside if evidence.score * _DOUBT > _prior(evidence.looks)
+        }
+        self.suspects = {evidence.task for evidence in beside}
+        for verdict, chance, looks in self._against_history():
+            if (
+                verdict.outcome == "failed" and not verdict.old.bad
+            ):  # or other tasks' runs would end the comparison
+                self.suspects.add(verdict.task)
+            if chance <= _DOUBT or (
+                verdict.outcome == "failed" and verdict.new.bad >= _MIN_BAD and not verdict.old.bad
+            ):
+                self.doubts.add(verdict.task)
+            is_enough = looks >= _MIN_BAD and verdict.new.bad >= (
+                _MIN_BAD_CALLS if verdict.by_sender else _MIN_BAD
+            )
+            if (
+                is_enough
+                and chance * self._threshold <= 1
+                and verdict.new.exceeds(verdict.old, _WORSE_THAN_BEFORE)
+            ):
+                found.append(verdict)
         self.suspects |= self.doubts
         self.regression = min(
-            found, key=lambda one: (OUTCOMES.index(one.outcome), one.by_sender, -one.new.bad), default=None
+            found,
+            key=lambda verdict: (OUTCOMES.index(verdict.outcome), verdict.by_sender, -verdict.new.bad),
+            default=None,
         )
 
     def _matched(self, key: Key, new: Runs, old: Runs) -> Iterator[tuple[str, Sample, Sample]]:
@@ -165,7 +183,7 @@ class Trial:
             place = key, SLOW in outcomes
             earlier = self._unmatched.pop(place, None)
             ours, theirs = (earlier[0] + new, earlier[1] + old) if earlier else (new, old)
-            found = [(one, _sample(ours, one), _sample(theirs, one)) for one in outcomes]
+            found = [(outcome, _sample(ours, outcome), _sample(theirs, outcome)) for outcome in outcomes]
             if any(a.runs for _, a, _ in found) and any(b.runs for _, _, b in found):
                 yield from found
             else:
@@ -214,7 +232,7 @@ class Timing:
         """Count the successful runs that took these ``times``."""
         if math.isinf(self.limit):
             return Runs()
-        return +Runs({"timed": len(times), SLOW: sum(one > self.limit for one in times)})
+        return +Runs({"timed": len(times), SLOW: sum(moment > self.limit for moment in times)})
 
     def add(self, new: Sequence[float], old: Sequence[float]) -> None:
         """Add the times of the latest successes on both sides."""
@@ -246,8 +264,8 @@ class Timing:
         old = self._watched
         if max(old, default=0) <= _NEARLY_STUCK * long:  # otherwise the history may predate an outage
             old += self._history
-        ours = Sample(sum(one > long for one in new), len(new))
-        theirs = Sample(sum(one > _NEARLY_STUCK * long for one in old), len(old))
+        ours = Sample(sum(duration > long for duration in new), len(new))
+        theirs = Sample(sum(duration > _NEARLY_STUCK * long for duration in old), len(old))
         is_enough = (
             ours.exceeds(theirs, _WORSE_THAN_BEFORE) and _fisher(ours, theirs) * 2 * tests <= FALSE_ALARM
         )
@@ -274,7 +292,7 @@ def _weigh(before: Evidence, tables: Sequence[tuple[Sample, Sample]]) -> Evidenc
     begins_now = _prior(before.looks + 1) - _prior(before.looks)
     ratios = tuple(
         (ratio + begins_now)
-        * math.exp(min(sum(_log_ratio(*one, odds) for one in mixed), math.log(_MAX_RATIO)))
+        * math.exp(min(sum(_log_ratio(*pair, odds) for pair in mixed), math.log(_MAX_RATIO)))
         for ratio, odds in zip(before.ratios, _ODDS, strict=True)
     )
     return replace(before, new=new, old=old, looks=before.looks + 1, ratios=ratios)

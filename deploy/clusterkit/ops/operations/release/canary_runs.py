@@ -125,7 +125,7 @@ class Comparison:
             self._add_node(look, node, reply, is_new=node in new)
         self._trial.add(look)
         timings = self._timings_of(complete)
-        stuck = (found for one in timings if (found := one.stuck(len(timings))))
+        stuck = (found for timing in timings if (found := timing.stuck(len(timings))))
         self.regression = self._trial.regression or next(stuck, None)
 
     def _add_pair(self, look: Look, pair: Pair, new: Outcomes, old: Outcomes) -> None:
@@ -140,7 +140,7 @@ class Comparison:
             if OTHER in theirs and task not in old["tasks"]:
                 # A node of 0.6.0 counts only 100 names. Any bad run of the others may be this task's.
                 old_runs = Runs({outcome: theirs[OTHER][outcome] for outcome in BAD_OUTCOMES})
-            if any(old_runs[one] for one in BAD_OUTCOMES):
+            if any(old_runs[outcome] for outcome in BAD_OUTCOMES):
                 sides.flawed.add(task)
             if task not in sides.timings:
                 history = _times(sides.old, task, LATEST_RUNS)
@@ -210,7 +210,7 @@ class Comparison:
     def longest(self, pair: Pair) -> float | None:
         """Return the longest of the latest run times on the old node of ``pair``, in seconds, if known."""
         old = self._replies.get(pair.old, {})
-        times = [one for task in old.get("latest", ()) for one in _times(old, task, LATEST_RUNS)]
+        times = [moment for task in old.get("latest", ()) for moment in _times(old, task, LATEST_RUNS)]
         return max([*times, *(age for ages in old.get("running", {}).values() for age in ages)], default=None)
 
     def recent(self, pair: Pair) -> int | None:
@@ -220,14 +220,16 @@ class Comparison:
 
     def is_open(self, pairs: Iterable[Pair]) -> bool:
         """Return whether a task looks suspect, or has a run on a new node of ``pairs`` to wait for."""
-        return bool(self._trial.suspects) or any(one.is_pending for one in self._timings_of(pairs))
+        return bool(self._trial.suspects) or any(timing.is_pending for timing in self._timings_of(pairs))
 
     def close(self, pairs: Iterable[Pair]) -> None:
         """Note that the old nodes of ``pairs`` are about to stop."""
-        self._unfinished |= {one.task for one in self._timings_of(pairs) if one.is_overdue}
+        self._unfinished |= {timing.task for timing in self._timings_of(pairs) if timing.is_overdue}
 
     def _timings_of(self, pairs: Iterable[Pair]) -> list[Timing]:
-        return [one for pair in pairs if pair in self._pairs for one in self._pairs[pair].timings.values()]
+        return [
+            timing for pair in pairs if pair in self._pairs for timing in self._pairs[pair].timings.values()
+        ]
 
     def uncleared(self, stop: ReleaseEntry) -> str:
         """Return why the new release may still have the defect of ``stop``, or "" if it was seen not to."""
@@ -263,7 +265,7 @@ class Comparison:
     def _newly_failing(self) -> set[str]:
         """Return the tasks that have failed only on the new release, whatever their other runs did."""
         new, old = self._failures
-        history = (one for one in self._trial.history.items() if one[0][0] != BY_SENDER)
+        history = (item for item in self._trial.history.items() if item[0][0] != BY_SENDER)
         before = {task for (_, task), runs in history if runs["failed"] or runs["rejected"]}
         return {task for task, number in new.items() if number >= _NEW_FAILURES and not old[task]} - before
 
@@ -332,7 +334,10 @@ def completed(reply: Outcomes, report: Report | None) -> Outcomes:
     if "latest" in reply:
         return reply
     tasks = {
-        task: {**runs, "succeeded": max(runs["started"] - sum(runs.get(one, 0) for one in BAD_OUTCOMES), 0)}
+        task: {
+            **runs,
+            "succeeded": max(runs["started"] - sum(runs.get(outcome, 0) for outcome in BAD_OUTCOMES), 0),
+        }
         for task, runs in reply["tasks"].items()
     }
     latest: dict[str, list[float | str]] = {}
@@ -349,14 +354,14 @@ def _history(reply: Outcomes, task: str) -> Runs:
     latest, every = reply["latest"].get(task), Runs(reply["tasks"][task])
     if "senders" not in reply or not latest or len(latest) < min(every["succeeded"], LATEST_RUNS):
         return every
-    runs = Runs(one if isinstance(one, str) else "succeeded" for one in latest)
+    runs = Runs(failure if isinstance(failure, str) else "succeeded" for failure in latest)
     return runs + Runs(started=len(latest))
 
 
 def _times(reply: Outcomes, task: str, number: int) -> list[float]:
     """Return the run times of at most ``number`` of the latest successes of ``task``."""
     latest = reply["latest"].get(task, ()) if number else ()
-    return [one for one in latest if not isinstance(one, str)][-number:]
+    return [failure for failure in latest if not isinstance(failure, str)][-number:]
 
 
 def _between(before: Outcomes, after: Outcomes) -> dict[str, Runs]:

@@ -37,7 +37,11 @@ class Interface:
 
 def running(record: Record) -> list[Interface]:
     """Return the interfaces of the current release, and of any release that reached only some hosts."""
-    return [Interface(one.tasks, one.signatures) for one in (record.current, record.unfinished) if one]
+    return [
+        Interface(release.tasks, release.signatures)
+        for release in (record.current, record.unfinished)
+        if release
+    ]
 
 
 def check(
@@ -52,12 +56,16 @@ def check(
         ReleaseError: names each change, and where its calls may be waiting.
     """
     notes: list[str] = []
-    compared = [one for one in old if review.required_tasks(one.tasks) and (is_back or one != new)]
-    if not all(one.signatures and new.signatures for one in compared):
+    compared = [
+        release for release in old if review.required_tasks(release.tasks) and (is_back or release != new)
+    ]
+    if not all(release.signatures and new.signatures for release in compared):
         notes.append("the tasks' parameters were not compared, because one release did not record them")
     for release in old:
         notes += signatures.newly_named(release.signatures, new.signatures)
-    found = [signatures.changes(one.tasks, one.signatures, new.tasks, new.signatures) for one in old]
+    found = [
+        signatures.changes(release.tasks, release.signatures, new.tasks, new.signatures) for release in old
+    ]
     changes = list(dict.fromkeys(change for some in found for change in some))
     if not changes:
         return notes
@@ -98,8 +106,8 @@ def _may_wait(cluster: Cluster, old: Sequence[Interface], changes: Sequence[Chan
 
     found = [
         f"the running schedule's entry {name!r} sends one until the workers have switched"
-        for one in old
-        for name, call in signatures.scheduled(one.signatures).items()
+        for release in old
+        for name, call in signatures.scheduled(release.signatures).items()
         if any(change.breaks(call) for change in changes)
     ]
     try:

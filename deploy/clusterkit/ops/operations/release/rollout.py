@@ -158,7 +158,7 @@ def rollback(
     record = releases.Record.load(cluster)
     entry = record.find(release_id) if release_id else record.previous()
     if entry is None:
-        known = ", ".join(dict.fromkeys(one.id for one in record.entries)) or "none"
+        known = ", ".join(dict.fromkeys(entry.id for entry in record.entries)) or "none"
         what = f"release {release_id!r} was never deployed" if release_id else "there is no previous release"
         raise BadInputError(
             f"{what} on cluster {cluster.name!r}; known releases: {known}",
@@ -277,7 +277,7 @@ def _roll(  # noqa: PLR0913 - options by name
 
 def phases(cluster: Cluster, *playbooks: str) -> list[str]:
     """Return the progress phases of a deployment that runs ``playbooks``."""
-    plays = (name for one in playbooks for name in playbook.phases(cluster, one))
+    plays = (name for playbook_name in playbooks for name in playbook.phases(cluster, playbook_name))
     return [prepare.PREFLIGHT, prepare.BUILD, *plays, checks.PROBE]
 
 
@@ -700,7 +700,7 @@ class Rollout:
     ) -> ReleaseError:
         """Return the error for a rollout that failed on ``hosts``, with the way back."""
         done = ", ".join(host for batch in batches_done for host in batch)
-        again, rollback = (self.cluster.command(f"cluster {one}") for one in (self.how, "rollback"))
+        again, rollback = (self.cluster.command(f"cluster {verb}") for verb in (self.how, "rollback"))
         unfinished = self.record.unfinished
         if not is_new:  # the caller may be `undrain` or the autoscaler, whose work `up` does not repeat
             again = "the command"
@@ -753,7 +753,7 @@ def _health_check(cluster: Cluster, progress: Progress) -> None:
     """
     broker = session.monitor(cluster)
     busy = {queue.name for queue in broker.queues().values() if queue.ready or queue.unacknowledged}
-    status, logs, back = (cluster.command(f"cluster {one}") for one in ("status", "logs", "rollback"))
+    status, logs, back = (cluster.command(f"cluster {verb}") for verb in ("status", "logs", "rollback"))
     advice = f"all hosts run the new release; check {status} and {logs}, or run {back}"
     checks.verify(cluster, progress, lambda _: advice, but=busy)
 
@@ -767,7 +767,7 @@ def node_status(cluster: Cluster) -> tuple[NodeStatus, ...]:
 
 def _check_consumer_timeout(deployed: Cluster, wanted: Cluster) -> None:
     for queue in wanted.queues:
-        has, needs = (topology.consumer_timeout_ms(one, queue) // 1000 for one in (deployed, wanted))
+        has, needs = (topology.consumer_timeout_ms(model, queue) // 1000 for model in (deployed, wanted))
         if needs > has:
             raise ReleaseError(
                 f"nothing was changed: with the release's time limit and prefetch, queue {queue} needs a"

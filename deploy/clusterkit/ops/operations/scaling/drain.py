@@ -145,7 +145,7 @@ class _Nodes:
             for node, tasks in answer.items()
             for task in tasks
         ]
-        return sorted(found, key=lambda one: -one.seconds), unresponsive
+        return sorted(found, key=lambda task: -task.seconds), unresponsive
 
     def _inspect(self, what: str) -> dict[str, Any]:
         return getattr(self._control.inspect(**self._options()), what)() or {} if self.names else {}
@@ -224,7 +224,7 @@ def undrain(cluster: Cluster, host: str, console: Console) -> Deployed:
 def _resume_consuming(cluster: Cluster, host: str) -> None:
     """Restore the consumers that an unfinished drain cancelled. A deployment leaves running nodes alone."""
     queues = {node.name: node.queues for node in cluster.nodes_on(host)}
-    running = _running_nodes([one for one in checks.services(cluster) if one.host == host])
+    running = _running_nodes([service for service in checks.services(cluster) if service.host == host])
     wanted = {name: queues.get(logical(name).partition("@")[0], ()) for name in running}
     if not wanted:
         return
@@ -236,7 +236,7 @@ def _resume_consuming(cluster: Cluster, host: str) -> None:
             list(wanted), timeout=_DISCOVERY_TIMEOUT, limit=len(wanted)
         ).active_queues()
         for node, active in (consumed or {}).items():
-            for queue in sorted({*wanted[node]} - {one["name"] for one in active or ()}):
+            for queue in sorted({*wanted[node]} - {task["name"] for task in active or ()}):
                 replies = control.add_consumer(
                     queue, destination=[node], reply=True, timeout=_DISCOVERY_TIMEOUT, limit=1
                 )
@@ -249,8 +249,10 @@ def _resume_consuming(cluster: Cluster, host: str) -> None:
 
 def _running_nodes(services: list[ServiceStatus]) -> tuple[str, ...]:
     """Return the Celery names of the worker nodes among ``services``, except those that are retiring."""
-    workers = (one for one in services if one.name.startswith(_WORKER) and one.state == "running")
-    return tuple(sorted({f"{one.name.removeprefix(_WORKER)}@{one.host}" for one in workers}))
+    workers = (
+        service for service in services if service.name.startswith(_WORKER) and service.state == "running"
+    )
+    return tuple(sorted({f"{worker.name.removeprefix(_WORKER)}@{worker.host}" for worker in workers}))
 
 
 def _services(cluster: Cluster, host: str) -> list[ServiceStatus]:
@@ -321,7 +323,7 @@ def _describe_pending(unresponsive: list[str], running: list[RunningTask]) -> st
     parts = []
     if running:
         each = ", ".join(
-            f"{number} {name}" for name, number in Counter(one.task for one in running).most_common(3)
+            f"{number} {name}" for name, number in Counter(task.task for task in running).most_common(3)
         )
         parts.append(f"{len(running)} tasks left ({each}); the oldest has run for {running[0].seconds:.0f} s")
     if unresponsive:

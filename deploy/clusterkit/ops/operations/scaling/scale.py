@@ -86,14 +86,14 @@ def resize(
     The caller must first set the concurrency to ``size`` in ``cluster``. This function deploys that setting,
     then waits up to ``timeout`` seconds for the workers to reach it.
     """
-    before = {one.name: one.concurrency for one in _statuses(cluster, node)}
+    before = {status.name: status.concurrency for status in _statuses(cluster, node)}
     write_sizes(cluster, node, progress)
     if progress:
         progress.start(_WAIT)
     deadline = time.monotonic() + timeout
     while True:
-        found = tuple(_sized(one, before, size) for one in _statuses(cluster, node))
-        waiting = [one for one in found if not one.done]
+        found = tuple(_sized(status, before, size) for status in _statuses(cluster, node))
+        waiting = [worker for worker in found if not worker.done]
         if not waiting or time.monotonic() >= deadline:
             return found
         if progress:
@@ -104,13 +104,16 @@ def resize(
 def write_sizes(cluster: Cluster, node: str, progress: Progress | None = None) -> None:
     """Deploy the concurrency of worker node ``node`` to its hosts. Do not wait for it to take effect."""
     cluster = addresses.resolved(cluster)
-    (found,) = (one for one in cluster.worker_nodes if one.name == node)
+    (found,) = (candidate for candidate in cluster.worker_nodes if candidate.name == node)
     variables, cores = base_variables(cluster), dict.fromkeys(found.hosts, 0)
     if found.concurrency == "auto":  # no other value depends on the cores
         outcome = playbook.run(
             cluster, "discover", {**variables, "discover_seconds": 0, "discover_processes": {}}
         )
-        cores = {host: one["cores"] for host, one in outcome.of(playbook.Task.MEASURE_RESOURCES).items()}
+        cores = {
+            host: resources["cores"]
+            for host, resources in outcome.of(playbook.Task.MEASURE_RESOURCES).items()
+        }
     playbook.run(
         cluster, "scale", {**variables, "cluster_sizes": worker.sizes(cluster, found, cores)}, progress
     )
@@ -147,7 +150,7 @@ def _check_resizable(cluster: Cluster, name: str) -> None:
 
 def _statuses(cluster: Cluster, node: str) -> list[NodeStatus]:
     found = status.nodes(cluster, operator_app(cluster))
-    return [one for one in found if one.name.partition("@")[0] == node and not one.retiring]
+    return [worker for worker in found if worker.name.partition("@")[0] == node and not worker.retiring]
 
 
 def _sized(found: NodeStatus, before: dict[str, int], size: int) -> Sized:

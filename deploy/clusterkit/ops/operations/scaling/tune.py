@@ -160,8 +160,8 @@ def tune(cluster: Cluster, app: Celery, *, seconds: float, sample: Sample | None
             found = discover.discover(cluster, seconds)
         finally:
             watch.stopped.set()
-        for one in futures:
-            one.result()
+        for future in futures:
+            future.result()
     proposals, unknown = [], {}
     for node in cluster.worker_nodes:
         measured = [
@@ -170,7 +170,7 @@ def tune(cluster: Cluster, app: Celery, *, seconds: float, sample: Sample | None
             for use in host.nodes
             if use.name == node.name
         ]
-        count = sum(len(one) for one, _, _ in measured)
+        count = sum(len(samples) for samples, _, _ in measured)
         if count < MIN_TASKS:
             unknown[node.name] = count
         else:

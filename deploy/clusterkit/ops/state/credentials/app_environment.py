@@ -83,7 +83,7 @@ def load(cluster: Cluster) -> AppEnvironment:
     reader = _Reader(cluster)
     found = AppEnvironment(
         {
-            service: {name: reader.value(name, one) for name, one in variables.items()}
+            service: {name: reader.value(name, variable) for name, variable in variables.items()}
             for service, variables in declared(cluster).items()
         },
         {
@@ -115,8 +115,10 @@ def load(cluster: Cluster) -> AppEnvironment:
 def top_level(cluster: Cluster, keys: Iterable[str]) -> tuple[dict[str, str], list[str]]:
     """Return the values of the inventory's ``keys``, which may be secrets, and why some cannot be read."""
     reader, written = _Reader(cluster), {key: getattr(cluster, key) for key in keys}
-    declarations = {key: one if isinstance(one, str) else Origin(one, key) for key, one in written.items()}
-    return {key: reader.value(key, one) for key, one in declarations.items()}, reader.problems
+    declarations = {
+        key: value if isinstance(value, str) else Origin(value, key) for key, value in written.items()
+    }
+    return {key: reader.value(key, declaration) for key, declaration in declarations.items()}, reader.problems
 
 
 class _Reader:

@@ -32,7 +32,9 @@ def recorded(cluster: Cluster) -> Existing:
         content = json.loads((cluster.state_dir / keystore.EXISTING_FILE).read_bytes())
     except FileNotFoundError:
         return Existing()
-    return Existing(**{one.name: content[one.name] for one in fields(Existing) if one.name in content})
+    return Existing(
+        **{field.name: content[field.name] for field in fields(Existing) if field.name in content}
+    )
 
 
 def of(cluster: Cluster) -> Existing:
@@ -76,7 +78,7 @@ def read(cluster: Cluster) -> Existing:
     for key in filter(lambda key: getattr(cluster, key) and not problems, names):
         urls = (found.broker, found.api) if key == "broker_ca_file" else (found.store,)
         try:
-            names[key] = _copy_ca(cluster, getattr(cluster, key), is_used=any(one.tls for one in urls))
+            names[key] = _copy_ca(cluster, getattr(cluster, key), is_used=any(url.tls for url in urls))
         except ValueError as error:
             problems.append(f"{cluster.secret_places[key]}: {key}: {error}")
     if problems:
@@ -99,7 +101,9 @@ def _copy_ca(cluster: Cluster, written: str, *, is_used: bool) -> str:
     path = far if far.exists() and not near.exists() else near
     try:
         # Only the certificates: the copy is public, and the file may have a private key too.
-        text = "".join(f"{one}\n" for one in _CERTIFICATE.findall(path.read_text("ascii", "ignore")))
+        text = "".join(
+            f"{certificate}\n" for certificate in _CERTIFICATE.findall(path.read_text("ascii", "ignore"))
+        )
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=text)
     except (ssl.SSLError, ValueError):
         raise ValueError(f"{path} has no certificate in PEM format") from None

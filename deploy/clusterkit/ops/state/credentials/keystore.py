@@ -546,7 +546,7 @@ def _with_ca_files(name: str, text: str, folder: Path | None) -> str:
         paths = {"ca_file": str(folder / "ca.pem") if folder else ""}
     else:
         names = {key: content[key].rpartition("/")[2] for key in ("ca_file", "store_ca_file")}
-        paths = {key: str(folder / one) if folder and one else one for key, one in names.items()}
+        paths = {key: str(folder / name) if folder and name else name for key, name in names.items()}
     return json.dumps(content | paths, indent=1) + "\n"
 
 
@@ -555,7 +555,9 @@ def _restore_files(cluster: Cluster, sealed: _Sealed) -> bool:
     hide_cache(cluster.root)
     wanted = {name: _with_ca_files(name, text, state) for name, text in sealed.files.items()}
     if ca:
-        wanted[_TRUSTED_CAS] = "".join(one["certificate"] for one in (ca["authority"], ca["other"]) if one)
+        wanted[_TRUSTED_CAS] = "".join(
+            authority["certificate"] for authority in (ca["authority"], ca["other"]) if authority
+        )
     # A deployment copies a new CA of the existing servers before it takes the lock, and uploads it later.
     removable = {name: path for name, path in _cached_paths(cluster).items() if not name.startswith("ca-")}
     obsolete = [path for name, path in removable.items() if sealed.files and name not in wanted]

@@ -97,7 +97,7 @@ class Secrets:
 
     def accepted(self, server: _Server, role: str) -> dict[str, str]:
         """Return user -> password for every login of the account ``role`` that ``server`` must accept."""
-        old = {user: one for user, one in self.old.get(server, {}).items() if role_of(user) == role}
+        old = {user: password for user, password in self.old.get(server, {}).items() if role_of(user) == role}
         return {**old, self.user(role): getattr(self, server)[role]}
 
     @property
@@ -108,7 +108,7 @@ class Secrets:
     def retired(self, roles: Collection[str]) -> Secrets:
         """Return these secrets without the old passwords of ``roles``."""
         old = {
-            server: {user: one for user, one in users.items() if role_of(user) not in roles}
+            server: {user: password for user, password in users.items() if role_of(user) not in roles}
             for server, users in self.old.items()
         }
         return replace(self, old=old)
@@ -131,7 +131,9 @@ def of(cluster: Cluster) -> Secrets:
     roles, given = _users(cluster.own_users), existing.of(cluster)
     with keystore.Section(cluster, "passwords").opened() as file:
         names = _current(file.content)
-        users = roles | {server: tuple(names.get(one, one) for one in roles[server]) for server in _SERVERS}
+        users = roles | {
+            server: tuple(names.get(role, role) for role in roles[server]) for server in _SERVERS
+        }
         complete = _filled_in(dict(file.content), users, file.section)
         file.save(complete)
     return Secrets(
@@ -208,7 +210,9 @@ def _number(user: str) -> int:
 
 def _current(content: Mapping[str, Any]) -> dict[str, str]:
     """Return the user with the highest number for each rotated account in the vault's ``content``."""
-    users = (str(user) for one in _SERVERS if isinstance(content.get(one), dict) for user in content[one])
+    users = (
+        str(user) for server in _SERVERS if isinstance(content.get(server), dict) for user in content[server]
+    )
     return {role_of(user): user for user in sorted(users, key=_number) if _number(user) > 1}
 
 

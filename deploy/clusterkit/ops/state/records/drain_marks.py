@@ -56,7 +56,7 @@ def marks(cluster: Cluster) -> tuple[DrainMark, ...]:
 
 def mark(cluster: Cluster, host: str, reason: str) -> DrainMark:
     """Record ``host`` as drained and return the record; keep an existing record. Needs the cluster lock."""
-    found = {one.host: one for one in marks(cluster)}
+    found = {mark.host: mark for mark in marks(cluster)}
     new = DrainMark(host, datetime.now().astimezone().isoformat(timespec="seconds"), audit.person(), reason)
     found.setdefault(host, new)
     _write(cluster, found.values())
@@ -65,13 +65,13 @@ def mark(cluster: Cluster, host: str, reason: str) -> DrainMark:
 
 def restore(cluster: Cluster, saved: Iterable[DrainMark]) -> None:
     """Add the ``saved`` records of the inventory's worker hosts. The caller must hold the cluster lock."""
-    if found := {one.host: one for one in saved if one.host in cluster.group("workers")}:
-        _write(cluster, (found | {one.host: one for one in marks(cluster)}).values())
+    if found := {mark.host: mark for mark in saved if mark.host in cluster.group("workers")}:
+        _write(cluster, (found | {mark.host: mark for mark in marks(cluster)}).values())
 
 
 def unmark(cluster: Cluster, host: str) -> None:
     """Record that ``host`` is no longer drained. The caller must hold the cluster lock."""
-    _write(cluster, [one for one in marks(cluster) if one.host != host])
+    _write(cluster, [mark for mark in marks(cluster) if mark.host != host])
 
 
 def forget_gone(cluster: Cluster) -> None:
@@ -81,14 +81,14 @@ def forget_gone(cluster: Cluster) -> None:
 
 
 def _write(cluster: Cluster, found: Iterable[DrainMark]) -> None:
-    content = {one.host: {"since": one.since, "who": one.who, "reason": one.reason} for one in found}
+    content = {mark.host: {"since": mark.since, "who": mark.who, "reason": mark.reason} for mark in found}
     write_private(cluster.state_dir / FILE, (json.dumps(content, indent=1) + "\n").encode())
     shared.push(cluster)
 
 
 def without(cluster: Cluster, but: str = "") -> Cluster:
     """Return a copy of ``cluster`` without worker nodes on drained hosts, except on the host ``but``."""
-    hosts = {one.host for one in marks(cluster)} - {but}
+    hosts = {mark.host for mark in marks(cluster)} - {but}
     if not hosts:
         return cluster
     nodes = tuple(

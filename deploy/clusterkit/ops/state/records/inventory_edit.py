@@ -86,7 +86,9 @@ def _changed(text: str, entry: CommentedMap, key: str, value: int) -> str:
 
 def _reloaded(cluster: Cluster, node: str, key: str, value: int) -> Cluster:
     changed = loader.load(cluster.directory, cluster.root)
-    actual = next(getattr(one, key) for one in changed.worker_nodes if one.name == node)
+    actual = next(
+        getattr(changed_node, key) for changed_node in changed.worker_nodes if changed_node.name == node
+    )
     if actual != value:
         raise InventoryError(f"the edit was undone, because the inventory then gave {actual}, not {value}")
     return drain_marks.without(changed)

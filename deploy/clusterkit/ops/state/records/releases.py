@@ -161,9 +161,9 @@ class Record:
         """Return the (start, end) of each period in which a host may have run ``release_id``."""
         ends = [entry.ended or entry.when for entry in self._completed()]
         found = []
-        for entry in (one for one in (*self.withdrawn, *self.entries) if one.id == release_id):
+        for entry in (release for release in (*self.withdrawn, *self.entries) if release.id == release_id):
             own_end = entry.ended if entry.withdrawn else ""
-            end = own_end or next((one for one in ends if one > (entry.ended or entry.when)), _now())
+            end = own_end or next((end for end in ends if end > (entry.ended or entry.when)), _now())
             found.append((datetime.fromisoformat(entry.when), datetime.fromisoformat(end) + _AFTERMATH))
         return tuple(found)
 
@@ -191,9 +191,11 @@ class Record:
 
     def refuse_stopped(self, cluster: Cluster, release_id: str) -> None:
         """Raise `ReleaseError` if the release was stopped, and has not reached all hosts since."""
-        own = [one for one in (*self.withdrawn, *self.entries) if one.id == release_id]
-        deployed = max((one.when for one in own if one.complete), default="")
-        if stopped := [one for one in own if one.verdict == "stopped" and one.when > deployed]:
+        own = [release for release in (*self.withdrawn, *self.entries) if release.id == release_id]
+        deployed = max((release.when for release in own if release.complete), default="")
+        if stopped := [
+            release for release in own if release.verdict == "stopped" and release.when > deployed
+        ]:
             raise ReleaseError(
                 f"nothing was changed: release {release_id} was stopped by the canary check at"
                 f" {stopped[-1].when}: {stopped[-1].regression}",
@@ -272,12 +274,14 @@ class Record:
         return [entry for entry in self.entries if entry.complete]
 
     def _without_unfinished(self, ended: str = "") -> list[ReleaseEntry]:
-        return [one if one.complete else replace(one, withdrawn=True, ended=ended) for one in self.entries]
+        return [
+            entry if entry.complete else replace(entry, withdrawn=True, ended=ended) for entry in self.entries
+        ]
 
     def _write(self, entries: list[ReleaseEntry]) -> None:
         """Replace ``self.entries`` with ``entries``, except that withdrawn ones join ``self.withdrawn``."""
-        self.entries = [one for one in entries if not one.withdrawn][-_MAX_ENTRIES:]
-        withdrawn = [*self.withdrawn, *(one for one in entries if one.withdrawn)]
+        self.entries = [entry for entry in entries if not entry.withdrawn][-_MAX_ENTRIES:]
+        withdrawn = [*self.withdrawn, *(entry for entry in entries if entry.withdrawn)]
         stopped = [entry for entry in withdrawn[:-_MAX_ENTRIES] if entry.verdict == "stopped"]
         self.withdrawn = [*stopped, *withdrawn[-_MAX_ENTRIES:]]
         history = [asdict(entry) for entry in (*self.withdrawn, *self.entries)]

@@ -51,7 +51,9 @@ class Repository:
         ``untracked`` includes the files that were never added to Git, unless Git ignores them.
         """
         top = self.top
-        base = top and next(filter(None, (self._git("merge-base", "HEAD", one) for one in _DEFAULT_BRANCHES)))
+        base = top and next(
+            filter(None, (self._git("merge-base", "HEAD", branch) for branch in _DEFAULT_BRANCHES))
+        )
         if not (top and base):
             return None
         names = self._names("diff", "--name-only", "--no-renames", base.strip())
@@ -71,12 +73,12 @@ class Repository:
         words = self._names("log", *options, f"{revision.base}..HEAD")
         # Each file is `:mode mode old new status` followed by its path. A deleted file's id is all zeros.
         ids = (word.split()[3] for word in words[::2])
-        seen = {(name, one if one.strip("0") else "") for one, name in zip(ids, words[1::2], strict=True)}
+        seen = {(name, blob if blob.strip("0") else "") for blob, name in zip(ids, words[1::2], strict=True)}
         # The revision came from the hosts, so its paths are only compared, never opened.
         local = self._names("diff", "--name-only", "--no-renames", revision.base)
         local += self._names("ls-files", "--others", "--exclude-standard")
         seen.update(self._blobs([name for name in local if name in revision.files]).items())
-        return sorted(name for name, one in revision.files.items() if (name, one) not in seen)
+        return sorted(name for name, file in revision.files.items() if (name, file) not in seen)
 
     @property
     def is_shallow(self) -> bool:

@@ -29,7 +29,9 @@ def set_concurrency(cluster: Cluster, node: str, size: int) -> Cluster:
         InventoryError: the inventory could not be edited; nothing was changed.
     """
     marks = loader.scale_marks(cluster.state_dir)
-    before = next(one.concurrency for one in cluster.worker_nodes if one.name == node)
+    before = next(
+        deployed_node.concurrency for deployed_node in cluster.worker_nodes if deployed_node.name == node
+    )
     before = cluster.omitted.get(node, {}).get("concurrency", before)  # not the app's
     earlier = {before, *marks.get(node, {}).get("replaces", ())} - {size}
     mark = {"concurrency": size, "replaces": sorted(earlier, key=str), "who": audit.person()}

@@ -110,7 +110,7 @@ class Agent:
         archives by the digests of their index chunks. The host cannot name an archive's data chunks until it
         has the index, so upload any missing index and call this method again.
         """
-        return sorted(one for one in self._needed(indexes) if not (self._chunks / one).exists())
+        return sorted(archive for archive in self._needed(indexes) if not (self._chunks / archive).exists())
 
     def put(self, content: str) -> None:
         """Store a base64 chunk of a release archive under its SHA-256 digest. Needs the cluster lock."""
@@ -137,7 +137,7 @@ class Agent:
 
     def _needed(self, indexes: list[str]) -> set[str]:
         listed = (json.loads(_read(self._chunks / index) or "{}") for index in indexes)
-        return {*indexes, *(one for members in listed for chunks in members.values() for one in chunks)}
+        return {*indexes, *(chunk for members in listed for chunks in members.values() for chunk in chunks)}
 
     def _audit(self) -> dict[str, str]:
         return {line_key(line): line for line in _read(self._folder / "audit.jsonl").splitlines() if line}

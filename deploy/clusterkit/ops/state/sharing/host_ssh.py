@@ -113,8 +113,10 @@ def _query(cluster: Cluster, hosts: Sequence[str]) -> list[Any]:
             text=True,
             check=False,
         )
-    found = [json.loads(base64.b64decode(one)) for one in re.findall(r"settings:([\w+/=]+)", done.stdout)]
-    if {one[0] for one in found} != set(hosts):
+    found = [
+        json.loads(base64.b64decode(encoded)) for encoded in re.findall(r"settings:([\w+/=]+)", done.stdout)
+    ]
+    if {item[0] for item in found} != set(hosts):
         raise InventoryError(
             f"Ansible cannot evaluate the SSH settings of {', '.join(hosts)} in {cluster.directory}:",
             [line for line in (done.stderr + done.stdout).splitlines() if line and "settings:" not in line],

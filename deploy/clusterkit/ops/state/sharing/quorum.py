@@ -213,7 +213,7 @@ class Quorum:
         """
         futures = {link.submit(job): host for host, link in self.links.items()}
         done, problems = [], []
-        for future in as_completed(one for one, host in futures.items() if host in self.voters):
+        for future in as_completed(future for future, host in futures.items() if host in self.voters):
             if error := future.exception():
                 problems.append(f"{futures[future]}: {error}")
             else:

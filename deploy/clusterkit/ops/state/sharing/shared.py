@@ -361,8 +361,14 @@ class _Holder:
 
     def _upload_archives(self) -> None:
         releases = self._state.releases()[: archives.KEEP_DEPLOYED]
-        kept = {name: one for name, one in self._state.archives.items() if name.split("-cp")[0] in releases}
-        built = (path for one in releases for path in self._cluster.state_dir.glob(f"builds/{one}-cp*.tar"))
+        kept = {
+            name: archive
+            for name, archive in self._state.archives.items()
+            if name.split("-cp")[0] in releases
+        }
+        built = (
+            path for release in releases for path in self._cluster.state_dir.glob(f"builds/{release}-cp*.tar")
+        )
         for path in built:
             if path.name in {*kept, *self._tried}:
                 continue

@@ -82,7 +82,7 @@ class Snapshot(Model):
 def _is_safe(name: str, text: str) -> bool:
     if name == SCALED_FILE:  # any other Ansible variable could run a command on the control machine
         content = yaml.safe_load(text)
-        hosts = {host: one["ansible_host"] for host, one in content["workers"]["hosts"].items()}
+        hosts = {host: variables["ansible_host"] for host, variables in content["workers"]["hosts"].items()}
         plain = {"workers": {"hosts": {host: {"ansible_host": at} for host, at in hosts.items()}}}
         return content == plain and all(map(_NAME.fullmatch, [*hosts, *hosts.values()]))
     if name == "autoscale.unfinished":  # the autoscaler destroys these machines
@@ -152,7 +152,7 @@ def save_routing(cluster: Cluster, routing: Routing) -> None:
 def save_app_settings(cluster: Cluster) -> None:
     """Write the settings of the deployed app to the cluster's state directory, for all other commands."""
     if cluster.app_settings:
-        history = [one.model_dump(exclude_defaults=True) for one in cluster.app_settings]
+        history = [setting.model_dump(exclude_defaults=True) for setting in cluster.app_settings]
         write_private(cluster.state_dir / APP_SETTINGS_FILE, json.dumps(history).encode())
 
 

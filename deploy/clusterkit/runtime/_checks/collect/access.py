@@ -43,14 +43,16 @@ def of(app: Celery, task_queues: Iterable[str | None]) -> Manifest:
 def _entities(taken: Collection[str]) -> tuple[list[str], list[str]]:
     """Return the names of this process's kombu queues and exchanges, except those of the queues ``taken``."""
     # Not `isinstance`, which would evaluate lazy objects.
-    found = [one for one in gc.get_objects() if issubclass(type(one), (Queue, Exchange))]
-    queues: list[Any] = [one for one in found if isinstance(one, Queue)]
-    for_tasks: list[Any] = [one for one in queues if one.name in taken or isinstance(one, Broadcast)]
-    exchanges = [part.exchange for one in for_tasks for part in (one, *one.bindings)]
-    skipped = {*taken, *(getattr(one, "name", one) for one in (*for_tasks, *exchanges))}
+    found = [instance for instance in gc.get_objects() if issubclass(type(instance), (Queue, Exchange))]
+    queues: list[Any] = [instance for instance in found if isinstance(instance, Queue)]
+    for_tasks: list[Any] = [queue for queue in queues if queue.name in taken or isinstance(queue, Broadcast)]
+    exchanges = [part.exchange for task in for_tasks for part in (task, *task.bindings)]
+    skipped = {*taken, *(getattr(entity, "name", entity) for entity in (*for_tasks, *exchanges))}
 
     def names(kind: type[Queue | Exchange]) -> list[str]:
-        given = {str(one.name) for one in found if isinstance(one, kind) and one.name} - skipped
+        given = {
+            str(instance.name) for instance in found if isinstance(instance, kind) and instance.name
+        } - skipped
         return sorted(name for name in given if app_queues.grants(["*"], name))
 
     return names(Queue), names(Exchange)

@@ -87,16 +87,21 @@ def _redis_order(options: Any) -> RedisOrder:
 
 def _unmet_requirements() -> Iterator[tuple[str, str]]:
     file = app_setup.installed(app_setup.PROJECT_FOLDER) / app_setup.IGNORED_REQUIREMENTS
-    for one in map(Requirement, file.read_text(encoding="utf-8").splitlines() if file.exists() else ()):
-        if one.marker and not one.marker.evaluate():
+    for requirement in map(
+        Requirement, file.read_text(encoding="utf-8").splitlines() if file.exists() else ()
+    ):
+        if requirement.marker and not requirement.marker.evaluate():
             continue
         try:
-            version = importlib.metadata.version(one.name)
+            version = importlib.metadata.version(requirement.name)
         except importlib.metadata.PackageNotFoundError:
-            yield canonicalize_name(one.name), f"{one.name} is not installed"
+            yield canonicalize_name(requirement.name), f"{requirement.name} is not installed"
         else:
-            if not one.specifier.contains(version, prereleases=True):
-                yield canonicalize_name(one.name), f"{one.name} is {version}, not {one.specifier}"
+            if not requirement.specifier.contains(version, prereleases=True):
+                yield (
+                    canonicalize_name(requirement.name),
+                    f"{requirement.name} is {version}, not {requirement.specifier}",
+                )
 
 
 def _plain(value: Any) -> Any:

@@ -51,7 +51,7 @@ def describe(app: Celery, choice: str) -> list[SchedulerClass]:
     """Describe the schedulers of ``choice``, except those that `check` cannot import."""
     found: list[SchedulerClass] = []
     for name in schedulers(choice):
-        one: SchedulerClass = {
+        described: SchedulerClass = {
             "name": name or "cluster",
             "is_redbeat": not beat.has_django_tables(),
             "entries": [str(entry) for entry in app.conf.beat_schedule],
@@ -63,11 +63,11 @@ def describe(app: Celery, choice: str) -> list[SchedulerClass]:
                 kind = _scheduler(app, name)
             except BadInputError:
                 continue
-            one["is_redbeat"] = any(base.__module__ == "redbeat.schedulers" for base in kind.__mro__)
-            one["ignores_entries"] = beat.ignores_schedule(kind)
-            if beat.converts_entries(kind) and not one["ignores_entries"]:
-                one["unchecked"] = _refused(app, kind, is_own=True)
-        found.append(one)
+            described["is_redbeat"] = any(base.__module__ == "redbeat.schedulers" for base in kind.__mro__)
+            described["ignores_entries"] = beat.ignores_schedule(kind)
+            if beat.converts_entries(kind) and not described["ignores_entries"]:
+                described["unchecked"] = _refused(app, kind, is_own=True)
+        found.append(described)
     return found
 
 
@@ -126,7 +126,7 @@ def _load(app: Celery, kind: Any, name: str, entry: dict[str, Any], *, is_own: b
 def _load_row(kind: Any, name: str, entry: dict[str, Any], *, is_own: bool) -> None:
     schedule = maybe_schedule(entry["schedule"])
     if kind.Entry.to_model_schedule.__module__ == "django_celery_beat.schedulers":
-        fits = isinstance(schedule, tuple(one for one, *_ in kind.Entry.model_schedules))
+        fits = isinstance(schedule, tuple(schedule for schedule, *_ in kind.Entry.model_schedules))
         # It would store a subclass of `crontab` as a plain one. An app that names this scheduler knows that.
         is_plain = schedule.is_due.__module__.startswith(("celery.", "django_celery_beat."))
         if not (fits and (is_plain or is_own)):

@@ -37,7 +37,8 @@ def of(app: Celery, tasks: Mapping[str, str | None]) -> Manifest:
             for name, value in given.items()
             if name not in changed and not _is_kept(app, name, value)
         },
-        "defaults": {key: one for key, one in defaults.items() if one is not None} | {"batched": batched},
+        "defaults": {key: default for key, default in defaults.items() if default is not None}
+        | {"batched": batched},
         "weakened": changed,
     }
 
@@ -71,6 +72,6 @@ def _whole(value: Any) -> int | None:
 def text(value: Any) -> str:
     """Return a setting's value as text, without the passwords that a URL or a dict may contain."""
     if isinstance(value, (dict, list, tuple, set, frozenset)):
-        return ", ".join(sorted(text(getattr(one, "name", one)) for one in value))
+        return ", ".join(sorted(text(getattr(item, "name", item)) for item in value))
     scheme, separator, _ = str(value).partition("://")
     return f"{scheme}://..." if separator else str(registry.type_to_name.get(scheme, scheme))

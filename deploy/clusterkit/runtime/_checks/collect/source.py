@@ -84,7 +84,7 @@ def _files(modules: Iterable[str]) -> list[tuple[Path, str]]:
         own = vars(sys.modules[top]) if top in sys.modules else {}
         for root in map(Path, own.get("__path__") or filter(None, [own.get("__file__")])):
             # The web code of an unpackaged app may be in a package without tasks.
-            folder = next((one for one in root.parents if one.name == APP_FOLDER), None)
+            folder = next((parent for parent in root.parents if parent.name == APP_FOLDER), None)
             found |= {path: str(path.relative_to(folder or root.parent)) for path in _walk(folder or root)}
     return sorted(found.items())
 
@@ -95,7 +95,7 @@ def _walk(top: Path) -> list[Path]:
     for folder, folders, files in os.walk(top):
         folders[:] = [name for name in folders if not _SKIPPED.fullmatch(name)]
         found += [
-            Path(folder, one) for one in files if one.endswith(".py") and not _SKIPPED.fullmatch(one[:-3])
+            Path(folder, file) for file in files if file.endswith(".py") and not _SKIPPED.fullmatch(file[:-3])
         ]
     return found
 
@@ -129,7 +129,7 @@ def _uses_in(nodes: list[ast.AST]) -> list[tuple[ast.expr | ast.stmt, bool]]:
 def _is_use(node: ast.AST) -> bool:
     if isinstance(node, ast.Import | ast.ImportFrom):
         modules = (
-            [node.module or ""] if isinstance(node, ast.ImportFrom) else [one.name for one in node.names]
+            [node.module or ""] if isinstance(node, ast.ImportFrom) else [name.name for name in node.names]
         )
         return any(name.partition(".")[0] == "redbeat" for name in modules)
     return isinstance(node, ast.Call) or (isinstance(node, ast.Attribute) and node.attr == "client")
@@ -137,7 +137,9 @@ def _is_use(node: ast.AST) -> bool:
 
 def _is_task(node: ast.AST) -> bool:
     is_function = isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-    return is_function and any(_dotted(one).endswith("task") for one in vars(node)["decorator_list"])
+    return is_function and any(
+        _dotted(decorator).endswith("task") for decorator in vars(node)["decorator_list"]
+    )
 
 
 def _dotted(node: ast.expr) -> str:
@@ -160,7 +162,7 @@ def _kinds(use: ast.expr, called: str, *, in_task: bool) -> list[str]:
         writes = called != "open" or (isinstance(mode, str) and mode.startswith(("w", "a", "x")))
         return ["relative"] if writes and isinstance(file, str) and re.match(r"(?!file:)[\w.]", file) else []
     if isinstance(use, ast.Call) and _REDIS_CLIENT.search(called):
-        parts = (node for one in (*use.args, *use.keywords) for node in ast.walk(one))
+        parts = (node for argument in (*use.args, *use.keywords) for node in ast.walk(argument))
         words = (vars(node).get(field) for node in parts for field in ("id", "attr", "value"))
         return ["redis"] if any(isinstance(word, str) and _BROKER_URL.search(word) for word in words) else []
     return [kind for kind, pattern in _CALLS.items() if pattern.search(called)]
@@ -168,8 +170,13 @@ def _kinds(use: ast.expr, called: str, *, in_task: bool) -> list[str]:
 
 def _argument(call: ast.Call, position: int, name: str) -> object:
     """Return an argument of ``call``: its value if it is a literal, its node if not, or None if omitted."""
-    given = [*call.args[position : position + 1], *(one.value for one in call.keywords if one.arg == name)]
-    return next((one.value if isinstance(one, ast.Constant) else one for one in given), None)
+    given = [
+        *call.args[position : position + 1],
+        *(keyword.value for keyword in call.keywords if keyword.arg == name),
+    ]
+    return next(
+        (argument.value if isinstance(argument, ast.Constant) else argument for argument in given), None
+    )
 
 
 def _constant(node: ast.expr, path: Path) -> str:
@@ -185,7 +192,9 @@ def _constant(node: ast.expr, path: Path) -> str:
 @functools.cache
 def _imported() -> dict[str, Any]:
     # Not `getattr`, which makes some modules import others.
-    return {getattr(one, "__dict__", {}).get("__file__", ""): one for one in list(sys.modules.values())}
+    return {
+        getattr(module, "__dict__", {}).get("__file__", ""): module for module in list(sys.modules.values())
+    }
 
 
 def _data_in_release() -> Iterator[str]:
@@ -195,9 +204,9 @@ def _data_in_release() -> Iterator[str]:
         return
     settings = sys.modules["django.conf"].settings
     paths = {
-        f"DATABASES[{name!r}]": one.get("NAME")
-        for name, one in settings.DATABASES.items()
-        if "sqlite" in one.get("ENGINE", "") and "memory" not in str(one.get("NAME"))
+        f"DATABASES[{name!r}]": database.get("NAME")
+        for name, database in settings.DATABASES.items()
+        if "sqlite" in database.get("ENGINE", "") and "memory" not in str(database.get("NAME"))
     }
     paths["MEDIA_ROOT"] = settings.MEDIA_ROOT
     for name, handler in (settings.LOGGING or {}).get("handlers", {}).items():

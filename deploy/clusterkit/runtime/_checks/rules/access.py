@@ -32,7 +32,9 @@ def own_queues(cluster: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
         ("queue", manifest.get("own_queues", []), cluster.app_queues),
         ("exchange", manifest.get("own_exchanges", []), cluster.app_exchanges),
     ):
-        missing = [one for one in names if one not in cluster.queues and not app_queues.grants(granted, one)]
+        missing = [
+            name for name in names if name not in cluster.queues and not app_queues.grants(granted, name)
+        ]
         yield from (f"{kind} {name}" for name in missing)
         keys += [f"`app_{kind}s: {json.dumps([*listed, *missing])}`"] if missing else []
     yield Fix(
@@ -71,7 +73,9 @@ def singleton_without_redis(cluster: Cluster, manifest: Manifest) -> Iterator[st
     """
     backend = manifest.get("choices", {}).get("result_backend")
     if not (cluster.result_backend == "app" and backend == "redis"):
-        yield from (task for one in manifest.get("locks", []) if not one["server"] for task in one["tasks"])
+        yield from (
+            task for lock in manifest.get("locks", []) if not lock["server"] for task in lock["tasks"]
+        )
 
 
 @rule(
@@ -86,6 +90,6 @@ def locks_on_old_server(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
     `$CELERY_RESULT_BACKEND`: a producer's `celery.env` changes them.
     """
     replaced = {"broker"} if cluster.result_backend == "app" else {"broker", "result backend"}
-    for one in manifest.get("locks", []):
-        if one["server"] in replaced:
-            yield f"{one['library']}, on the app's {one['server']}: {', '.join(one['tasks'])}"
+    for lock in manifest.get("locks", []):
+        if lock["server"] in replaced:
+            yield f"{lock['library']}, on the app's {lock['server']}: {', '.join(lock['tasks'])}"

@@ -107,7 +107,7 @@ def untested_celery(_: Cluster, manifest: Manifest) -> Iterator[str]:
     """The app runs in [degraded mode](../versions.md#degraded-mode), on Celery's own worker and producer."""
     if degraded := manifest.get("degraded"):
         yield f"degraded mode: Celery {degraded['celery']} is untested"
-        yield from (f"not guaranteed: {one}" for one in degraded["suspended"])
+        yield from (f"not guaranteed: {guarantee}" for guarantee in degraded["suspended"])
 
 
 @rule("error", "the outbox has no database", fix="correct `outbox` in the inventory (docs/howto/outbox.md)")

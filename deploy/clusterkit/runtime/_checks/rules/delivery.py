@@ -38,7 +38,7 @@ def order_on(version: str, manifest: Manifest) -> str:
     if broker.priorities > LAST:
         return "a lower number always runs first"
     steps = manifest.get("redis_order", {}).get("priority_steps", STEPS)
-    high = [one for one in range(LAST + 1) if for_rabbitmq(one, steps) > _LOW]
+    high = [priority for priority in range(LAST + 1) if for_rabbitmq(priority, steps) > _LOW]
     if not 0 < len(high) <= LAST:
         return "all priorities are equal with the app's priority_steps"
     default = number(manifest.get("settings", {}).get("task_default_priority"))

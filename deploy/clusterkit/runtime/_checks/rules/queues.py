@@ -28,7 +28,9 @@ def unroutable_task(_: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
 def missing_queue(cluster: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
     """Publishing never creates a queue, because a queue without a worker node would strand its tasks."""
     uses = {
-        what: one for what, one in review.queues_used(cluster, manifest).items() if one not in cluster.queues
+        what: queue
+        for what, queue in review.queues_used(cluster, manifest).items()
+        if queue not in cluster.queues
     }
     yield from (f"{what}: queue {queue}" for what, queue in uses.items())
     missing = ", ".join(sorted(set(uses.values())))

@@ -28,7 +28,7 @@ def ignored_requirements(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
     development tools.
     """
     chosen = (*getattr(cluster, "exclude_packages", ()), *getattr(cluster, "dependency_overrides", ()))
-    decided = {canonicalize_name(Requirement(one).name) for one in chosen}
+    decided = {canonicalize_name(Requirement(requirement).name) for requirement in chosen}
     yield from (text for name, text in manifest.get("unmet_requirements", {}).items() if name not in decided)
 
 

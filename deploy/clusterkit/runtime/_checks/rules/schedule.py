@@ -25,10 +25,11 @@ def ignored_schedule(_: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
     same](../howto/app-settings.md#beat-scheduler).
     """
     found = manifest.get("schedulers", [])
-    if found and all(one["ignores_entries"] for one in found):
+    if found and all(scheduler["ignores_entries"] for scheduler in found):
         yield from found[0]["entries"]
         yield Fix(
-            f"set `beat_scheduler: [cluster, {', '.join(one['name'] for one in found)}]` in the inventory"
+            f"set `beat_scheduler: [cluster, {', '.join(scheduler['name'] for scheduler in found)}]`"
+            " in the inventory"
         )
 
 
@@ -43,7 +44,7 @@ def duplicated_schedule(_: Cluster, manifest: Manifest) -> Iterator[str]:
 
     Accept this finding if each class takes only its own share of the entries.
     """
-    loading = [one for one in manifest.get("schedulers", []) if not one["ignores_entries"]]
+    loading = [scheduler for scheduler in manifest.get("schedulers", []) if not scheduler["ignores_entries"]]
     yield from loading[1]["entries"] if loading[1:] else ()
 
 
@@ -57,11 +58,13 @@ def unchecked_schedule(_: Cluster, manifest: Manifest) -> Iterator[str]:
 
     The scheduler's log and `clusterkit schedule list` name each entry that it has not loaded.
     """
-    yield from (line for one in manifest.get("schedulers", []) for line in one["unchecked"])
+    yield from (line for scheduler in manifest.get("schedulers", []) for line in scheduler["unchecked"])
 
 
 def _may_save(cluster: Cluster) -> bool:
-    return any([cluster.schedule_from_tasks, *(one.schedule for one in getattr(cluster, "producers", ()))])
+    return any(
+        [cluster.schedule_from_tasks, *(producer.schedule for producer in getattr(cluster, "producers", ()))]
+    )
 
 
 def _use_of_redbeat(manifest: Manifest) -> str:
@@ -98,8 +101,10 @@ def redbeat_not_running(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
     If django-celery-beat is installed, `beat_scheduler: cluster` runs that scheduler instead.
     """
     found = manifest.get("schedulers", [])
-    if (_may_save(cluster) or _use_of_redbeat(manifest)) and not any(one["is_redbeat"] for one in found):
-        yield from (f"the scheduler {one['name']} is not RedBeat" for one in found)
+    if (_may_save(cluster) or _use_of_redbeat(manifest)) and not any(
+        scheduler["is_redbeat"] for scheduler in found
+    ):
+        yield from (f"the scheduler {scheduler['name']} is not RedBeat" for scheduler in found)
 
 
 @rule(

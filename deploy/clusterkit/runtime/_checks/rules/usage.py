@@ -63,7 +63,7 @@ def _needed(cluster: Cluster, manifest: Manifest) -> list[str]:
     return [
         name
         for name in _PERMISSIONS
-        if _calls(manifest, name) and not any(getattr(one, name) for one in cluster.producers)
+        if _calls(manifest, name) and not any(getattr(producer, name) for producer in cluster.producers)
     ]
 
 

@@ -64,7 +64,9 @@ class _SettingsWithoutEnvironment(Settings):
         would reveal its password, which Celery 5.5 masks only in `broker_url`.
         """
         cleared = [("broker_read_url", None), ("broker_write_url", None)]
-        return Settings(dict(one for one in super().without_defaults().items() if one not in cleared))
+        return Settings(
+            dict(default for default in super().without_defaults().items() if default not in cleared)
+        )
 
 
 def with_own(own: str | type, required: type) -> type:

@@ -56,17 +56,19 @@ class Bindings:
         given = conf.task_queues or {self._default: {"routing_key": conf.task_default_routing_key}}
         by_name = given if isinstance(given, Mapping) else {queue.name: queue for queue in given}
         #: The aliases of the app's Broadcast queues. Their names are random.
-        self.broadcasts = [one.alias or name for name, one in by_name.items() if isinstance(one, Broadcast)]
+        self.broadcasts = [
+            queue.alias or name for name, queue in by_name.items() if isinstance(queue, Broadcast)
+        ]
         #: Name -> kombu queue, for all other queues.
         self.queues = Queues(
-            {name: copy.copy(one) for name, one in by_name.items() if not isinstance(one, Broadcast)},
+            {name: copy.copy(queue) for name, queue in by_name.items() if not isinstance(queue, Broadcast)},
             default_exchange=Exchange(conf.task_default_exchange, conf.task_default_exchange_type),
             default_routing_key=conf.task_default_routing_key,
         )
         self._bindings = [
-            (one.exchange, one.routing_key or "", queue.name)
+            (binding.exchange, binding.routing_key or "", queue.name)
             for queue in self.queues.values()
-            for one in queue.bindings or [queue]
+            for binding in queue.bindings or [queue]
         ]
 
     def resolve(self, options: Mapping[str, Any], route: Mapping[str, Any] | str | None = None) -> str | None:
@@ -110,7 +112,7 @@ class Bindings:
             exchange = inherited.name
         if found := _only(self._bound(exchange, key), queue, key):
             return found
-        is_declared = any(one.name == exchange for one, _, _ in self._bindings)
+        is_declared = any(binding.name == exchange for binding, _, _ in self._bindings)
         if is_declared and not (queue or fallback in self._known or fallback in self.queues):
             raise UnboundKeyError(
                 f"no queue is bound to exchange {exchange!r} with routing key {key!r}",

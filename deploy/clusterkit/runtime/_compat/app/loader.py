@@ -175,7 +175,7 @@ def _declare(channel: Any, user: str, queues: list[Any], queue: str = "", *args:
     Apps declare a queue to read its length, but a producer's broker user may only declare passively.
     """
     client = getattr(channel.connection, "client", None)  # kombu's connection
-    if client and client.userid == user and any(queue == one.name for one in queues):
+    if client and client.userid == user and any(queue == declared.name for declared in queues):
         return _stock_declare(channel, queue, passive=True)
     return _stock_declare(channel, queue, *args, **options)
 

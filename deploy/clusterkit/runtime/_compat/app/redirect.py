@@ -118,7 +118,7 @@ def joined(app: Celery, join: Callable[[Celery], object], settings: Container[st
             stack.enter_context(_restored(app._preconf))
             for values in (vars(apps._Overrides.of(app)), app.steps):
                 stack.enter_context(_restored(values))
-                values.update({name: copy.copy(one) for name, one in values.items() if name != "_app"})
+                values.update({name: copy.copy(value) for name, value in values.items() if name != "_app"})
             join(app)
 
         if app.configured:

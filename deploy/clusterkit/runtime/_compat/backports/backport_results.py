@@ -90,7 +90,9 @@ class Backend(celery_redis.SentinelBackend):
         read = self.client.zrange if self._chord_zset else self.client.lrange
         stored = read(self.get_key_for_group(group_id, ".j"), 0, -1)
         return (
-            [self._unpack_chord_result(one, self.decode) for one in stored] if len(stored) >= count else None
+            [self._unpack_chord_result(encoded, self.decode) for encoded in stored]
+            if len(stored) >= count
+            else None
         )
 
     def chord_error_from_stack(self, callback: Any, exc: Any = None) -> None:

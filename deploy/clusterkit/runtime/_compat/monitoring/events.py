@@ -153,7 +153,7 @@ class BufferedDispatcher(_Dispatcher):
             )
         except Exception:  # noqa: BLE001 - Celery's method keeps the events for the next connection
             groups = [json.loads(f"[{each}]") if type(each) is str else [each] for each in entries]
-            super()._publish([one for group in groups for one in group], producer, routing_key)
+            super()._publish([event for group in groups for event in group], producer, routing_key)
 
 
 def _split_by_size(entries: list[Any]) -> Iterator[list[Any]]:

@@ -73,10 +73,10 @@ def _throw_first_failure(group: Any, callback: Any = None, propagate: bool = Tru
     if callback is None and (unknown := _unknown(group.results)):
         backend = unknown[0].backend
         if hasattr(backend, "unfinished_of"):
-            unfinished = backend.unfinished_of([one for one in unknown if one.backend is backend])
-    for one in group.results:
-        if getattr(one, "id", None) not in unfinished:
-            one.maybe_throw(callback=callback, propagate=propagate)
+            unfinished = backend.unfinished_of([pending for pending in unknown if pending.backend is backend])
+    for result in group.results:
+        if getattr(result, "id", None) not in unfinished:
+            result.maybe_throw(callback=callback, propagate=propagate)
 
 
 def _ids_of(result: Any) -> Iterator[str]:
@@ -89,7 +89,7 @@ def _ids_of(result: Any) -> Iterator[str]:
 
 
 def _unknown(results: list[Any]) -> list[Any]:
-    return [one for one in results if getattr(one, "_cache", ...) is None]  # a group has no cache
+    return [result for result in results if getattr(result, "_cache", ...) is None]  # a group has no cache
 
 
 def remember(result: Any, meta: dict[str, Any] | None) -> None:
@@ -193,14 +193,14 @@ class ResultConsumer(_Consumer):
         for nested in members:
             if isinstance(nested, ResultSet):
                 self._fetch(nested.results)
-        wanted = [one for one in _unknown(members) if not one.ignored]
+        wanted = [pending for pending in _unknown(members) if not pending.ignored]
         for start in range(0, len(wanted), _BATCH):
             batch = wanted[start : start + _BATCH]
-            values = self.backend.mget([self._get_key_for_task(one.id) for one in batch])
-            for one, stored in zip(batch, values, strict=True):
-                remember(one, stored and self._decode_result(stored))
-                if one._cache and (bucket := self.buckets.pop(one, None)) is not None:
-                    bucket.append(one)
+            values = self.backend.mget([self._get_key_for_task(pending.id) for pending in batch])
+            for pending, stored in zip(batch, values, strict=True):
+                remember(pending, stored and self._decode_result(stored))
+                if pending._cache and (bucket := self.buckets.pop(pending, None)) is not None:
+                    bucket.append(pending)
 
     def drain_events_until(
         self, p: Any, timeout: float | None = None, on_interval: Callable[[], object] | None = None

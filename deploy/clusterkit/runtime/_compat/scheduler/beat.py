@@ -64,7 +64,7 @@ def ignores_schedule(kind: type) -> bool:
     it may need a database that the release has not migrated yet.
     """
     methods = [value for name, value in _own(kind) if name == "setup_schedule"]
-    return any("setup_schedule" not in _used_names(one) for one in methods) and not _reads_setting(kind)
+    return any("setup_schedule" not in _used_names(method) for method in methods) and not _reads_setting(kind)
 
 
 def _own(kind: type) -> Iterator[tuple[str, Any]]:
@@ -83,8 +83,11 @@ def _used_names(method: Any) -> set[str]:
     codes = [inspect.unwrap(function).__code__] if inspect.isfunction(function) else []
     found: set[str] = set()
     for code in codes:  # nested functions are appended during the loop
-        codes += [one for one in code.co_consts if isinstance(one, CodeType)]
-        found |= {*code.co_names, *(one for one in code.co_consts if isinstance(one, str) and " " not in one)}
+        codes += [constant for constant in code.co_consts if isinstance(constant, CodeType)]
+        found |= {
+            *code.co_names,
+            *(constant for constant in code.co_consts if isinstance(constant, str) and " " not in constant),
+        }
     return found
 
 

@@ -79,7 +79,7 @@ def inherit(task: Any) -> None:
 
 
 def _call_marked(signatures: Iterable[Any], function: Callable[..., Any], *args: Any) -> Any:
-    names = [one.get("task", "") for one in signatures if isinstance(one, dict)]
+    names = [signature.get("task", "") for signature in signatures if isinstance(signature, dict)]
     token = called_by_celery.set(tuple((threading.get_ident(), name) for name in names))
     try:
         return function(*args)

@@ -152,7 +152,7 @@ def _reset(raw: Any) -> None:
 def _abandon() -> None:
     """In a new process, drop the parent's connections without a word to the database."""
     connections = _handler().all(initialized_only=True)
-    raws = [one.connection for one in connections if one.connection is not None]
+    raws = [connection.connection for connection in connections if connection.connection is not None]
     raws += [session.raw for idle in _idle.values() for session in idle]
     raws += [raw for pool in _pools().values() for raw in getattr(pool, "_pool", ())]
     _inherited.extend([*raws, *_pools().values()])

@@ -73,7 +73,7 @@ def replace(  # noqa: PLR0913
             _built[task] = _build(build, task, node, wrappers)
         else:  # Celery 5.5 reads `ignore_result` only while it builds a tracer
             both = {
-                one: _build(build, task, node, {**wrappers, "ignore_result": one}) for one in (False, True)
+                flag: _build(build, task, node, {**wrappers, "ignore_result": flag}) for flag in (False, True)
             }
             _built[task] = functools.partial(_trace_as_called, task, both)
     for name in ("on_failure", "on_retry"):  # Celery looks these up on each call

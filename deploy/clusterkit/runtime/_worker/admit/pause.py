@@ -108,7 +108,7 @@ class Pauses(Policy):
     def state(self) -> PauseState:
         """Return this worker's progress in pausing and resuming queues."""
         running, reserved = (
-            snapshot(one) if self.queues else set() for one in (active_requests, reserved_requests)
+            snapshot(requests) if self.queues else set() for requests in (active_requests, reserved_requests)
         )
         unstarted, tasks = {self.queue_of(each) for each in reserved - running}, self._consumer.task_consumer
         settling = (self.queues.keys() ^ self._stopped.keys()) | (self.queues.keys() & unstarted)

@@ -176,19 +176,19 @@ def _deferring(task: Any, retry: Callable[..., Any]) -> Callable[..., Any]:
 
 def _leaves(error: BaseException) -> list[BaseException]:
     if isinstance(error, BaseExceptionGroup):
-        return [leaf for one in error.exceptions for leaf in _leaves(one)]
+        return [leaf for exception in error.exceptions for leaf in _leaves(exception)]
     return [error]
 
 
 def _deciding_error(task: Any, error: BaseException) -> BaseException:
     """Return the error that Celery must see. Celery does not look into the exception group of a TaskGroup."""
     leaves = _leaves(error)
-    if all(isinstance(one, TaskPredicate) for one in leaves):  # Retry, Ignore or Reject
+    if all(isinstance(leaf, TaskPredicate) for leaf in leaves):  # Retry, Ignore or Reject
         return leaves[0]
     for option in ("dont_autoretry_for", "autoretry_for"):
-        for one in (*leaves, error):
-            if isinstance(one, tuple(getattr(task, option, ()))):
-                return one
+        for exception in (*leaves, error):
+            if isinstance(exception, tuple(getattr(task, option, ()))):
+                return exception
     return error
 
 
@@ -286,11 +286,13 @@ class _Run:
         """Publish one of the requested ``retries``, if any. Return the error that ends the attempt."""
         error = _deciding_error(self._task, failure)
         if retries:
-            retry = next((one for one in retries if one is error), retries[0])
+            retry = next((retry for retry in retries if retry is error), retries[0])
             _publish(retry)
             if not isinstance(error, TaskPredicate):  # a task that runs again has not failed
                 error = retry
-        others = [one for one in _leaves(failure) if one is not error and not isinstance(one, TaskPredicate)]
+        others = [
+            leaf for leaf in _leaves(failure) if leaf is not error and not isinstance(leaf, TaskPredicate)
+        ]
         if others and error is not failure:
             logger.warning("Task %s ends with %r, and had other errors", self._name, error, exc_info=failure)
         return error

@@ -319,8 +319,8 @@ def total(summaries: list[Summary]) -> Totals:
         runs.add(seconds)
         if waited is not None:
             waits.add(waited)
-    events = ",".join([one[4] for one in summaries if one[4]])
-    return Totals(names, durations, events, [one[5] for one in summaries if one[5]], senders)
+    events = ",".join([summary[4] for summary in summaries if summary[4]])
+    return Totals(names, durations, events, [summary[5] for summary in summaries if summary[5]], senders)
 
 
 def check_immediate(message: Any, name: str) -> None:

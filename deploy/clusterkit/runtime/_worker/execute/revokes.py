@@ -141,7 +141,7 @@ def _load_page(backend: results.Backend, consumer: _Consumer, token: object, cur
 @control_command(variadic="task_id", signature="[id1 [id2 [... [idN]]]]")  # type: ignore[untyped-decorator]
 def revoke(state: ControlState[PoolOwner], task_id: Any, **options: Any) -> dict[str, str]:
     """Revoke tasks by id. With `terminate`, also kill those that are running."""
-    return _revoke(state, [str(one) for one in maybe_list(task_id) or ()], **options)
+    return _revoke(state, [str(given_id) for given_id in maybe_list(task_id) or ()], **options)
 
 
 @control_command(  # type: ignore[untyped-decorator]

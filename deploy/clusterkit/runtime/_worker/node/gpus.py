@@ -20,7 +20,7 @@ def attach() -> None:
     """Assign GPUs in pool processes. Call this before importing the app, so that its handlers run later."""
     # CUDA numbers only the GPUs that a process can open. The app's own list may name MIG instances.
     own = os.environ.get("CUDA_VISIBLE_DEVICES")
-    gpus = [str(one) for one in range(int(os.environ[GPUS_VARIABLE]))] if own is None else own.split(",")
+    gpus = [str(index) for index in range(int(os.environ[GPUS_VARIABLE]))] if own is None else own.split(",")
 
     def assign(**_: object) -> None:
         if (index := current_process_index(base=0)) is not None:  # the solo pool sends the signal too

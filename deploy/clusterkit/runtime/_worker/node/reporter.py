@@ -123,7 +123,9 @@ class Reporter:
             tasks=counters.tasks(),
             sizing=self.sizing,
             blocked=counters.blocked,
-            running=dict(Counter(named(one.delivery_info) or "" for one in snapshot(active_requests))),
+            running=dict(
+                Counter(named(request.delivery_info) or "" for request in snapshot(active_requests))
+            ),
             deferred=counters.still_deferred(),
             host=host_capacity.measure(),
             stalled=checkpoints.stalled(self._store, snapshot(active_requests)),

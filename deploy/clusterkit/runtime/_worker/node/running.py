@@ -47,17 +47,17 @@ def running_tasks(_state: object, prefix: str = "", **_: Any) -> Running:
     now = time.time()
     tasks: list[RunningTask] = [
         {
-            "id": one.id,
-            "name": one.name,
-            "queue": named(one.delivery_info) or "",
-            "started": one.time_start or now,
-            "seconds": round(now - (one.time_start or now), 1),
-            "memory": pool_probes.sizes.get(one.worker_pid),
+            "id": request.id,
+            "name": request.name,
+            "queue": named(request.delivery_info) or "",
+            "started": request.time_start or now,
+            "seconds": round(now - (request.time_start or now), 1),
+            "memory": pool_probes.sizes.get(request.worker_pid),
         }
-        for one in snapshot(active_requests)
-        if one.id.startswith(prefix)
+        for request in snapshot(active_requests)
+        if request.id.startswith(prefix)
     ]
-    return {"tasks": sorted(tasks, key=lambda one: one["started"])[:_MAX_TASKS], "total": len(tasks)}
+    return {"tasks": sorted(tasks, key=lambda task: task["started"])[:_MAX_TASKS], "total": len(tasks)}
 
 
 @inspect_command(name=STACK_COMMAND, visible=False)  # type: ignore[untyped-decorator]
@@ -67,14 +67,18 @@ def task_stack(
     """Sample a run's stack for ``seconds``, or once. Return `is_pending` until that is done for ``key``."""
     if versions.DEGRADED:
         return {"error": "stacks cannot be read in degraded mode"}
-    for abandoned in [name for name, one in _samplers.items() if one.expires < time.monotonic()]:
+    for abandoned in [name for name, sampler in _samplers.items() if sampler.expires < time.monotonic()]:
         del _samplers[abandoned]
     if key not in _samplers:
-        runs = (one for one in snapshot(active_requests) if (one.id, one.time_start) == (task_id, started))
+        runs = (
+            request
+            for request in snapshot(active_requests)
+            if (request.id, request.time_start) == (task_id, started)
+        )
         request = next(runs, None)
         if request is None:
             return {"error": "the task has just finished"}
-        if sum(one.busy.locked() for one in _samplers.values()) >= _MAX_SAMPLERS:
+        if sum(sampler.busy.locked() for sampler in _samplers.values()) >= _MAX_SAMPLERS:
             return {"error": f"the node is already sampling {_MAX_SAMPLERS} tasks"}
         _samplers[key] = _Sampler(request, state.consumer.pool, min(seconds, LONGEST_PROFILE))
     if not _samplers[key].busy.acquire(timeout=_PROMPT):

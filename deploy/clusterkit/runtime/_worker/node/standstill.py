@@ -46,9 +46,9 @@ class Watch:
         running = snapshot(state.active_requests)
         held = running | snapshot(state.reserved_requests)
         # Not the counted outcomes, which omit `Ignore`. A requeued run has not finished.
-        ended = state.all_total_count[0] - len(running) - sum(one.requeued for one in report.tasks.values())
+        ended = state.all_total_count[0] - len(running) - sum(task.requeued for task in report.tasks.values())
         # A blocked event loop starts none of its tasks. Tasks that pass through to be delayed are no sign.
-        sample = ended, {one.id for one in held} if len(running) < report.slots else set()
+        sample = ended, {request.id for request in held} if len(running) < report.slots else set()
         if len(held) < max(report.slots, 1):
             self._full = None
         elif not self._full or self._full[0] != sample:
@@ -58,12 +58,14 @@ class Watch:
         return None
 
     def _describe(self, requests: Any, seconds: float) -> Standstill:
-        names, longest = sorted({one.type for one in requests}), self._longest()
+        names, longest = sorted({request.type for request in requests}), self._longest()
         # A new task is expected to resemble the node's others. Built-in tasks, such as probes, say nothing.
-        own = [one for name, one in longest.items() if not name.startswith(("celery.", "clusterkit."))]
+        own = [
+            seconds for name, seconds in longest.items() if not name.startswith(("celery.", "clusterkit."))
+        ]
         typical = longest.get(OTHER, median_high(own) if own else math.inf)  # 0.6.0 has stored `OTHER`
         usual = max(longest.get(name, typical) for name in names)
-        allowed = [getattr(one.task, "clusterkit_stalled_after", None) or 0 for one in requests]
+        allowed = [getattr(request.task, "clusterkit_stalled_after", None) or 0 for request in requests]
         allowed.append(_LONG_TASKS * (profiles.current() is profiles.PROFILES["long-tasks"]))
         return {
             "seconds": round(seconds),
@@ -76,7 +78,9 @@ class Watch:
         found = [_longest_since(self._recorded or {}, tasks)]
         if self._recorded is None and not self._longest():  # a node of 0.5.0 stores only its report
             others = counters.read(self._store).items()
-            found += [_longest_since({}, one.tasks) for name, one in others if _node_of(name) == self._node]
+            found += [
+                _longest_since({}, other.tasks) for name, other in others if _node_of(name) == self._node
+            ]
         key = self._keys()[0]
         with self._store.pipeline(transaction=False) as commands:
             for longest in filter(None, found):

@@ -281,7 +281,7 @@ class Keeper:
             entries = list(self._entries)
         may_wait = entries[0].is_deferred and not self._is_finishing
         if may_wait and (not self._backoff.is_over() or self._is_still_blocked()):
-            return next((one for one in entries if not one.is_deferred or one.is_requeued), None)
+            return next((entry for entry in entries if not entry.is_deferred or entry.is_requeued), None)
         return entries[0]
 
     def _settle(self, entry: _Entry) -> None:

@@ -67,5 +67,5 @@ def install(
         web.url("/kit/(.*)", web.StaticFileHandler, {"path": here / "static"}, name="kit"),
         web.url("/broker", BrokerPage),
         *(web.url(page.path, page, options, name=page.name) for page in _PAGES),
-        *(one for one in flower.urls.handlers if getattr(one, "name", "") != TaskPage.name),
+        *(handler for handler in flower.urls.handlers if getattr(handler, "name", "") != TaskPage.name),
     ]

@@ -164,7 +164,7 @@ class Index:
                 SoleReader(connection, self.source.queue) as reader,
             ):
                 started, token = time.time(), self._last_reader(file)
-                found = (DeadLetter.of(one).summary(shared) for one in reader.messages(reader.ready))
+                found = (DeadLetter.of(message).summary(shared) for message in reader.messages(reader.ready))
                 for dead in with_reasons(app.conf.clusterkit_cluster_file, found, warnings.append):
                     messages.append(dead)
                     is_check = token is not None and len(messages) % _FEW == 0
@@ -203,7 +203,7 @@ class Index:
         except Exception as error:  # noqa: BLE001 - the page shows it
             job.error = _reported(error)
         if self.messages:
-            self.messages = [one for one in self.messages if one.key not in removed]
+            self.messages = [message for message in self.messages if message.key not in removed]
         job.ended = time.time()
 
 

@@ -59,14 +59,17 @@ class FailuresPage(Page):
     def link(self, **changes: object) -> str:
         """Return the URL of the first page of this search, with ``changes`` to its query."""
         query = {"source": self.source.name, **self.filters, **changes}
-        return f"{self.reverse_url('failures')}?{urlencode({key: one for key, one in query.items() if one})}"
+        nonempty = {key: value for key, value in query.items() if value}
+        return f"{self.reverse_url('failures')}?{urlencode(nonempty)}"
 
     def _matching(self, messages: list[DeadLetter] | None) -> list[DeadLetter]:
         wanted: dict[str, Any] = self.filters
-        name, since, until = (wanted.pop(one, "") for one in ("id", "since", "until"))
-        name = name and task_ids.expand(name, (one.name for one in messages or ()))
+        name, since, until = (wanted.pop(field, "") for field in ("id", "since", "until"))
+        name = name and task_ids.expand(name, (message.name for message in messages or ()))
         selection = Selection(**wanted).between(since, until, ("Since", "Until"))
-        return [one for one in messages or () if name in ("", one.name) and selection.matches(one)]
+        return [
+            message for message in messages or () if name in ("", message.name) and selection.matches(message)
+        ]
 
     async def contents(self, *_: str) -> dict[str, Any]:
         """Return one page of the matching messages, newest first, with counts and the progress of jobs."""
@@ -78,7 +81,7 @@ class FailuresPage(Page):
 
     def _contents(self) -> dict[str, Any]:
         index, file = INDEXES[self.source], self.site.admin_file
-        jobs = [_progress(one) for one in index.jobs if not 0 < one.ended < time.time() - KEEP]
+        jobs = [_progress(job) for job in index.jobs if not 0 < job.ended < time.time() - KEEP]
         messages, found, note, problem = None, [], "", ""
         try:
             INDEXES[DEAD if self.source == FAILURES else FAILURES].count(self.capp, file)
@@ -90,19 +93,19 @@ class FailuresPage(Page):
         last = max((len(found) - 1) // _SHOWN + 1, 1)
         page = min(int(number), last) if re.fullmatch(r"[1-9][0-9]{0,8}", number) else 1
         groups = Groups(found).largest_first()
-        is_running = any(one["is_running"] for one in jobs)
+        is_running = any(job["is_running"] for job in jobs)
         return {
-            "counts": {source.name: one.length for source, one in INDEXES.items()},
-            "jobs": [one for one in jobs if one["is_running"] or not one["is_ok"] or one is jobs[-1]],
+            "counts": {source.name: index.length for source, index in INDEXES.items()},
+            "jobs": [job for job in jobs if job["is_running"] or not job["is_ok"] or job is jobs[-1]],
             "is_busy": is_running or (messages is None and not problem),
             "is_listed": messages is not None and not problem,
             "note": note,
             "gap": self._gap(),
             "refusal": problem,
-            "releases": sorted({one.release for one in messages or ()} - {""}),
-            "groups": [asdict(one) for one in groups[:_GROUPS]],
+            "releases": sorted({message.release for message in messages or ()} - {""}),
+            "groups": [asdict(group) for group in groups[:_GROUPS]],
             "more_groups": len(groups[_GROUPS:]),
-            "rows": [_row(one) for one in found[::-1][(page - 1) * _SHOWN : page * _SHOWN]],
+            "rows": [_row(failure) for failure in found[::-1][(page - 1) * _SHOWN : page * _SHOWN]],
             "total": len(found),
             "number": page,
             "last": last,
@@ -134,12 +137,12 @@ class FailuresPage(Page):
             advice = f"select some that are still listed. {note}"
             raise BadInputError(f"no {source.noun}s in the queue are selected", next_step=advice)
         groups = Groups(found.values()).largest_first()
-        counts = [f"{one.count:,} {one.kind} in {one.task or 'none'}" for one in groups[:_CONFIRMED]]
+        counts = [f"{group.count:,} {group.kind} in {group.task or 'none'}" for group in groups[:_CONFIRMED]]
         counts += [f"{len(groups) - _CONFIRMED} more groups"] if groups[_CONFIRMED:] else []
         effect = (
             "Each is sent to its queue once." if is_retry else "This cannot be undone: no backup is saved."
         )
-        names = [one.name for one in found.values()] if len(found) <= _SHOWN else []
+        names = [message.name for message in found.values()] if len(found) <= _SHOWN else []
         return Action(
             tuple(command),
             f"{verb} {len(found):,} {source.noun}{'s' * (len(found) > 1)}?",
@@ -158,13 +161,13 @@ class FailuresPage(Page):
         messages, note = self._look(wait)
         if messages is None:
             raise ClusterkitError(f"queue {self.source.queue} is in use", next_step="try again later")
-        found = {one.key: one for one in (self._matching(messages) if is_all else messages)}
-        return {key: one for key, one in found.items() if is_all or key in keys}, note
+        found = {message.key: message for message in (self._matching(messages) if is_all else messages)}
+        return {key: message for key, message in found.items() if is_all or key in keys}, note
 
     async def act(self, *_: str) -> str:
         """Run the confirmed job in a thread, which outlives the request."""
         index, job = INDEXES[self.source], self._job
-        index.jobs = [*(one for one in index.jobs if not 0 < one.ended < time.time() - KEEP), job]
+        index.jobs = [*(job for job in index.jobs if not 0 < job.ended < time.time() - KEEP), job]
         threading.Thread(target=index.run, args=(self.capp, self.site.admin_file, job)).start()
         while not job.ended:  # noqa: ASYNC110 - an executor's thread would not notice that Flower is stopping
             await asyncio.sleep(0.1)

@@ -161,7 +161,11 @@ class Page(BaseHandler):
             action, token = await self.action(*path), self.get_body_argument("token", uuid.uuid4().hex)
             if not self.get_body_argument("confirmed", ""):
                 names = (name for name in self.request.body_arguments if name != "_xsrf")
-                fields = [(name, one) for name in names for one in self.get_body_arguments(name, strip=False)]
+                fields = [
+                    (name, argument)
+                    for name in names
+                    for argument in self.get_body_arguments(name, strip=False)
+                ]
                 self.render("confirm.html", action=action, fields=[*fields, *action.fields, ("token", token)])
                 return
             running = _confirmed.get(token) or asyncio.ensure_future(self._audited(action, *path))

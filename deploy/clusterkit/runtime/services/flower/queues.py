@@ -39,7 +39,9 @@ class QueuesPage(Page):
         """Return the queues, and a chart for each."""
         found = await asyncio.to_thread(self.site.cached, self.site.queues)
         hours = await asyncio.to_thread(self.site.cached, self.site.last_hour, _CHARTS_FRESH)
-        return found | {"charts": {one["name"]: _chart(one, hours[one["name"]]) for one in found["queues"]}}
+        return found | {
+            "charts": {queue["name"]: _chart(queue, hours[queue["name"]]) for queue in found["queues"]}
+        }
 
     async def action(self, *_: str) -> Action:
         """Describe the pause or resume of a queue."""
@@ -66,7 +68,9 @@ class QueuesPage(Page):
         site.forget(site.queues)
         if site.file.store_is_replicated:
             wait_for_replica(site.admin_store)
-        nodes = {name: one.queues for name, one in counters.read(site.store).items() if not one.final}
+        nodes = {
+            name: report.queues for name, report in counters.read(site.store).items() if not report.final
+        }
         try:
             replies = pausing.sync_pauses(self.capp, len(nodes) or 1)
         except (OperationalError, OSError, ClusterkitError):  # the nodes also poll the result store
@@ -95,7 +99,9 @@ def _chart(queue: dict[str, Any], hour: dict[str, list[int]]) -> dict[str, Any]:
     points = (f"{_MINUTES - age},{_HEIGHT * (1 - value / top):.1f}" for age, value in enumerate(ready))
     chart: dict[str, Any] = {"points": " ".join(points) if any(ready) else "", "peak": max(ready)}
     for name in ("processed", "failed"):
-        heights = {age: max(_HEIGHT * one / busiest, _MIN_BAR) for age, one in enumerate(hour[name]) if one}
+        heights = {
+            age: max(_HEIGHT * value / busiest, _MIN_BAR) for age, value in enumerate(hour[name]) if value
+        }
         bars = (f"M{_MINUTES - age},{_HEIGHT}v-{height:.1f}h-1V{_HEIGHT}z" for age, height in heights.items())
         chart[name] = {"bars": "".join(bars), "total": sum(hour[name])}
     return chart

@@ -74,8 +74,8 @@ class Site:
         return found
 
     def _of_broker(self) -> Iterator[str]:
-        nodes = [Node.from_api(one) for one in self.broker.nodes()]
-        yield from (one.what for node in nodes for one in health.of_broker(node))
+        nodes = [Node.from_api(node) for node in self.broker.nodes()]
+        yield from (problem.what for node in nodes for problem in health.of_broker(node))
         running = [node.name for node in nodes if node.running]
         down = members_down(self.broker.queues(), running, self.broker.query, self.file.vhost)
         yield from (health.of_replicas(node, queues) for node, queues in down.items())
@@ -92,7 +92,7 @@ class Site:
                 yield "a replica of the result store is down or not in sync"
             elif name == "clusterkit_scheduler_up" and not value and expected.get("scheduler"):
                 yield "no scheduler is active"
-        yield from (one.what for one in health.of_schedule(timetable.failures(self.store)))
+        yield from (problem.what for problem in health.of_schedule(timetable.failures(self.store)))
 
     def reports(self) -> dict[str, counters.Report]:
         """Return the latest report of each worker node."""

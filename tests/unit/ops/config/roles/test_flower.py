@@ -65,4 +65,7 @@ def test_passwords_may_contain_special_characters(inventory: Inventory) -> None:
 
 def test_instances_use_separate_state_files(inventory: Inventory) -> None:
     state = "/opt/clusterkit/flower/state"
-    assert [one["db"] for one in options(inventory.load())] == [f"{state}/flower", f"{state}/flower-admin"]
+    assert [option["db"] for option in options(inventory.load())] == [
+        f"{state}/flower",
+        f"{state}/flower-admin",
+    ]

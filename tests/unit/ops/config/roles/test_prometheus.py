@@ -24,6 +24,6 @@ def test_removes_configuration_and_keeps_data(tmp_path: Path) -> None:
     line = f"rm -fv {entry['unused']}"
     outputs = [subprocess.run(["/bin/sh", "-c", line], capture_output=True, check=True).stdout for _ in "ab"]
     assert {path.name for path in tmp_path.rglob("*.yml")} == {"kept.yml"}
-    assert [bool(one) for one in outputs] == [True, False], (
+    assert [bool(output) for output in outputs] == [True, False], (
         "the second run changes nothing, and reports no change"
     )

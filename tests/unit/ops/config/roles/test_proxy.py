@@ -27,7 +27,7 @@ def render(address: str = "192.0.2.7", **settings: Any) -> str:
         "home": "/srv/demo",
         "ports": PORTS,
         "prometheus": False,
-        "hosts": {name: host.model_copy(update={"address": one}) for name, one in addresses.items()},
+        "hosts": {name: host.model_copy(update={"address": address}) for name, address in addresses.items()},
         "members": {"brokers": ("h1", "h2")},
     }
     return proxy.configuration(CLUSTER.model_copy(update=changes | settings), "h7", "/")

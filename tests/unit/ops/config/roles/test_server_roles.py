@@ -46,7 +46,7 @@ def changed(before: dict[tuple[str, str], Any], after: dict[tuple[str, str], Any
 
 
 def fingerprints(entry: dict[str, Any]) -> dict[str, str]:
-    return {one["name"]: one.get("fingerprint", "") for one in entry["service_set"]["services"]}
+    return {service["name"]: service.get("fingerprint", "") for service in entry["service_set"]["services"]}
 
 
 def test_an_environment_variable_changes_no_entry(inventory: Inventory) -> None:

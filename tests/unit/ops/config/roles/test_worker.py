@@ -41,7 +41,9 @@ def test_node_resource_limits_apply_to_its_service(option: str, value: Any) -> N
 def test_gpus_bring_their_control_devices_and_size_a_prefork_pool(pool: str, gpus: str, slots: int) -> None:
     changes = {"devices": ("/dev/nvidia3", "/dev/nvidia1"), "pool": pool, "concurrency": "auto"}
     service = service_of(None, CLUSTER, **changes)
-    assert service["devices"] == [f"/dev/nvidia{one}" for one in ("-uvm", "-uvm-tools", "1", "3", "ctl")]
+    assert service["devices"] == [
+        f"/dev/nvidia{suffix}" for suffix in ("-uvm", "-uvm-tools", "1", "3", "ctl")
+    ]
     assert service["environment"].get(profiles.GPUS_VARIABLE) == gpus
     assert CLUSTER.worker_nodes[0].model_copy(update=changes).concurrency_on(4) == slots
 

@@ -129,7 +129,7 @@ def test_rule_passes_on_a_healthy_cluster(rule: Rule, healthy: Facts) -> None:
 
 
 @pytest.mark.parametrize(
-    "rule", [rule for rule in RULES if rule.name not in TESTED_SEPARATELY], ids=lambda one: one.name
+    "rule", [rule for rule in RULES if rule.name not in TESTED_SEPARATELY], ids=lambda rule: rule.name
 )
 def test_rule_detects_its_fault(rule: Rule, ill: Facts) -> None:
     what, seen = FOUND[rule.name]
@@ -148,8 +148,8 @@ def test_a_vulnerable_server_is_a_warning_if_clients_can_reach_it(
     facts = recorded("healthy", inventory, THREE_HOSTS, backend="systemd")
     store = facts.store | {"valkey_version": "8.1.1"}
     facts = replace(facts, cluster=facts.cluster.model_copy(update=settings), version="4.0.5", store=store)
-    found = [one for one in judge(facts) if one.rule.endswith("server-vulnerable")]
-    assert [(one.what.split()[0], one.severity) for one in found] == [
+    found = [finding for finding in judge(facts) if finding.rule.endswith("server-vulnerable")]
+    assert [(finding.what.split()[0], finding.severity) for finding in found] == [
         ("RabbitMQ", severity),
         ("Valkey", severity),
     ]
@@ -159,12 +159,16 @@ def test_a_vulnerable_server_is_a_warning_if_clients_can_reach_it(
 @pytest.mark.parametrize(("days", "expected"), [(90, []), (91, [("advisories-outdated", "note")])])
 def test_notes_advisories_that_are_older_than_90_days(healthy: Facts, days: int, expected: list[Any]) -> None:
     now = datetime.fromisoformat(f"{advisories.DATE}T12:00Z") + timedelta(days)
-    assert [(one.rule, one.severity) for one in judge(replace(healthy, now=now.timestamp()))] == expected
+    assert [
+        (finding.rule, finding.severity) for finding in judge(replace(healthy, now=now.timestamp()))
+    ] == expected
 
 
 def test_notes_a_paused_queue(healthy: Facts) -> None:
     pause = Pause("io", "ann", "2026-12-29T15:00:00+00:00", "why")
-    (found,) = (one for one in judge(replace(healthy, paused={"io": pause})) if one.rule == "queue-paused")
+    (found,) = (
+        finding for finding in judge(replace(healthy, paused={"io": pause})) if finding.rule == "queue-paused"
+    )
     assert (found.severity, found.seen) == ("note", str(pause))
     assert found.fix.startswith("clusterkit queue resume io")
 
@@ -208,21 +212,21 @@ def test_reports_a_user_of_another_virtual_host_only_as_an_administrator(
     facts = recorded("healthy", inventory)
     facts.access["users"].append({"name": "eve", "tags": [tag], "password_hash": ""})
     facts.access["permissions"] += [
-        {"user": one, "vhost": "other", "read": "."} for one in ("eve", "operator")
+        {"user": user, "vhost": "other", "read": "."} for user in ("eve", "operator")
     ]
-    fixes = [one.fix for one in judge(facts) if "broker user" in one.what]
+    fixes = [finding.fix for finding in judge(facts) if "broker user" in finding.what]
     assert ["rabbitmqctl delete_user eve" in fix for fix in fixes] == [True] * reported
 
 
 def test_fix_for_node_on_a_removed_host_is_a_systemctl_command(inventory: Inventory) -> None:
     facts = recorded("healthy", inventory, THREE_HOSTS, backend="systemd")
-    (found,) = (one for one in workers.unknown_node.check(facts) if "cpu@localhost" in one.what)
+    (found,) = (finding for finding in workers.unknown_node.check(facts) if "cpu@localhost" in finding.what)
     assert "clusterkit cluster up" in found.fix  # localhost still has the broker
     inventory.hosts(THREE_HOSTS.replace("localhost", "h1"))
     (found,) = (
-        one
-        for one in workers.unknown_node.check(replace(facts, cluster=inventory.load()))
-        if "cpu@localhost" in one.what
+        finding
+        for finding in workers.unknown_node.check(replace(facts, cluster=inventory.load()))
+        if "cpu@localhost" in finding.what
     )
     _, _, command = found.fix.partition(" && ")
     assert command == "sudo systemctl disable --now clusterkit-worker-cpu.*service"
