@@ -54,7 +54,7 @@ def _unpacked(folder):
             if member.filename != "sitecustomize.py" and not is_there:
                 os.makedirs(os.path.dirname(path), exist_ok=True)
                 with open(f"{path}.{os.getpid()}", "wb") as file:
-                    file.write(package.read(one))
+                    file.write(package.read(member))
                 os.replace(file.name, path)
     return folder
 
