@@ -16,7 +16,7 @@ COMMANDS := \
   cluster-preflight cluster-plan cluster-up cluster-status cluster-doctor cluster-metrics cluster-logs \
   cluster-restart cluster-release cluster-rollback cluster-releases cluster-backup cluster-restore cluster-audit \
   cluster-import cluster-takeover cluster-down cluster-destroy \
-  host-drain host-undrain host-upgrade host-discover host-autoscale worker-scale worker-tune tls-renew \
+  host-drain host-undrain host-upgrade host-discover worker-scale worker-tune tls-renew \
   broker-restart broker-upgrade broker-remove broker-replace \
   task-list task-stack task-show task-costs failed-list failed-show failed-retry failed-drop \
   queue-dump queue-load queue-remove secrets-list \

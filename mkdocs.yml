@@ -92,7 +92,6 @@ nav:
       - howto/debug.md
       - howto/pause.md
       - howto/scale.md
-      - howto/autoscale.md
       - howto/speed.md
       - howto/team.md
   - Monitor and measure:

@@ -59,9 +59,7 @@ ALONE = {
 #: In this file, each parametrized case is a separate group: it uses no shared cluster.
 VERSIONS = "integration/test_versions.py"
 #: Files that share the Debian 14 lab. Tests in other files whose first parameter is `forky` join them.
-DEBIAN_14 = {"cluster/test_autoscale.py", "cluster/test_debian14.py", "cluster/test_move.py"}
-#: Runs last in its lab: it leaves the hosts deployed with its own settings.
-LAST = Path(__file__).parent / "cluster/test_autoscale.py"
+DEBIAN_14 = {"cluster/test_debian14.py", "cluster/test_move.py"}
 #: Runs last among the files with its settings: it leaves nodes with other sizes.
 RESIZES = Path(__file__).parent / "integration/test_scale.py"
 EVERY_POOL = "integration, every pool"
@@ -156,7 +154,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items.sort(
         key=lambda item: (
             order.get(group_of(item.nodeid), len(order)),
-            item.path == LAST,
             first.setdefault(settings_of(item), len(first)),
             item.path == RESIZES,
         )

@@ -17,7 +17,6 @@ from clusterkit.ops.config import network, result_acl, topology
 from clusterkit.ops.health.doctor.doctor import RULES
 from clusterkit.ops.inventory import loader, schema
 from clusterkit.ops.inventory.app_variables import AppSecret
-from clusterkit.ops.inventory.autoscale import Autoscale
 from clusterkit.ops.inventory.hooks import Hooks
 from clusterkit.ops.inventory.model import (
     PORT_OFFSETS,
@@ -271,9 +270,6 @@ def _inventory() -> str:
         _table(Hooks),
         "\n## Keys of `canary`\n",
         _table(Canary),
-        "\n## Keys of `autoscale`\n",
-        "See [autoscaling](../howto/autoscale.md).\n",
-        _table(Autoscale),
         "\n## Keys of each `queues` entry\n",
         _table(QueueSettings),
         "\n## Keys of each `producers` entry\n",

@@ -29,17 +29,15 @@ def parser() -> Any:
     return typer.main.get_command(app)
 
 
-#: The commands of 0.5.0 that others have replaced. Each fails with the name of its successor.
+#: Removed commands. Each fails with the name of its successor.
 _REPLACED = {
+    "host autoscale": "external nodes, which your platform scales (docs/howto/external-workers.md)",
     "dlq": "clusterkit failed list --dead; `failed show`, `retry` and `drop` take --dead too",
     "cluster move": "clusterkit cluster import --from OLD --cluster NEW",
     "cluster rotate": "clusterkit tls renew",
     "lab down": "clusterkit lab destroy",
     **{f"cluster {verb}": f"clusterkit worker {verb}" for verb in ("scale", "tune")},
-    **{
-        f"cluster {verb}": f"clusterkit host {verb}"
-        for verb in ("drain", "undrain", "upgrade", "discover", "autoscale")
-    },
+    **{f"cluster {verb}": f"clusterkit host {verb}" for verb in ("drain", "undrain", "upgrade", "discover")},
 }
 
 

@@ -21,7 +21,7 @@ from clusterkit.extras.lab.machines import Lab
 from clusterkit.ops.build import images
 from clusterkit.ops.build.images import docker
 from clusterkit.ops.common.errors import DeployError, PreflightError
-from clusterkit.ops.inventory.loader import SCALED_FILE, VAULT_FILE
+from clusterkit.ops.inventory.loader import VAULT_FILE
 from clusterkit.ops.inventory.project_root import SHARED_SETTINGS, is_kit
 from clusterkit.ops.state.sharing import snapshot
 from clusterkit.runtime.errors import BadInputError, NoClusterError
@@ -310,7 +310,7 @@ def _write_inventory(lab: Lab, addresses: dict[str, str]) -> None:
 
 
 def _remove_inventory(lab: Lab) -> None:
-    for name in ("hosts.yml", SCALED_FILE, VAULT_FILE, "group_vars/all.yml", ".gitignore"):
+    for name in ("hosts.yml", VAULT_FILE, "group_vars/all.yml", ".gitignore"):
         (lab.inventory / name).unlink(missing_ok=True)
     for folder in (lab.inventory / "group_vars", lab.inventory, lab.directory.parent):
         with contextlib.suppress(OSError):  # it contains user files, or does not exist

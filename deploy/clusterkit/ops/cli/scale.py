@@ -1,23 +1,18 @@
-"""Capacity commands: ``clusterkit worker scale`` and ``tune``; ``host autoscale`` and ``discover``."""
+"""Capacity commands: ``clusterkit worker scale`` and ``tune``; ``host discover``."""
 
 from __future__ import annotations
 
-import math
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 from rich.markup import escape
 
-from clusterkit.ops.cli.console import print_json, print_line, print_result, stderr, stdout
+from clusterkit.ops.cli.console import print_line, print_result, stderr
 from clusterkit.ops.cli.options import ClusterName, Json, load, load_deployed
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.ops.common.errors import ClusterUnhealthyError
-from clusterkit.ops.common.tables import new_table
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import BadInputError
-
-if TYPE_CHECKING:
-    from clusterkit.ops.operations.autoscale import Scaled
 
 
 @locking
@@ -52,63 +47,6 @@ def scale(
             next_step="wait, then check clusterkit cluster status: scaling continues in the background,"
             " and a busy process exits only after its task finishes",
         )
-
-
-@locking
-def autoscale(
-    cluster: ClusterName = DEFAULT_CLUSTER,
-    remove: Annotated[
-        str, typer.Option(metavar="HOST", help="Drain and remove this autoscaled host now.")
-    ] = "",
-    dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Show the decision without acting on it.")
-    ] = False,
-    force: Annotated[
-        bool, typer.Option("--force", help="Add hosts even if one recently failed to join.")
-    ] = False,
-    as_json: Json = False,
-) -> None:
-    """Add or remove worker hosts to match the load.
-
-    Samples the load for 30 s, then adds hosts if tasks wait too long, or removes an idle host. Run this
-    command periodically. Machines are created and deleted by the commands under `autoscale` in the inventory.
-    A host finishes its tasks before removal. Hosts that you listed in hosts.yml are never removed.
-
-    \b
-    Examples:
-      clusterkit host autoscale --cluster prod --dry-run
-      clusterkit host autoscale --cluster prod --remove auto2   # before a spot instance is reclaimed
-    """
-    from clusterkit.ops.operations.autoscale import Autoscaler
-
-    loaded = load_deployed(cluster)
-    scaler = Autoscaler(loaded, stderr, dry_run=dry_run)
-    done = scaler.remove(remove) if remove else scaler.run(force=force)
-    if as_json:
-        print_json({"cluster": loaded.name, "dry_run": dry_run, **done.to_json()})
-    else:
-        _show_autoscaled(loaded.name, done, dry_run=dry_run)
-
-
-def _show_autoscaled(cluster: str, done: Scaled, *, dry_run: bool) -> None:
-    from clusterkit.runtime._util.durations import duration
-
-    numbers = ("hosts", "slots", "busy", "waiting", "wait")
-    table = new_table(f"Cluster {cluster}", "node", *numbers, right=numbers)
-    for node in done.nodes:
-        counts = (len(node.slots), sum(node.slots.values()), node.busy, node.waiting)
-        wait = duration(round(node.wait)) if node.wait < math.inf else "unknown"
-        table.add_row(node.node, *(f"{count:,.0f}" for count in counts), wait)
-    if done.nodes:
-        stdout.print(table)
-    hosts = {
-        "would remove" if dry_run else "removed": done.removed,
-        "would add" if dry_run else "added": done.added,
-        "draining": [f"{host} (a later run removes it)" for host in done.draining],
-    }
-    lines = {what: ", ".join(names) for what, names in hosts.items() if names} or {"hosts": "unchanged"}
-    for what, text in {**lines, "why": done.why}.items():
-        print_line(f"{what:13} {text}")
 
 
 def discover(

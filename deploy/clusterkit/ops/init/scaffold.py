@@ -32,7 +32,6 @@ _CLUSTERS: Final = ("local", "production")
 _IGNORED: Final = (
     f"{STATE_DIRECTORY}/",
     f"{CLUSTERS}/*/{loader.SECRETS_FILE}",
-    f"{CLUSTERS}/*/{loader.SCALED_FILE}",
 )
 #: Above clusterkit's own clusters, and below Linux's ephemeral ports (32768). No two `PORT_OFFSETS` differ by
 #: a multiple of 50, so no two of these bases share a port.

@@ -38,30 +38,8 @@ class HostGroups:
     members: dict[str, tuple[str, ...]] = field(default_factory=dict)
     hosts: dict[str, Host] = field(default_factory=dict)
     problems: list[Problem] = field(default_factory=list)
-    scaled: tuple[str, ...] = ()
     variables: dict[str, dict[str, Any]] = field(default_factory=dict)
     """Host -> the variables that are written beside its name."""
-
-    def add_scaled(self, document: Document) -> None:
-        """Add the worker hosts listed in ``document``, the inventory file that the autoscaler writes."""
-        reader = _Reader(document)
-        if not document.problems:
-            reader.read()
-        self.problems += reader.problems
-        for name, path in reader.host_places.items():
-            if name in self.hosts or any(
-                name in reader.direct[other] for other in reader.direct.keys() - {"workers"}
-            ):
-                message = (
-                    "an autoscaled host must be only in the group workers, and must not appear in hosts.yml"
-                )
-                self.problems.append(Problem(document.positions[path], path, message))
-            else:
-                self.hosts[name] = Host(
-                    name=name, groups=("workers",), address=reader.addresses.get(name, name)
-                )
-                self.scaled += (name,)
-        self.members["workers"] = (*self.members.get("workers", ()), *self.scaled)
 
 
 def parse(document: Document, optional: Collection[str] = OPTIONAL_GROUPS) -> HostGroups:

@@ -33,9 +33,6 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model.cluster import Derivation
 
 HOSTS_FILE: Final = "hosts.yml"
-#: Autoscaled worker hosts. Ansible reads files in name order, so these hosts never come first in their
-#: group. That matters because the first host runs the hooks and receives a release first.
-SCALED_FILE: Final = "scaled-hosts.yml"
 #: Values of the app's secrets (`{file: secrets.yml}`). `ansible.cfg` makes Ansible ignore this file.
 SECRETS_FILE: Final = "secrets.yml"
 #: The encrypted passwords and CA of a cluster. Ansible ignores this file too.
@@ -52,7 +49,7 @@ _NOT_INVENTORY = (
 )
 _OF_EXISTING_SERVERS: Final = {(key,) for key in (*URL_KEYS.values(), *DEPENDENT_KEYS)}
 _INVENTORY_FOLDERS = ("group_vars", "host_vars")
-_KNOWN_ENTRIES = (HOSTS_FILE, SCALED_FILE, SECRETS_FILE, VAULT_FILE, *_INVENTORY_FOLDERS)
+_KNOWN_ENTRIES = (HOSTS_FILE, SECRETS_FILE, VAULT_FILE, *_INVENTORY_FOLDERS)
 
 
 def load(cluster: str | Path, root: Path, original: Path | None = None) -> Cluster:
@@ -164,8 +161,6 @@ class _Loader:
 
     def _read_hosts(self) -> host_groups.HostGroups:
         groups = host_groups.parse(read(self.directory / HOSTS_FILE), rules.unneeded_groups(self.raw))
-        if not groups.problems and (self.directory / SCALED_FILE).exists():
-            groups.add_scaled(read(self.directory / SCALED_FILE))
         self.problems += groups.problems
         return groups
 
@@ -286,13 +281,8 @@ class _Loader:
                     )
 
     def _read_settings(self, groups: host_groups.HostGroups) -> Settings | None:
-        # Settings must not name autoscaled hosts, which can disappear at any time.
-        members = {
-            group: tuple(host for host in hosts if host not in groups.scaled)
-            for group, hosts in groups.members.items()
-        }
         paths.rebase(self.raw, self.original, self.root)
-        written = rules.RawSettings(self.raw, members, tuple(groups.hosts), self.root, self.original)
+        written = rules.RawSettings(self.raw, groups.members, tuple(groups.hosts), self.root, self.original)
         self._add(_templates(self.raw, ()))
         self.explicit = copy.deepcopy(self.raw)
         self.derivation = omitted.fill(written, self.state_dir)
@@ -348,7 +338,6 @@ class _Loader:
                 "root": self.root,
                 "members": groups.members,
                 "hosts": groups.hosts,
-                "scaled_hosts": groups.scaled,
                 "nodes_everywhere": everywhere,
                 "derivation": self.derivation,
                 "ports_place": self._ports_place(),

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, get_args
 
 from clusterkit.ops.inventory.app_variables import AppSecret, SecretSource
-from clusterkit.ops.inventory.autoscale import Autoscale
 from clusterkit.ops.inventory.hooks import Hooks
 from clusterkit.ops.inventory.model import (
     Alerts,
@@ -34,7 +33,10 @@ _SECTIONS: dict[str, type[BaseModel]] = {
     "ports": Ports,
     "alerts": Alerts,
     "hooks": Hooks,
-    "autoscale": Autoscale,
+}
+#: Keys of 0.6.0, and what replaces each.
+_REMOVED: dict[KeyPath, str] = {
+    ("autoscale",): "use external nodes, which your platform scales (docs/howto/external-workers.md)",
 }
 _KINDS: dict[str, str] = {
     "int": "an integer",
@@ -53,6 +55,8 @@ def describe(error: ErrorDetails) -> tuple[KeyPath, str]:
     """Return the key path of ``error`` and a readable message."""
     path: KeyPath = tuple(part for part in error["loc"] if part not in _INTERNAL_PARTS)
     kind = error["type"]
+    if path in _REMOVED:
+        return path, f"has been removed: {_REMOVED[path]}"
     if kind == "extra_forbidden":
         keys = list(_model_at(path[:-1]).model_fields)
         return path, f"unknown key. {did_you_mean(str(path[-1]), keys, otherwise='Keys')}"

@@ -302,7 +302,6 @@ _ONLY_WITH: Final[dict[str, dict[str, str]]] = {
         "client_certificates": "other backends do not use TLS",
         "operator_networks": "other backends have no firewall",
         "rabbitmq_packages": "other backends do not install RabbitMQ with apt on hosts",
-        "autoscale": "other backends run on a single machine",
         "firewall": "other backends have no firewall",
         "prometheus": "`clusterkit cluster metrics --out DIR` writes a configuration for your own Prometheus",
         "logs": "other backends have no journal to export",
@@ -448,16 +447,6 @@ def _alerts_have_a_prometheus(written: RawSettings) -> Iterator[Finding]:
         yield ("alerts",), "requires `prometheus: true`"
 
 
-def _added_hosts_have_work(written: RawSettings) -> Iterator[Finding]:
-    nodes = [node for _, node in written.nodes()]
-    if (
-        written.raw.get("autoscale")
-        and nodes
-        and all("hosts" in node or node.get("external") for node in nodes)
-    ):
-        yield ("autoscale",), "an added host would run nothing: remove `hosts` from at least one worker node"
-
-
 def _stock_settings_are_for_drills(written: RawSettings) -> Iterator[Finding]:
     if written.raw.get("celery_settings") == "stock" and written.raw.get("drills") is not True:
         yield (
@@ -511,7 +500,6 @@ _RULES: Final[tuple[Callable[[RawSettings], Iterator[Finding]], ...]] = (
     _apps_have_stores,
     _one_host_without_systemd,
     _alerts_have_a_prometheus,
-    _added_hosts_have_work,
     _stock_settings_are_for_drills,
     _app_source_exists,
     _rabbitmq_packages_exist,

@@ -1,7 +1,7 @@
 """Keep an outdated clone from undoing what another operator has deployed (docs/decisions/0024-host-state.md).
 
 The inventory and the app are checked separately, and only if they differ from the deployed ones. So a clone
-that lacks only changes to the app can still roll back, undrain a host or autoscale.
+that lacks only changes to the app can still roll back or undrain a host.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.state.records.revisions import Revision
 
 #: Files of an inventory that are checked by other means, or differ between clones.
-_OWN_FILES: Final = (loader.VAULT_FILE, loader.SECRETS_FILE, loader.SCALED_FILE)
+_OWN_FILES: Final = (loader.VAULT_FILE, loader.SECRETS_FILE)
 _MAX_FILES: Final = 5
 
 
@@ -167,11 +167,7 @@ def _lack_in_git(repository: Repository, revision: Revision, *, has_had: bool) -
 
 def _summary(cluster: Cluster) -> dict[str, str]:
     """Return subject -> digest for everything that the inventory's files say, except how to reach hosts."""
-    values: dict[str, Any] = {
-        f"host {name}": host.groups
-        for name, host in cluster.hosts.items()
-        if name not in cluster.scaled_hosts
-    }
+    values: dict[str, Any] = {f"host {name}": host.groups for name, host in cluster.hosts.items()}
     for key, value in loader.settings(cluster).items():
         if isinstance(value, dict):
             values |= {f"{key}.{name}": item for name, item in value.items()}

@@ -7,7 +7,6 @@ from datetime import datetime
 from typing import TYPE_CHECKING
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.state import scaled_hosts
 from clusterkit.ops.state.records import broker_upgrade, drain_marks, releases, takeover
 
 if TYPE_CHECKING:
@@ -28,8 +27,6 @@ def describe(cluster: Cluster, command: AuditEntry) -> str:
 def _leftovers(cluster: Cluster, command: AuditEntry) -> Iterator[str]:
     if unfinished := releases.Record.load(cluster).unfinished:
         yield f"release {unfinished.id} may run on some worker hosts, instead of or beside the previous one"
-    if machines := scaled_hosts.unfinished(cluster):
-        yield f"the autoscaler's machines {', '.join(machines)} may still exist; its next run destroys them"
     for check in (takeover.refuse, broker_upgrade.refuse):
         try:
             check(cluster)

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.state import scaled_hosts
 from clusterkit.ops.state.clone import Clone
 from clusterkit.ops.state.records.releases import Record
 from tests.component.ops.state.test_shared import changing
@@ -50,7 +49,7 @@ def ann(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Inventory:
     ann.hosts(HOSTS)
     ann.write(SETTINGS)
     shell(tmp_path, "git init --quiet --bare origin")
-    shell(ann.root, "git init --quiet; echo r1 >app.py; printf '.cluster\\nscaled-hosts.yml\\n' >.gitignore")
+    shell(ann.root, "git init --quiet; echo r1 >app.py; printf '.cluster\\n' >.gitignore")
     shell(ann.root, f"git remote add origin ../origin; {PUSH} --set-upstream origin main")
     deploy(ann)
     return ann
@@ -79,11 +78,9 @@ def test_refuses_a_clone_that_is_behind_and_lists_what_it_would_undo(
     deploy(ann)
 
 
-def test_a_clone_that_lacks_only_code_can_roll_back_and_autoscale(ann: Inventory, ben: Inventory) -> None:
+def test_a_clone_that_lacks_only_code_can_roll_back(ann: Inventory, ben: Inventory) -> None:
     shell(ann.root, f"echo r2 >app.py; {PUSH}")
     deploy(ann)
-    with changing(ben) as cluster:
-        scaled_hosts.write(cluster, {"auto1": "192.0.2.9"})
     deploy(ben, app=False)
     with pytest.raises(PreflightError, match="replace release r2 with r1"):
         deploy(ben)

@@ -21,7 +21,7 @@ from statehosts import PREAMBLE, StateHosts
 from clusterkit.ops.build import release
 from clusterkit.ops.common.errors import DeployError, InventoryError, PreflightError, ReleaseError
 from clusterkit.ops.inventory.model import Cluster
-from clusterkit.ops.state import audit, lock, scaled_hosts
+from clusterkit.ops.state import audit, lock
 from clusterkit.ops.state.records import drain_marks, releases, scale_marks
 from clusterkit.ops.state.sharing import quorum, shared
 from clusterkit.ops.state.sharing.host_ssh import commands as ssh_commands
@@ -243,13 +243,12 @@ def test_the_next_holder_learns_what_a_killed_command_left(
     with started(ben) as process:
         assert line_of(process) == "held h1 h2"
         run_in(process, "from clusterkit.ops.state.records import releases")
-        run_in(process, "from clusterkit.ops.state import scaled_hosts")
         run_in(process, "releases.Record.load(cluster).start(releases.new_entry('r2', 'up', '.', {}))")
-        run_in(process, "scaled_hosts.start(cluster, ['auto1']); drain_marks.mark(cluster, 'h2', '')")
+        run_in(process, "drain_marks.mark(cluster, 'h2', '')")
     eventually(lambda: not lock.holder(ann.load()), what="the lock ends")
     drain(ann, "h1")
     warning = capsys.readouterr().err
-    for part in ("ben since 20", "clusterkit host drain", "release r2", "auto1", "h2 takes no tasks"):
+    for part in ("ben since 20", "clusterkit host drain", "release r2", "h2 takes no tasks"):
         assert part in warning
     drain(ann, "h1")
     assert not capsys.readouterr().err
@@ -347,9 +346,6 @@ def test_locking_leaves_the_disks_of_blank_hosts_alone(ann: Inventory, state_hos
     [
         ("../../Makefile", ""),
         ("ssh.json", "{}"),
-        ("scaled-hosts.yml", "workers: {hosts: {auto1: {ansible_host: a, ansible_connection: local}}}"),
-        ("scaled-hosts.yml", "workers: {hosts: {auto1: {ansible_host: '{{ 1 }}'}}}"),
-        ("autoscale.unfinished", "h1"),
         ("releases.json", '[{"id": "../r1"}]'),
         ("releases.json", r'[{"id": "r1", "tasks": {"\u007b{ 1 }}": null}}]'),
     ],
@@ -366,13 +362,29 @@ def test_ignores_a_host_with_unsafe_state(
         assert drained(ben) == ["h2"]
 
 
-def test_shares_autoscaled_hosts_and_derived_queues(ann: Inventory, ben: Inventory) -> None:
+@pytest.mark.parametrize("name", ["scaled-hosts.yml", "autoscale.unfinished", "autoscale.failed"])
+def test_refuses_a_cluster_only_while_it_has_autoscaled_hosts(
+    ann: Inventory, ben: Inventory, state_hosts: StateHosts, name: str
+) -> None:
+    drain(ann, "h2")
+    for host in ("h1", "h2", "h3"):
+        path = state_hosts.state(host) / "state.json"
+        state = json.loads(path.read_text())
+        state["files"][name] = ["", 0]
+        path.write_text(json.dumps(state))
+    if name == "autoscale.failed":
+        drain(ben, "h3")
+        assert drained(ann) == ["h2", "h3"]
+    else:
+        with pytest.raises(PreflightError, match=f"has {name}, from a command that has been removed"):
+            drain(ben, "h3")
+
+
+def test_shares_derived_queues(ann: Inventory, ben: Inventory) -> None:
     ben.write("celery_app: tasks.app:app\nservice_backend: systemd\n")
     with changing(ann) as cluster:
-        scaled_hosts.write(cluster, {"auto1": "192.0.2.9"})
         shared.publish_routing(cluster, {"shop.pay": "io"})
     cluster = pulled(ben)
-    assert scaled_hosts.addresses(cluster) == {"auto1": "192.0.2.9"}
     assert set(cluster.queues) == {"default", "cpu", "io"}
     assert releases.tasks_of_clients(cluster) == {"shop.pay": "io"}
 

@@ -1,4 +1,4 @@
-"""Detection of busy worker nodes. tests/cluster/test_autoscale.py covers a real backlog."""
+"""Detection of busy worker nodes."""
 
 from __future__ import annotations
 

@@ -359,6 +359,13 @@ def invalid_date_message() -> str:
 
 
 MISTAKES = {
+    "a removed key": (
+        {"x": "autoscale: {max_hosts: 5}"},
+        (
+            "7: autoscale: has been removed: use external nodes, which your platform scales"
+            " (docs/howto/external-workers.md)"
+        ),
+    ),
     "a misspelt key at the top": (
         {"stop_timeout": "stop_timout: 5"},
         "7: stop_timout: unknown key. Did you mean 'stop_timeout'?",
@@ -370,7 +377,7 @@ MISTAKES = {
             " exclude_packages, dependency_overrides, python, environment,"
             " secrets, system_packages,"
             " writable, working_directory,"
-            " hooks, canary, autoscale, service_backend, home, bind_address, port_base, ports,"
+            " hooks, canary, service_backend, home, bind_address, port_base, ports,"
             " broker_url, broker_api_url, broker_ca_file, result_url, result_ca_file, max_message_size,"
             " default_queue, queues, worker_nodes, external_scheduler, producers, apps,"
             " app_queues, app_exchanges, stop_timeout,"

@@ -111,15 +111,6 @@ def test_restores_file_permissions_and_defaults_to_private(inventory: Inventory,
     assert modes == {"hosts.yml": 0o644, "group_vars/all.yml": 0o600}
 
 
-def test_restore_keeps_autoscaled_hosts(inventory: Inventory) -> None:
-    cluster = inventory.load()
-    inventory.write("added since", "scaled-hosts.yml")
-    content = replace(BACKUP, inventory=BACKUP.inventory | {"vault.yml": BACKUP.vault}, state={})
-    backup.restore_files(content, cluster, inventory.directory, keep_inventory=False)
-    assert (inventory.directory / "scaled-hosts.yml").read_text() == "added since"
-    assert backup.conflicts(content, cluster, inventory.directory) == []
-
-
 def test_validates_the_inventory_in_a_temporary_directory(inventory: Inventory) -> None:
     files = backup._files(inventory.directory)
     found = backup.load_cluster(backup.Backup(**{**vars(BACKUP), "inventory": files}), inventory.root)

@@ -13,7 +13,6 @@ from clusterkit.ops.health import checks
 from clusterkit.ops.health.models import UNREACHABLE, ServiceStatus
 from clusterkit.ops.operations.deploy import membership
 from clusterkit.ops.operations.release import rollout
-from clusterkit.ops.state import scaled_hosts
 from clusterkit.ops.state.records import deployed
 from tests.unit.ops.conftest import HOSTS
 
@@ -31,13 +30,11 @@ PROGRESS = Progress("", [], Console(quiet=True))
         ("h2:", "renamed:", {}),
     ],
 )
-def test_finds_the_hosts_that_have_left_but_not_the_autoscalers(
+def test_finds_the_hosts_that_have_left(
     inventory: Inventory, old: str, new: str, leaving: dict[str, list[str]]
 ) -> None:
     inventory.load().state_dir.mkdir(parents=True)
-    scaled_hosts.write(inventory.load(), {"auto1": "192.0.2.9"})
     membership.stop_leaving(inventory.load(), PROGRESS)
-    scaled_hosts.write(inventory.load(), {})
     inventory.hosts(HOSTS.replace(old, new))
     assert membership.leaving(inventory.load()) == leaving
 

@@ -84,8 +84,6 @@ class Cluster(Settings):
     """Names of the hosts in each group."""
     hosts: dict[str, Host]
     """Every host by name."""
-    scaled_hosts: tuple[str, ...] = ()
-    """Hosts added by `host autoscale`, oldest first."""
     skipped: tuple[str, ...] = ()
     """Unreachable hosts that this deployment leaves out. They stay in their groups and in the firewalls."""
     nodes_everywhere: tuple[str, ...] = ()
@@ -258,8 +256,8 @@ class Cluster(Settings):
         Of those others, the monitors and schedulers come first, because they change less often than workers.
         """
         others = (*self.group("monitors"), *self.group("schedulers"), *self.group("workers"))
-        lasting = tuple(dict.fromkeys(host for host in others if host not in self.scaled_hosts))
-        return self.group("brokers") or self.group("results") or lasting[: 3 if lasting[2:] else 1]
+        hosts = tuple(dict.fromkeys(others))
+        return self.group("brokers") or self.group("results") or hosts[: 3 if hosts[2:] else 1]
 
     @property
     def sentinel(self) -> bool:

@@ -12,7 +12,6 @@ from clusterkit.ops.inventory.app_variables import (
     Environment,
     SecretSources,
 )
-from clusterkit.ops.inventory.autoscale import Autoscale
 from clusterkit.ops.inventory.hooks import Hooks
 from clusterkit.ops.inventory.model.alerts import Alerts
 from clusterkit.ops.inventory.model.app import AppLocation, Requirements
@@ -52,7 +51,7 @@ LogLevel = Literal["DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL"]
 SYSTEM_HOME: Final = Path("/opt/clusterkit")
 
 #: Keys that are never passed to Ansible, so their values may contain Jinja syntax.
-UNTEMPLATED_KEYS: Final = (*APP_VARIABLES, "hooks", "autoscale")
+UNTEMPLATED_KEYS: Final = (*APP_VARIABLES, "hooks")
 
 
 class Settings(Model):
@@ -114,9 +113,6 @@ class Settings(Model):
 
     canary: Annotated[Canary, BeforeValidator(none_as_empty)] = Field(default={}, validate_default=True)
     """How a rollout [checks a new release](../howto/canary.md) before it stops the old worker nodes."""
-
-    autoscale: Autoscale | None = None
-    """Settings for `clusterkit host autoscale`, which adds and removes worker hosts. Requires systemd."""
 
     service_backend: Backend = "systemd"
     """Process manager: `systemd` for servers, `supervisor` for a single-user cluster on one machine,

@@ -184,7 +184,7 @@ def create(cluster: Cluster, path: Path, vault: Vault, console: Console) -> Back
             revoked: Any = dict(store.zscan_iter(revokes.KEY, count=revokes.BATCH))
         current = Record.load(cluster).current
         progress.start("Files")
-        files = _inventory_files(cluster.directory)
+        files = _files(cluster.directory)
         backup = Backup(
             cluster.name,
             datetime.now(UTC),
@@ -211,11 +211,6 @@ def create(cluster: Cluster, path: Path, vault: Vault, console: Console) -> Back
                 next_step="save the backup in a writable directory that has free space",
             ) from error
     return backup
-
-
-def _inventory_files(directory: Path) -> dict[str, bytes]:
-    """Read the inventory, except the list of autoscaled hosts, which would be stale at restore time."""
-    return {name: content for name, content in _files(directory).items() if name != loader.SCALED_FILE}
 
 
 def read(path: Path, vault: Vault) -> Backup:
@@ -329,7 +324,7 @@ def conflicts(
     """Return the existing paths that a restore of ``backup`` to the inventory ``directory`` would replace."""
     found = []
     if not keep_inventory:
-        if directory.exists() and _settings(_inventory_files(directory)) not in (
+        if directory.exists() and _settings(_files(directory)) not in (
             {},
             _settings(backup.inventory),
         ):
@@ -412,8 +407,8 @@ def _move_aside(path: Path, aside: Path, *, is_inventory: bool) -> None:
         return
     (aside / "inventory").mkdir()
     for child in sorted(path.iterdir()):
-        # The autoscaled machines still exist. Later secrets never move, so an interruption cannot lose them.
-        if child.name not in {loader.SCALED_FILE, loader.VAULT_FILE}:
+        # Later secrets never move, so an interruption cannot lose them.
+        if child.name != loader.VAULT_FILE:
             shutil.move(child, aside / "inventory" / child.name)
 
 

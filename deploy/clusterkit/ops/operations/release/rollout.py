@@ -702,7 +702,7 @@ class Rollout:
         done = ", ".join(host for batch in batches_done for host in batch)
         again, rollback = (self.cluster.command(f"cluster {verb}") for verb in (self.how, "rollback"))
         unfinished = self.record.unfinished
-        if not is_new:  # the caller may be `undrain` or the autoscaler, whose work `up` does not repeat
+        if not is_new:  # the caller may be `undrain`, whose work `up` does not repeat
             again = "the command"
         if not done:
             what = (

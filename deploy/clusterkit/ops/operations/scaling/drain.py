@@ -20,7 +20,6 @@ from clusterkit.ops.inventory import loader
 from clusterkit.ops.operations.deploy import up
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.remote.replies import from_all
-from clusterkit.ops.state import scaled_hosts
 from clusterkit.ops.state.lock import add_to_audit, cluster_lock, locked_progress
 from clusterkit.ops.state.records import drain_marks
 from clusterkit.runtime.contract.node_name import logical
@@ -217,7 +216,6 @@ def undrain(cluster: Cluster, host: str, console: Console) -> Deployed:
         _resume_consuming(serving, host)
         result = up.up(serving, console, keep_release=True)
         drain_marks.unmark(cluster, host)
-        scaled_hosts.finish(cluster, [host])  # the autoscaler may have been removing it
         return result
 
 

@@ -61,7 +61,7 @@ class Deployed(Model):
 
     versions: dict[Part, Version] = Field(default={})
     hosts: dict[_Word, Machine] = Field(default={})
-    """The hosts of hosts.yml. The autoscaler drains and destroys its own hosts."""
+    """The hosts of hosts.yml."""
     skipped: dict[_Word, Stamp] = Field(default={})
     """The hosts that were unreachable during a deployment, and have not caught up."""
 

@@ -75,7 +75,7 @@ def members(cluster: Cluster) -> tuple[tuple[str, ...], tuple[str, ...]]:
             next_step=f"unset that environment variable, or choose from: {', '.join(cluster.hosts)}",
         )
     others = sorted(
-        cluster.hosts.keys() - {*brokers, *cluster.scaled_hosts},
+        cluster.hosts.keys() - set(brokers),
         key=lambda host: (host in cluster.group("workers"), host),
     )
     standbys = others[: max(_COPIES - len(brokers), 0)]

@@ -133,10 +133,9 @@ def publish_routing(cluster: Cluster, tasks: dict[str, str | None]) -> None:
 
 
 def clear(cluster: Cluster) -> None:
-    """Delete a destroyed cluster's deployment state. Keep the audit log and the list of autoscaled hosts."""
+    """Delete a destroyed cluster's deployment state. Keep the audit log."""
     for path in snapshot.paths(cluster).values():
-        if path.parent == cluster.state_dir:
-            path.unlink(missing_ok=True)
+        path.unlink(missing_ok=True)
     push(cluster)
 
 

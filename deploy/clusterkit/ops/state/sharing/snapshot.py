@@ -12,10 +12,10 @@ import os
 import re
 from typing import TYPE_CHECKING, Annotated, Any, Final, Self
 
-import yaml
 from pydantic import ConfigDict, Field, model_validator
 
-from clusterkit.ops.inventory.loader import SCALE_FILE, SCALED_FILE
+from clusterkit.ops.common.errors import PreflightError
+from clusterkit.ops.inventory.loader import SCALE_FILE
 from clusterkit.ops.inventory.model.app_settings import APP_SETTINGS_FILE
 from clusterkit.ops.inventory.omitted import ROUTING_FILE, Routing
 from clusterkit.ops.inventory.strict import Model
@@ -32,9 +32,15 @@ _RELEASES: Final = "releases.json"
 #: The text files that all operators share. None may contain a secret in plain text.
 FILES: Final = (
     *(_RELEASES, ROUTING_FILE, SCALE_FILE, "drained.json", "variables.json", BASELINE, "sealed"),
-    *("broker-upgrade.json", "takeover.json", SCALED_FILE, "autoscale.unfinished", "autoscale.failed"),
+    *("broker-upgrade.json", "takeover.json"),
     *("deployed.json", APP_SETTINGS_FILE, "own-vhost"),
 )
+#: Files of 0.6.0's removed commands -> what to do with 0.6.0 first. Empty if the file can be dropped.
+_REMOVED: Final = {
+    "scaled-hosts.yml": "run `host autoscale --remove` for each host that it added",
+    "autoscale.unfinished": "run `host autoscale` once more, which destroys its leftover machines",
+    "autoscale.failed": "",
+}
 #: In the state directory: the last snapshot that was read or written, without its files.
 STAMP: Final = "snapshot.json"
 _NAME: Final = re.compile(r"[A-Za-z0-9][\w.-]*")
@@ -66,8 +72,8 @@ class Snapshot(Model):
     def _check_files(self) -> Self:
         for name, (text, _) in self.files.items():
             try:
-                valid = name in FILES and _is_safe(name, text)
-            except (ValueError, LookupError, TypeError, AttributeError, yaml.YAMLError):
+                valid = name in _REMOVED or (name in FILES and _is_safe(name, text))
+            except (ValueError, LookupError, TypeError, AttributeError):
                 valid = False
             if not valid:
                 raise ValueError(f"the file {name!r} is not a deployment state file, or has invalid content")
@@ -80,13 +86,6 @@ class Snapshot(Model):
 
 
 def _is_safe(name: str, text: str) -> bool:
-    if name == SCALED_FILE:  # any other Ansible variable could run a command on the control machine
-        content = yaml.safe_load(text)
-        hosts = {host: variables["ansible_host"] for host, variables in content["workers"]["hosts"].items()}
-        plain = {"workers": {"hosts": {host: {"ansible_host": at} for host, at in hosts.items()}}}
-        return content == plain and all(map(_NAME.fullmatch, [*hosts, *hosts.values()]))
-    if name == "autoscale.unfinished":  # the autoscaler destroys these machines
-        return all(re.fullmatch(r"auto\d+", host) for host in text.split())
     if not name.endswith(".json"):
         return True
     value: Any = json.loads(text)
@@ -105,7 +104,7 @@ def _is_safe(name: str, text: str) -> bool:
 
 def paths(cluster: Cluster) -> dict[str, Path]:
     """Return file name -> path on the control machine for the deployment state files that operators share."""
-    return {name: (cluster.directory if name == SCALED_FILE else cluster.state_dir) / name for name in FILES}
+    return {name: cluster.state_dir / name for name in FILES}
 
 
 def collect(cluster: Cluster) -> Files:
@@ -127,7 +126,17 @@ def apply(cluster: Cluster, snapshot: Snapshot) -> None:
 
     Local files are overwritten or deleted. If this machine has never synchronized with the hosts, its files
     are first backed up to `.cluster/<name>/unshared/`.
+
+    Raises:
+        PreflightError: the snapshot has work that only a removed command can finish.
     """
+    for name in snapshot.files.keys() & _REMOVED.keys():
+        if _REMOVED[name]:
+            raise PreflightError(
+                f"the state of cluster {cluster.name!r} has {name}, from a command that has been removed",
+                next_step=f"with clusterkit 0.6.0, {_REMOVED[name]}",
+            )
+        del snapshot.files[name]
     present, is_cache = collect(cluster), bool(stamp(cluster))
     for name, path in paths(cluster).items():
         if present.get(name) == snapshot.files.get(name):

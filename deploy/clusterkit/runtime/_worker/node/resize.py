@@ -135,8 +135,7 @@ class ResizeStep(bootsteps.StartStopStep):
             self._sizer, self._chosen = Sizer(bounds, self._wanted), self._wanted
         sizer, before, capacity = self._sizer, self._chosen, self._pool.capacity(self._wanted)
         self._chosen = sizer.size(before, measure(consumer), capacity)
-        limit = min(capacity, bounds.max)
-        consumer.reporter.sizing = {"need": sizer.need, "since": self._since, "capacity": limit}
+        consumer.reporter.sizing = {"need": sizer.need, "since": self._since}
         if not bounds.dry_run:
             return self._chosen
         if self._chosen != before:
