@@ -144,7 +144,7 @@ def _celery(cluster: Cluster, wanted: Wanted, console: Console) -> Iterator[dict
         cluster = cluster.model_copy(update={"worker_nodes": nodes})
     was_running = bool(usage.of_cluster(cluster))
     try:
-        up.up(cluster, console, allow_missing=True)
+        up.up(cluster, console, up.Options(allow_missing=True))
         if was_running and wanted.function:
             # The workers may have imported an older version of the function.
             restart.restart(cluster, [f"worker-{node.name}" for node in cluster.worker_nodes], console)

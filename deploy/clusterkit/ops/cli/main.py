@@ -201,16 +201,15 @@ def up(
     from clusterkit.ops.state.records import drain_marks
 
     loaded = load(cluster)
-    done = up.up(
-        loaded,
-        stderr,
-        bundle,
+    options = up.Options(
+        bundle=bundle,
         full=full,
         allow_missing=allow_missing,
         force=force,
         skip_unreachable=skip_unreachable,
         allow_stopped=allow_stopped,
     )
+    done = up.up(loaded, stderr, options)
     if as_json:
         taken = {"times": [asdict(each) for each in timings.by_task(done.ran)]} if show_times else {}
         print_json({**done.to_json(loaded), **taken})

@@ -73,10 +73,11 @@ def run(cluster: Cluster, folder: str, console: Console, progress: Console, *, a
     rollout.require_app(cluster)
     source = Source.of(cluster, folder)
     with cluster_lock(cluster):
-        keep = not (allow_missing or needs_release(cluster, source))
-        up.up(cluster, progress, keep_release=keep, allow_missing=allow_missing)
-        if not keep:
+        if allow_missing or needs_release(cluster, source):
+            up.up(cluster, progress, up.Options(allow_missing=allow_missing))
             (cluster.state_dir / _BUILT).touch()
+        else:
+            up.redeploy(cluster, progress)
         cluster = loader.load(cluster.directory, cluster.root) if cluster.derivation else cluster
         _Session(addresses.resolved(cluster), source, console).run()
 

@@ -15,7 +15,6 @@ from pathlib import Path
 import pytest
 
 from clusterkit.ops.common.errors import PreflightError, ReleaseError
-from clusterkit.ops.operations.deploy.up import Restoring
 from clusterkit.ops.operations.recovery import backup
 from clusterkit.ops.operations.schedule import ScheduleEntry
 from clusterkit.ops.state.credentials import secrets
@@ -64,10 +63,10 @@ def test_reads_a_backup_without_a_release(file: Path) -> None:
 
 
 def test_refuses_to_deploy_another_release(inventory: Inventory) -> None:
-    cluster, restoring = inventory.load(), Restoring(BACKUP.release)
-    restoring.check(cluster, "0123456789ab")
+    cluster = inventory.load()
+    backup.require_release(cluster, BACKUP.release, "0123456789ab")
     with pytest.raises(ReleaseError, match=r"ran release 0123456789ab \(rollback by .* builds release other"):
-        restoring.check(cluster, "other")
+        backup.require_release(cluster, BACKUP.release, "other")
 
 
 def test_rejects_a_wrong_password_and_a_corrupt_file(file: Path) -> None:

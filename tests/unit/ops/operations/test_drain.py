@@ -38,12 +38,12 @@ def hosts(cluster: Cluster) -> list[str]:
 def test_undrain_deploys_the_current_release(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     brought_up: list[Any] = []
 
-    def deploy(whole: Cluster, _: Console, *, keep_release: bool) -> None:
-        brought_up.extend([{name for name, _ in whole.expected_nodes()}, keep_release, hosts(whole)])
+    def deploy(whole: Cluster, _: Console) -> None:
+        brought_up.extend([{name for name, _ in whole.expected_nodes()}, hosts(whole)])
 
-    monkeypatch.setattr(up, "up", deploy)
+    monkeypatch.setattr(up, "redeploy", deploy)
     drain.undrain(cluster, "h2", CONSOLE)
-    assert brought_up == [{"cpu@h2", "io@h2"}, True, ["h1", "h2"]]
+    assert brought_up == [{"cpu@h2", "io@h2"}, ["h1", "h2"]]
     assert hosts(cluster) == ["h1"]
 
 
@@ -53,7 +53,7 @@ def test_host_stays_drained_if_the_deployment_fails(
     def fail(*_: Any, **__: Any) -> None:
         raise PreflightError("the disk is full")
 
-    monkeypatch.setattr(up, "up", fail)
+    monkeypatch.setattr(up, "redeploy", fail)
     with pytest.raises(PreflightError):
         drain.undrain(cluster, "h2", CONSOLE)
     assert hosts(cluster) == ["h1", "h2"]

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import contextlib
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from rich.markup import escape
 
-from clusterkit.ops.build import bundle, release
-from clusterkit.ops.common.errors import ReleaseError
+from clusterkit.ops.build import bundle
 from clusterkit.ops.config import addresses, routes, urls
 from clusterkit.ops.config.host_requirements import refuse_mixed_stores
 from clusterkit.ops.health import checks, problems
@@ -27,7 +27,7 @@ from clusterkit.ops.state.records import deployed, drain_marks, releases, scale_
 from clusterkit.ops.state.sharing import shared
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Iterator
     from pathlib import Path
 
     from rich.console import Console
@@ -76,66 +76,24 @@ class Deployed:
 
 
 @dataclass(frozen=True)
-class Restoring:
-    """What the restore of a backup requires of `up`. The defaults require nothing."""
+class Options:
+    """The options of `cluster up`. `RolloutOptions` describes those that `cluster release` has too."""
 
-    wanted: releases.ReleaseEntry | None = None
-    """The release that must be deployed."""
-    has_source: bool = False
-    """Whether the operator has replaced the inventory's `app_source`."""
-    before_app: Callable[[Cluster], None] = lambda _: None
-    """Called when the servers run, before any worker node or scheduler starts."""
-
-    @property
-    def how(self) -> releases.How:
-        """The kind of deployment. A release that was rolled back to must not run its hooks again."""
-        return "rollback" if self.wanted and self.wanted.how == "rollback" else "up"
-
-    @property
-    def pins(self) -> bool:
-        """Whether later runs of `up` must keep the release."""
-        return self.has_source or bool(self.wanted and self.wanted.pinned)
-
-    def stored(self, cluster: Cluster) -> str:
-        """Return the id of the wanted release if this machine or the hosts still have its archive, or ""."""
-        is_stored = self.wanted and not self.has_source and release.targets_of(cluster, self.wanted.id)
-        return self.wanted.id if self.wanted and is_stored else ""
-
-    def check(self, cluster: Cluster, built: str) -> None:
-        """Raise `ReleaseError` unless ``built`` is the id of the wanted release."""
-        if (wanted := self.wanted) and release.original(wanted.id) != release.original(built):
-            raise ReleaseError(
-                f"no service was changed: the cluster ran release {wanted.id} ({wanted.how} by {wanted.who},"
-                f" {wanted.when}, from {wanted.source}), but {cluster.app_source} builds release {built}",
-                next_step="check out that version of the app, or name it with --app-source, and repeat this"
-                " command with the clusterkit version of the backup; to deploy this build instead, pass"
-                " --other-release",
-            )
+    bundle: Path | None = None
+    """An archive of Debian packages for offline hosts."""
+    full: bool = False
+    """Run every role, even where neither its data nor the host has changed since the last deployment."""
+    allow_missing: bool = False
+    force: bool = False
+    skip_unreachable: bool = False
+    allow_stopped: bool = False
 
 
-_NOT_RESTORING: Final = Restoring()
+_DEFAULTS: Final = Options()
 
 
-def up(  # noqa: PLR0913, PLR0915 - the options and the steps of the command
-    cluster: Cluster,
-    console: Console,
-    bundle_path: Path | None = None,
-    *,
-    keep_release: bool = False,
-    full: bool = False,
-    allow_missing: bool = False,
-    force: bool = False,
-    skip_unreachable: bool = False,
-    allow_stopped: bool = False,
-    restoring: Restoring = _NOT_RESTORING,
-) -> Deployed:
+def up(cluster: Cluster, console: Console, options: Options = _DEFAULTS) -> Deployed:
     """Deploy or update the cluster, then send a probe task through each queue of each worker node.
-
-    ``bundle_path`` is an archive of Debian packages for offline hosts. ``keep_release`` deploys the current
-    release even if the app's source has changed, and skips the servers' checks, which must not hold back a
-    drain. A role runs only on the hosts where its data or the host has changed since the last deployment,
-    unless ``full`` is set.
-    ``allow_missing`` and the other options are those of `RolloutOptions`.
 
     Raises:
         PreflightError: a host or server failed a check, or this clone is outdated; the app was not changed.
@@ -144,85 +102,191 @@ def up(  # noqa: PLR0913, PLR0915 - the options and the steps of the command
         DeployError: a step failed.
         ClusterUnhealthyError: a worker node did not respond to its probes.
     """
-    if bundle_path:
-        bundle.read(bundle_path)
-        cluster = cluster.model_copy(update={"rabbitmq_packages": ""})  # the bundle provides RabbitMQ too
-    environment = app_environment.load(cluster)
-    cluster = existing_servers.resolved(addresses.resolved(cluster), force=force)
-    cluster = cluster if keep_release else existing_servers.checked(cluster)
-    with (
-        locked_progress(cluster, "up", rollout.phases(cluster, "up"), console) as progress,
-        membership.offering_to_skip(cluster, "up"),
-    ):
-        clone = Clone(cluster, force=force)
-        clone.check_inventory()
-        cluster = membership.skip(cluster, progress, unreachable=skip_unreachable)
-        drain_marks.forget_gone(cluster)
-        record = releases.Record.load(cluster)
-        pinned = None if restoring.wanted or restoring.has_source else record.pinned(cluster)
-        if pinned:
-            console.print(
-                f"[yellow]warning[/] {escape(pinned.why_pinned(cluster))}", highlight=False, soft_wrap=True
-            )
-        kept = record.current if keep_release else pinned
-        everything = full or bundle_path or record.unfinished or not record.current
-        known, queried = (Baseline(), Hosts(())) if everything else baseline.confirmed(cluster, progress)
-        # These hosts lose services during this run, whatever their roles' data says.
-        known = known.of(
-            cluster.hosts.keys() - {*deployed.load(cluster).skipped, *membership.leaving(cluster)}
-        )
-        known = replace(known, common=baseline.common_digest(cluster))
-        unknown = [host for host in cluster.hosts if host not in (*known.facts, *cluster.skipped)]
-        existing = kept.id if kept else restoring.stored(cluster)
-        ready = prepare.prepare(cluster, environment, progress, existing, check=unknown, known=known.facts)
-        refuse_mixed_stores(ready.hosts)
-        restoring.check(cluster, ready.built.id)
-        if not (existing or restoring.has_source):
-            clone.check_app(ready.built.id)
-        if not (kept or allow_stopped):
-            record.refuse_stopped(cluster, ready.built.id)
-        if bundle_path:
-            ready.variables["cluster_bundle"] = str(bundle_path.resolve())
-        plays = _plays(cluster, ready, known, queried, progress)
+    deployment = Deployment(cluster, console, options)
+    deployment.check_existing_servers()
+    with deployment.locked():
+        deployment.build(kept=deployment.pinned_release())
+        deployment.check_source()
+        deployment.install()
+        deployment.converge_existing_servers()
+        with deployment.hooks():
+            deployment.converge()
+            deployment.check_own_servers()
+            deployment.roll_out()
+            probes = deployment.verify()
+        return deployment.finish(probes)
 
+
+def redeploy(cluster: Cluster, console: Console) -> Deployed:
+    """Deploy the current release and its queues again, even if the app's source has changed.
+
+    The servers are not checked, because a flaw in them must not keep a host drained. Raises as `up` does.
+    """
+    deployment = Deployment(cluster, console)
+    with deployment.locked():
+        current = deployment.pinned_release() or deployment.record.current
+        deployment.build(kept=current)
+        deployment.check_source()
+        deployment.install(derive_queues=current is None)
+        existing_servers.converge(deployment.cluster, deployment.progress)
+        with deployment.hooks():
+            deployment.converge()
+            deployment.roll_out()
+            probes = deployment.verify()
+        return deployment.finish(probes)
+
+
+class Deployment:
+    """The phases of a deployment, in the order in which `up` calls them, and the state that they share."""
+
+    # Set by `locked`:
+    progress: Progress
+    record: releases.Record
+    _clone: Clone
+    # Set by `build`:
+    ready: Prepared
+    _kept: releases.ReleaseEntry | None
+    _is_from_source: bool
+    _known: Baseline
+    _queried: Hosts
+    # Set by `install`:
+    rollout: Rollout
+
+    def __init__(self, cluster: Cluster, console: Console, options: Options = _DEFAULTS) -> None:
+        """Read the app's secrets and the servers' addresses, which may prompt for a passphrase."""
+        if options.bundle:
+            bundle.read(options.bundle)
+            cluster = cluster.model_copy(update={"rabbitmq_packages": ""})  # the bundle provides RabbitMQ too
+        self._console, self._options, self._servers = console, options, Report()
+        self._environment = app_environment.load(cluster)
+        self.cluster = existing_servers.resolved(addresses.resolved(cluster), force=options.force)
+
+    def check_existing_servers(self) -> None:
+        """Raise `PreflightError` if a server that clusterkit does not install is unsafe. Change nothing."""
+        self.cluster = existing_servers.checked(self.cluster)
+
+    @contextlib.contextmanager
+    def locked(self) -> Iterator[None]:
+        """Hold the cluster lock and show progress. Refuse an outdated clone, and skip hosts if asked to."""
+        cluster, options = self.cluster, self._options
+        with (
+            locked_progress(cluster, "up", rollout.phases(cluster, "up"), self._console) as self.progress,
+            membership.offering_to_skip(cluster, "up"),
+        ):
+            self._clone = Clone(cluster, force=options.force)
+            self._clone.check_inventory()
+            self.cluster = membership.skip(cluster, self.progress, unreachable=options.skip_unreachable)
+            drain_marks.forget_gone(self.cluster)
+            self.record = releases.Record.load(self.cluster)
+            yield
+
+    def pinned_release(self) -> releases.ReleaseEntry | None:
+        """Return the current release, with a warning, if a rollback or `--app-source` has pinned it."""
+        pinned = self.record.pinned(self.cluster)
+        if pinned:
+            warning = f"[yellow]warning[/] {escape(pinned.why_pinned(self.cluster))}"
+            self._console.print(warning, highlight=False, soft_wrap=True)
+        return pinned
+
+    def build(self, *, kept: releases.ReleaseEntry | None = None, stored: str = "") -> None:
+        """Run the preflight checks on the hosts that have changed, and build the app meanwhile.
+
+        Nothing is built if the current release is ``kept``, or if ``stored`` is the id of an earlier build.
+        """
+        cluster, record = self.cluster, self.record
+        if self._options.full or self._options.bundle or record.unfinished or not record.current:
+            known, self._queried = Baseline(), Hosts(())
+        else:
+            known, self._queried = baseline.confirmed(cluster, self.progress)
+        # These hosts lose services during this run, whatever their roles' data says.
+        losing = {*deployed.load(cluster).skipped, *membership.leaving(cluster)}
+        known = replace(known.of(cluster.hosts.keys() - losing), common=baseline.common_digest(cluster))
+        unknown = [host for host in cluster.hosts if host not in (*known.facts, *cluster.skipped)]
+        release_id = kept.id if kept else stored
+        self._known, self._kept, self._is_from_source = known, kept, not release_id
+        self.ready = prepare.prepare(
+            cluster, self._environment, self.progress, release_id, check=unknown, known=known.facts
+        )
+        refuse_mixed_stores(self.ready.hosts)
+        if self._options.bundle:
+            self.ready.variables["cluster_bundle"] = str(self._options.bundle.resolve())
+
+    def check_source(self) -> None:
+        """Raise `PreflightError` if the release was built from a clone that lacks deployed changes."""
+        if self._is_from_source:
+            self._clone.check_app(self.ready.built.id)
+
+    def install(self, how: releases.How = "up", *, derive_queues: bool = True) -> None:
+        """Install and import the release, and check that it can replace the running one. Change no service.
+
+        ``how`` goes into the release history. ``derive_queues`` takes omitted queues from the app.
+        """
+        ready, record, kept, options = self.ready, self.record, self._kept, self._options
+        if not (kept or options.allow_stopped):
+            record.refuse_stopped(self.cluster, ready.built.id)
+        plays = _plays(self.cluster, ready, self._known, self._queried, self.progress)
         old_tasks = kept.tasks if kept else record.tasks()
-        step = Rollout(cluster, ready, record, progress, restoring.how, plays, old_tasks)
+        step = self.rollout = Rollout(self.cluster, ready, record, self.progress, how, plays, old_tasks)
         step.install()
         if step.manifest:
-            _follow_app(step, step.manifest, known, queues=not (kept and keep_release))
+            _follow_app(step, step.manifest, self._known, queues=derive_queues)
+        self.cluster = step.cluster
         ready.variables["cluster_cold_start"] = not any(host.running for host in ready.hosts.values())
-        step.check(allow_missing=allow_missing, allow_stopped=allow_stopped)
-        cluster = step.cluster
+        step.check(allow_missing=options.allow_missing, allow_stopped=options.allow_stopped)
         if plays.get("worker") and record.current and not (kept or step.is_cold or step.is_back):
-            step.check_room(rollout.order_of(cluster, plays["worker"]))
+            step.check_room(rollout.order_of(self.cluster, plays["worker"]))
         if plays:
-            baseline.forget(cluster)
-        existing_servers.converge(cluster, progress)
-        servers = Report() if keep_release else checks.require(cluster, own=False, probe=bool(plays))
-        hooks = prepare.hooks(cluster, ready, record, restoring.how, progress)
-        with step.accounting(), contextlib.nullcontext() if kept else hooks.around():
-            membership.stop_leaving(cluster, progress)
-            shared.record_brokers(cluster)
-            step.run("converge", {role: plays[role] for role in plays.keys() - {"packages", *APP_ROLES}})
-            progress.notify(*map(str, () if keep_release else checks.require(cluster, own=True).flaws))
-            restoring.before_app(cluster)
-            is_new = restoring.pins or not (kept or record.runs(ready.built.id))
-            _activate(step, is_new=is_new, pinned=restoring.pins)
-            clone.record()
-            _tidy_up(cluster)
-            probes = checks.verify(cluster, progress, lambda found: problems.probe_advice(cluster, found))
-        if any(plays.values()):
+            baseline.forget(self.cluster)
+
+    def converge_existing_servers(self) -> None:
+        """Declare the users and queues on servers that clusterkit does not install, and probe the servers."""
+        existing_servers.converge(self.cluster, self.progress)
+        self._servers = checks.require(self.cluster, own=False, probe=bool(self.rollout.plays))
+
+    @contextlib.contextmanager
+    def hooks(self) -> Iterator[None]:
+        """Run a new release's hooks around the block, and add to any error how far the release got."""
+        hooks = prepare.hooks(self.cluster, self.ready, self.record, self.rollout.how, self.progress)
+        with self.rollout.accounting(), contextlib.nullcontext() if self._kept else hooks.around():
+            yield
+
+    def converge(self) -> None:
+        """Configure and start the broker, the store and the other servers: ansible/playbooks/converge.yml."""
+        membership.stop_leaving(self.cluster, self.progress)
+        shared.record_brokers(self.cluster)
+        plays = self.rollout.plays
+        self.rollout.run("converge", {role: plays[role] for role in plays.keys() - {"packages", *APP_ROLES}})
+
+    def check_own_servers(self) -> None:
+        """Raise `PreflightError` if a server that `converge` has started is unsafe. Warn of lesser flaws."""
+        self.progress.notify(*map(str, checks.require(self.cluster, own=True).flaws))
+
+    def roll_out(self, *, pin: bool = False) -> None:
+        """Switch the workers, schedulers and Flower to the release. With ``pin``, later runs keep it."""
+        is_new = pin or not (self._kept or self.record.runs(self.ready.built.id))
+        _activate(self.rollout, is_new=is_new, pinned=pin)
+        self._clone.record()
+        _tidy_up(self.cluster)
+
+    def verify(self) -> Probes:
+        """Send a probe task through each queue of each worker node, and return the answers."""
+        return checks.verify(self.cluster, self.progress, partial(problems.probe_advice, self.cluster))
+
+    def finish(self, probes: Probes) -> Deployed:
+        """Save the state that the next deployment compares against, and return the result."""
+        ready, step = self.ready, self.rollout
+        if any(step.plays.values()):
             applied = baseline.digests(ready.variables, ready.keys.secrets)
-            baseline.capture(cluster, known, applied, ready.hosts, step.outcome)
+            baseline.capture(self.cluster, self._known, applied, ready.hosts, step.outcome)
         return Deployed(
-            progress.changes,
-            progress.seconds,
+            self.progress.changes,
+            self.progress.seconds,
             ready.built.id,
-            rollout.node_status(cluster),
+            rollout.node_status(self.cluster),
             probes,
             step.outcome.changed_hosts(),
             tuple(step.outcome.ran),
-            servers,
+            self._servers,
             step.verdict,
             step.missing_evidence,
         )

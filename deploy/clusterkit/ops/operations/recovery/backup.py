@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 import redis.exceptions
 
 from clusterkit.ops.build import release
-from clusterkit.ops.common.errors import PreflightError
+from clusterkit.ops.common.errors import PreflightError, ReleaseError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import apps, topology
 from clusterkit.ops.inventory import loader
@@ -412,6 +412,56 @@ def _move_aside(path: Path, aside: Path, *, is_inventory: bool) -> None:
             shutil.move(child, aside / "inventory" / child.name)
 
 
+def require_release(cluster: Cluster, wanted: ReleaseEntry | None, built: str) -> None:
+    """Raise `ReleaseError` if a release is ``wanted``, and ``built`` is the id of another."""
+    if wanted and release.original(wanted.id) != release.original(built):
+        raise ReleaseError(
+            f"no service was changed: the cluster ran release {wanted.id} ({wanted.how} by {wanted.who},"
+            f" {wanted.when}, from {wanted.source}), but {cluster.app_source} builds release {built}",
+            next_step="check out that version of the app, or name it with --app-source, and repeat this"
+            " command with the clusterkit version of the backup; to deploy this build instead, pass"
+            " --other-release",
+        )
+
+
+def _deploy(
+    backup: Backup, cluster: Cluster, options: Options, console: Console
+) -> tuple[Deployed, list[str], list[str]]:
+    """Run the phases of `up.up` with the backup's release, and fill the store before the app starts.
+
+    Return the result, with those of `restore_store` and `later_pauses`.
+    """
+    force, source = options.force, options.source
+    wanted = None if options.other_release or cluster.servers_only else backup.release
+    if source:
+        cluster = cluster.model_copy(update={"app_source": source})
+    overrides = up.Options(allow_missing=force, force=force, allow_stopped=force)
+    deployment = up.Deployment(cluster, console, overrides)
+    deployment.check_existing_servers()
+    with deployment.locked():
+        if source:
+            deployment.build()
+        elif wanted:
+            deployment.build(stored=wanted.id if release.targets_of(deployment.cluster, wanted.id) else "")
+        else:
+            deployment.build(kept=deployment.pinned_release())
+        require_release(cluster, wanted, deployment.ready.built.id)
+        if not source:
+            deployment.check_source()
+        # A release that was rolled back to must not run its hooks again.
+        deployment.install("rollback" if wanted and wanted.how == "rollback" else "up")
+        deployment.converge_existing_servers()
+        with deployment.hooks():
+            deployment.converge()
+            deployment.check_own_servers()
+            with _result_store(deployment.cluster) as store:
+                kept = list(restore_store(backup, store, replace_entries=force))
+                paused = list(later_pauses(backup, store, deployment.cluster))
+            deployment.roll_out(pin=bool(source or (wanted and wanted.pinned)))
+            probes = deployment.verify()
+        return deployment.finish(probes), kept, paused
+
+
 def finish_restore(
     backup: Backup, cluster: Cluster, present: Secrets, options: Options, console: Console
 ) -> Restored:
@@ -423,25 +473,9 @@ def finish_restore(
         PreflightError, ReleaseError, DeployError, ClusterUnhealthyError: the deployment failed (`up.up`), or
             the app builds another release than the backup's.
     """
-    force, kept, paused = options.force, list[str](), list[str]()
-
-    def fill_store(running: Cluster) -> None:
-        with _result_store(running) as store:
-            kept.extend(restore_store(backup, store, replace_entries=force))
-            paused.extend(later_pauses(backup, store, running))
-
-    wanted = None if options.other_release or cluster.servers_only else backup.release
     with cluster_lock(cluster):
         drain_marks.restore(cluster, backup.drained)
-        serving = drain_marks.without(cluster)
-        deployed = up.up(
-            serving.model_copy(update={"app_source": options.source}) if options.source else serving,
-            console,
-            allow_missing=force,
-            force=force,
-            allow_stopped=force,
-            restoring=up.Restoring(wanted, bool(options.source), fill_store),
-        )
+        deployed, kept, paused = _deploy(backup, drain_marks.without(cluster), options, console)
         cluster = loader.load(cluster.directory, cluster.root) if cluster.derivation else cluster
         with Progress(f"cluster {cluster.name}: restore", ["Definitions"], console) as progress:
             progress.start("Definitions")

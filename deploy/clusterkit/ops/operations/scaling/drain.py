@@ -214,7 +214,7 @@ def undrain(cluster: Cluster, host: str, console: Console) -> Deployed:
     with cluster_lock(cluster):
         serving = drain_marks.without(loader.load(cluster.directory, cluster.root), but=host)
         _resume_consuming(serving, host)
-        result = up.up(serving, console, keep_release=True)
+        result = up.redeploy(serving, console)
         drain_marks.unmark(cluster, host)
         return result
 
