@@ -1,9 +1,8 @@
-# `make` lists the everyday targets, `make help` all targets with their variables.
+# `make` lists the targets. ./clusterkit has all other commands.
 #
-# `make host-drain HOST=h4 FORCE=yes` runs `clusterkit host drain h4 --force` (deploy/clusterkit/entry/make.py).
-# Values are passed without shell expansion. Only CLUSTER, LAB and YES are also read from the environment.
+# `make submit TASK=name WAIT=no` runs `clusterkit submit name --no-wait` (deploy/clusterkit/entry/make.py).
+# Values are passed without shell expansion. Only CLUSTER and YES are also read from the environment.
 
-.DEFAULT_GOAL := targets
 # JSON=yes must print only JSON, even in a sub-make.
 MAKEFLAGS += --no-print-directory
 # Commands read variables from MAKEFLAGS, because make expands the values that it exports.
@@ -12,28 +11,24 @@ unexport $(typed)
 # Let Python cache bytecode on first import. Precompiling all of .venv would add 6 s to the first run.
 unexport PYTHONDONTWRITEBYTECODE
 
-COMMANDS := \
-  cluster-preflight cluster-plan cluster-up cluster-status cluster-doctor cluster-metrics cluster-logs \
-  cluster-restart cluster-release cluster-rollback cluster-releases cluster-backup cluster-restore cluster-audit \
-  cluster-import cluster-takeover cluster-down cluster-destroy \
-  host-drain host-undrain host-upgrade host-discover worker-scale worker-tune tls-renew \
-  broker-restart broker-upgrade broker-remove broker-replace \
-  task-list task-stack task-show task-costs failed-list failed-show failed-retry failed-drop \
-  queue-dump queue-load queue-remove secrets-list \
-  queue-list queue-pause queue-resume schedule-list schedule-run \
-  producer-list producer-export producer-rotate app-export app-rotate app-remove worker-export worker-rotate \
-  lab-up lab-status lab-ssh lab-destroy compose-up compose-status compose-down \
-  init check schema drill dev submit flower compare bundle
-.PHONY: targets help $(COMMANDS) test test-integration test-hosts test-long mutants newest bench bench-deploy lint format docs reference requirements dist
+COMMANDS := cluster-up submit flower compare cluster-destroy
+.PHONY: help $(COMMANDS) test test-integration test-hosts test-long mutants newest bench bench-deploy lint format docs reference requirements dist
 
-targets:
-	@sed '/make help/q' docs/reference/targets.txt
+help: ## List the targets. `./clusterkit --help` lists all commands.
+	@awk -F ':.* ## ' '/^[a-z-]+:.* ## / { printf "  %-18s%s\n", $$1, $$2 }' Makefile
 
-help:
-	@cat docs/reference/targets.txt
+cluster-up: ## Deploy or update the cluster, then run a health check [CLUSTER=local].
+submit: ## Submit a task and print its result [TASK= ARGS= LIST=no].
+flower: ## Show Flower's address [PASSWORDS=no OPEN=no].
+compare: ## Compare threading, multiprocessing, Parallel Python and Celery's pools.
+cluster-destroy: ## Stop the cluster and delete its data [YES=no].
 
+run = .venv/bin/python -m clusterkit.entry.make $@ $(MAKECMDGOALS)
 $(COMMANDS): .venv/.ready
-	@.venv/bin/python -m clusterkit.entry.make $@ $(filter $(COMMANDS),$(MAKECMDGOALS))
+	@$(run)
+
+.DEFAULT:
+	$(error no target $@. For a command, run `./clusterkit $(subst -, ,$@)`; `make help` lists the targets)
 
 # Development targets. `only` rejects variables that a target does not accept.
 only = $(if $(and $(filter 0,$(MAKELEVEL)),$(filter-out $(1) PYTHON,$(typed))),$(error $@ does not accept $(filter-out $(1) PYTHON,$(typed)); it accepts: $(or $(1),nothing)))

@@ -21,6 +21,7 @@ import kombu
 import psutil
 from amqp.exceptions import NotFound
 from benchwork.marks import DIRECTORY, Marks
+from maketargets import MAKE
 from supervisor.xmlrpc import SupervisorTransport
 
 from clusterkit.ops.config import topology
@@ -261,7 +262,7 @@ def _make(target: str, directory: Path) -> None:
         for name, value in os.environ.items()
         if name not in {"MAKEFLAGS", "MAKELEVEL", "MFLAGS", "MAKEOVERRIDES", "CLUSTER"}
     }
-    command = ["make", target, f"CLUSTER={directory}"]
+    command = [*MAKE, target, f"CLUSTER={directory}"]
     done = subprocess.run(
         command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=1_800, check=False
     )

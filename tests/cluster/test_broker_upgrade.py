@@ -19,6 +19,7 @@ import pytest
 import yaml
 from harness import ENVIRONMENT, MAKE_TIMEOUT, ROOT, WAIT_TIMEOUT
 from labcluster import LAB, MEASUREMENTS, LabCluster, new_lab
+from maketargets import MAKE
 
 from clusterkit.ops.remote import session
 from clusterkit.runtime import client
@@ -61,7 +62,7 @@ def trixie(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[LabCluste
 
 def interrupt_after(cluster: LabCluster, target: str, step: str) -> str:
     """Start or resume an upgrade, press Ctrl-C once a host has finished ``step``, and return the output."""
-    command = ["make", target, f"CLUSTER={cluster.directory}", *TO_FORKY]
+    command = [*MAKE, target, f"CLUSTER={cluster.directory}", *TO_FORKY]
     with subprocess.Popen(
         command, cwd=ROOT, env=ENVIRONMENT, stderr=subprocess.PIPE, text=True, start_new_session=True
     ) as running:

@@ -11,6 +11,7 @@ from celery import Celery
 from celery.result import AsyncResult
 from harness import ENVIRONMENT, ROOT, WAIT_TIMEOUT, eventually
 from labcluster import MEASUREMENTS, LabCluster
+from maketargets import MAKE
 
 from clusterkit.runtime import client
 
@@ -20,7 +21,7 @@ def publish_during(
 ) -> tuple[list[AsyncResult], float]:
     """Publish numbered tasks while a make target runs. Return the results and the slowest publish time."""
     running = subprocess.Popen(
-        ["make", target, f"CLUSTER={cluster.directory}", *variables],
+        [*MAKE, target, f"CLUSTER={cluster.directory}", *variables],
         cwd=ROOT,
         env=ENVIRONMENT,
         stdout=subprocess.PIPE,

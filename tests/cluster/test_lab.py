@@ -1,4 +1,4 @@
-"""The `make lab-*` targets on real containers: creating, using, stopping, adding and removing hosts."""
+"""The `clusterkit lab` commands on real containers: creating, using, stopping, adding and removing hosts."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 from harness import ENVIRONMENT, WAIT_TIMEOUT
 from labcluster import LAB
+from maketargets import MAKE
 
 from clusterkit.extras.lab import lab, ssh
 from clusterkit.extras.lab.lab import Lab
@@ -38,7 +39,7 @@ class Bench:
     def make(self, target: str, *variables: str, code: int = 0) -> str:
         """Run `make TARGET`; return what it printed."""
         done = subprocess.run(
-            ["make", target, f"LAB={self.lab.name}", *variables],
+            [*MAKE, target, f"LAB={self.lab.name}", *variables],
             cwd=ROOT,
             env=ENVIRONMENT,
             capture_output=True,

@@ -25,6 +25,7 @@ from celery.exceptions import TaskRevokedError
 from celery.schedules import schedule
 from harness import ENVIRONMENT, PORT_BASE, ROOT, WAIT_TIMEOUT, LocalCluster, eventually, new_cluster
 from labcluster import LAB, MEASUREMENTS, LabCluster, new_lab
+from maketargets import MAKE
 from redbeat import RedBeatSchedulerEntry
 
 from clusterkit.ops.health import checks
@@ -121,7 +122,7 @@ class Move:
 def interrupted_move(old: LocalCluster, new: LocalCluster, *variables: str) -> str:
     """Start a move, press Ctrl-C once messages are moving, and return the output."""
     before = old.waiting(PARKED)
-    command = ["make", "cluster-import", f"CLUSTER={new.directory}", *variables]
+    command = [*MAKE, "cluster-import", f"CLUSTER={new.directory}", *variables]
     with subprocess.Popen(
         command, cwd=ROOT, env=ENVIRONMENT, stderr=subprocess.PIPE, text=True, start_new_session=True
     ) as moving:

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from harness import ENVIRONMENT, ROOT, WAIT_TIMEOUT, eventually
+from maketargets import MAKE
 
 from clusterkit.ops.build.images import docker
 from clusterkit.ops.common.errors import DeployError
@@ -74,7 +75,7 @@ def test_status_shows_containers_nodes_and_queues(compose: Any) -> None:
 
 @pytest.mark.long
 def test_failed_list_works_on_a_compose_cluster(compose: Any) -> None:
-    command = ["make", "failed-list", "DEAD=1", f"CLUSTER={compose.directory}", "JSON=1"]
+    command = [*MAKE, "failed-list", "DEAD=1", f"CLUSTER={compose.directory}", "JSON=1"]
     done = subprocess.run(command, cwd=ROOT, env=ENVIRONMENT, capture_output=True, check=True)
     assert json.loads(done.stdout)["failed"] == []
 
@@ -82,7 +83,7 @@ def test_failed_list_works_on_a_compose_cluster(compose: Any) -> None:
 @pytest.mark.long
 def test_metrics_cover_every_worker_node(compose: Any) -> None:
     def up() -> set[str]:
-        command = ["make", "cluster-metrics", f"CLUSTER={compose.directory}", "JSON=1"]
+        command = [*MAKE, "cluster-metrics", f"CLUSTER={compose.directory}", "JSON=1"]
         done = subprocess.run(command, cwd=ROOT, env=ENVIRONMENT, capture_output=True, check=True)
         output = json.loads(done.stdout)
         return {
@@ -129,7 +130,7 @@ def test_hook_runs_in_the_worker_image_as_the_worker_user(compose: Any) -> None:
 
 
 def test_cluster_logs_shows_the_log_of_a_container(compose: Any) -> None:
-    command = ["make", "cluster-logs", "SERVICE=worker-io", f"CLUSTER={compose.directory}"]
+    command = [*MAKE, "cluster-logs", "SERVICE=worker-io", f"CLUSTER={compose.directory}"]
     done = subprocess.run(command, cwd=ROOT, env=ENVIRONMENT, capture_output=True, text=True, check=False)
     assert "worker-io | " in done.stdout, done.stderr
 

@@ -13,6 +13,7 @@ from pathlib import Path
 import psutil
 from celery import Celery
 from harness import ENVIRONMENT, MAKE_TIMEOUT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
+from maketargets import MAKE
 
 from clusterkit.runtime import client
 from clusterkit.runtime._builtin.probe import PROBE
@@ -37,7 +38,7 @@ def hold(folder):
 @contextlib.contextmanager
 def dev(cluster: LocalCluster, source: Path, output: Path) -> Iterator[None]:
     """Start `clusterkit dev` and wait for its workers. Stop it as Ctrl-C does, with SIGINT to its group."""
-    command = ["make", "dev", f"CLUSTER={cluster.directory}", f"APP_SOURCE={source}"]
+    command = [*MAKE, "dev", f"CLUSTER={cluster.directory}", f"APP_SOURCE={source}"]
     with output.open("w") as file:
         process = subprocess.Popen(
             command, cwd=ROOT, env=ENVIRONMENT, stdout=file, stderr=file, start_new_session=True

@@ -15,6 +15,7 @@ import pytest
 from celery import Celery, Signature, chord, group
 from celery.result import AsyncResult
 from harness import ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually, http_get, kill
+from maketargets import MAKE
 from workers import vacated
 
 from clusterkit.ops.remote.session import operator_app
@@ -72,7 +73,7 @@ def test_task_completes_and_node_restarts_after_the_node_is_killed(
 def test_a_broker_restart_under_load_loses_nothing(cluster: LocalCluster, app: Celery) -> None:
     results: list[AsyncResult] = []
     restart = subprocess.Popen(
-        ["make", "cluster-restart", f"CLUSTER={cluster.directory}", "SERVICE=rabbitmq"],
+        [*MAKE, "cluster-restart", f"CLUSTER={cluster.directory}", "SERVICE=rabbitmq"],
         cwd=ROOT,
         env=ENVIRONMENT,
         stdout=subprocess.DEVNULL,

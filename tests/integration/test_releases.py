@@ -20,6 +20,7 @@ import pytest
 from harness import ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
 from labcluster import MEASUREMENTS
 from load import SOURCE, Load, bad_version, has_started, interrupt_release, new_version, repair
+from maketargets import MAKE
 
 from clusterkit.extras.drills.long_tasks import LongTask
 from clusterkit.ops.remote.session import administrator, operator_app
@@ -447,7 +448,7 @@ def test_next_release_completes_an_interrupted_one(cluster: LocalCluster, source
     new_version(source, "three")
     before = set(cluster.running())
     killed = subprocess.Popen(
-        ["make", "cluster-release", f"CLUSTER={cluster.directory}"],
+        [*MAKE, "cluster-release", f"CLUSTER={cluster.directory}"],
         cwd=ROOT,
         env=ENVIRONMENT,
         stdout=subprocess.DEVNULL,

@@ -23,6 +23,7 @@ import pytest
 import tiers
 import yaml
 from celery import Celery
+from maketargets import MAKE
 from supervisor.xmlrpc import SupervisorTransport
 
 from clusterkit.ops.health import checks
@@ -101,7 +102,7 @@ class LocalCluster:
 
         make itself exits with 2 on any failure, and prints the command's exit code in its last line.
         """
-        command = ["make", target, f"CLUSTER={self.directory}", *variables]
+        command = [*MAKE, target, f"CLUSTER={self.directory}", *variables]
         # `up --full` must change nothing even with another hash seed, which forks share.
         forked = "FULL=1" not in variables
         done = subprocess.run(

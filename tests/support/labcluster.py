@@ -18,6 +18,7 @@ from typing import Any
 import labimage
 import pytest
 from harness import BIN, ENVIRONMENT, MAKE_TIMEOUT, ROOT, WAIT_TIMEOUT, LocalCluster
+from maketargets import MAKE
 
 from clusterkit.extras.lab import machines, plan, ssh
 from clusterkit.ops.build import images
@@ -62,7 +63,7 @@ class LabCluster(LocalCluster):
     def lab(self, target: str, *variables: str) -> str:
         """Run a lab make target and return its standard output."""
         done = subprocess.run(
-            ["make", target, f"LAB={self.name}", *variables],
+            [*MAKE, target, f"LAB={self.name}", *variables],
             cwd=ROOT,
             env=ENVIRONMENT,
             capture_output=True,

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import re
 import sys
-import textwrap
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -56,75 +54,17 @@ def documents() -> dict[Path, str]:
         FOLDER / "metrics.md": _metrics(),
         FOLDER / "permissions.md": _permissions(),
         FOLDER / "ports.md": network.document(),
-        FOLDER / "targets.txt": _targets(),
         **schema.documents(FOLDER),
     }
 
 
-_TARGETS = """\
-usage: make TARGET [VARIABLE=value ...]
-
-Everyday targets
-  check             Report how the app would differ from stock Celery; needs no cluster.
-  cluster-up        Deploy or update the cluster, then run a health check.
-  dev               Run the workers from your source folder; restart them on every save.
-  submit            Submit a task and print its result: TASK=name ARGS='[30]', or LIST=yes.
-  flower            Show Flower's address and where its password is.
-  cluster-status    Show services, worker nodes, queues and problems.
-  cluster-logs      Show the services' logs; FOLLOW=yes follows them.
-  cluster-release   Roll out a new version of the app, one canary host first.
-  cluster-rollback  Return to the previous release.
-  failed-list       List failed tasks; DEAD=yes lists those that no worker could run.
-  cluster-down      Stop the cluster and keep its data.
-  cluster-destroy   Stop the cluster and delete its data.
-  test              Run the unit tests and the core tests on a local cluster.
-
-CLUSTER= names the cluster (default: local), and can also be set in the environment. JSON=yes prints JSON.
-`make help` lists all targets with their variables.
-"""
-#: Omitted from each target: the variables that the introduction explains.
+#: Omitted from each command: the options that the introduction explains.
 _UNLISTED = {"CLUSTER", "JSON"}
-_TITLES = {
-    "cluster": "Clusters",
-    "host": "Hosts",
-    "broker": "Brokers",
-    "task": "Task details",
-    "failed": "Failed tasks and dead letters",
-    "queue": "Queues",
-    "schedule": "Periodic tasks",
-    "secrets": "Secrets",
-    "producer": "Producers",
-    "app": "Further apps",
-    "worker": "Worker nodes",
-    "tls": "Certificates",
-    "lab": "Lab",
-    "compose": "Compose",
-    "": "Tasks and tools",
-}
-
-
-def _targets() -> str:
-    """Return the text that `make help` prints: each make target with its summary and variables."""
-    sections: dict[str, list[str]] = {title: [] for title in _TITLES}
-    for target, command in make.targets().items():
-        lines = sections[target.rpartition("-")[0]]
-        lines.append(f"  {target:18}{command.get_short_help_str(200)}")
-        for variable in make.variables(command).values():
-            if variable.name not in _UNLISTED:
-                text = textwrap.wrap(_one_line(variable.help).rstrip("."), 68)
-                lines.append(f"{'':20}{_signature(variable):22}{text[0]}")
-                lines += [f"{'':42}{line}" for line in text[1:]]
-    own = re.findall(r"^([a-z-]+):.* ## (.+)$", (ROOT / "Makefile").read_text(encoding="utf-8"), re.MULTILINE)
-    parts = [_TARGETS, *("\n".join([f"{_TITLES[group]}", *lines, ""]) for group, lines in sections.items())]
-    return "\n".join([*parts, "Development", *(f"  {name:18}{text}" for name, text in own), ""])
-
-
 _CLI = """\
 # Commands
 
 Most commands take `--cluster NAME` to select the cluster, and `--json` to print JSON. `--help` explains every
-option and gives examples. See also [exit codes](exit-codes.md). In a clone of clusterkit, each command has a
-[`make` alias](targets.txt).
+option and gives examples. See also [exit codes](exit-codes.md).
 
 Arguments in brackets are optional, and so are options unless they follow the command.
 
@@ -146,15 +86,6 @@ def _cli() -> str:
                 options.append(f"`{'/'.join(variable.words)}`")
         rows.append(f"| `{' '.join(usage)}` | {command.get_short_help_str(200)} | {' '.join(options)} |\n")
     return _CLI + "".join(rows)
-
-
-def _signature(variable: make.Variable) -> str:
-    if variable.required:
-        return f"{variable.name}=..."
-    if variable.is_flag:
-        return f"{variable.name}={'yes' if variable.default else 'no'}"
-    default = variable.default
-    return f"{variable.name}={f'{default:g}' if isinstance(default, float) else default or ''}"
 
 
 _INVENTORY = """\

@@ -1,4 +1,4 @@
-"""Translate ``make host-drain HOST=h4 FORCE=yes`` into ``clusterkit host drain h4 --force``.
+"""Translate ``make submit TASK=name WAIT=no`` into ``clusterkit submit name --no-wait``.
 
 The Makefile runs ``python -m clusterkit.entry.make TARGET GOAL...``. Each make variable is named after a
 CLI option or argument. Values are read from ``MAKEFLAGS``, because it holds only the variables from make's
@@ -13,7 +13,6 @@ import shlex
 import sys
 from dataclasses import dataclass
 from difflib import get_close_matches
-from enum import StrEnum
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, get_args
@@ -46,7 +45,6 @@ class Variable:
     many: bool
     required: bool
     is_path: bool
-    default: Any
     help: str
     environment: str
     """The environment variable that the option also reads, if any."""
@@ -109,19 +107,9 @@ def _variable(parameter: Any) -> Variable:
         many,
         parameter.required,
         Path in (annotation, *get_args(annotation)),
-        parameter.default,
-        f"{(parameter.help or '').rstrip('.')}{_choices(parameter)}",
+        parameter.help or "",
         parameter.envvar or "",
     )
-
-
-def _choices(parameter: Any) -> str:
-    annotation = parameter.type_descriptor.annotation
-    if isinstance(annotation, type) and issubclass(annotation, StrEnum):
-        values = [str(choice) for choice in annotation]
-    else:
-        values = [str(choice) for choice in get_args(annotation) if isinstance(choice, str)]
-    return f" ({', '.join(values)})" if values else ""
 
 
 def arguments(target: str, typed: Mapping[str, str]) -> list[str]:

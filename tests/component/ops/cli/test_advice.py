@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from harness import ENVIRONMENT, ROOT
+from maketargets import MAKE
 
 from clusterkit.entry import make
 from clusterkit.entry.main import parser
@@ -132,7 +133,7 @@ def test_reminds_of_the_cluster_option_only_if_a_command_lacks_it(monkeypatch: p
 
 
 @pytest.mark.parametrize(
-    "command", [["make", "compose-up", "CLUSTER=local"], ["./clusterkit", "compose", "up", "-c", "local"]]
+    "command", [[*MAKE, "compose-up", "CLUSTER=local"], ["./clusterkit", "compose", "up", "-c", "local"]]
 )
 def test_make_and_the_launcher_print_the_same_advice(command: list[str]) -> None:
     done = subprocess.run(command, cwd=ROOT, env=ENVIRONMENT, capture_output=True, text=True, check=False)

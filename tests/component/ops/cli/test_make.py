@@ -13,6 +13,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
+from maketargets import MAKE
 from reference import ROOT
 
 from clusterkit.entry import make
@@ -56,7 +57,7 @@ def typed(checkout: Path, monkeypatch: pytest.MonkeyPatch) -> Typed:
     def typed(*words: str, environment: Mapping[str, str] = {}) -> list[list[str]]:
         usual = {name: value for name, value in os.environ.items() if not name.startswith(("MAKE", "MFLAGS"))}
         done = subprocess.run(
-            ["make", *words],
+            ["make", *words] if "-f" in words else [*MAKE, *words],
             cwd=checkout,
             env={**usual, **environment},
             capture_output=True,
@@ -176,22 +177,18 @@ def test_expands_tilde_in_paths(typed: Typed) -> None:
     assert command[-1] == "/home/me/lab.backup"
 
 
-def test_makefile_targets_match_commands() -> None:
-    text = (ROOT / "Makefile").read_text()
-    listed = re.search(r"^COMMANDS := (.*?[^\\])$", text, re.MULTILINE | re.DOTALL)
-    assert listed
-    assert sorted(listed[1].replace("\\\n", " ").split()) == sorted(make.targets())
+def test_bare_make_lists_the_commands_of_the_readme() -> None:
+    done = subprocess.run(["make"], cwd=ROOT, capture_output=True, text=True, check=True)
+    listed = re.findall(r"^  ([a-z-]+) ", done.stdout, re.MULTILINE)
+    commands = [target for target in listed if target in make.targets()]
+    assert commands == ["cluster-up", "submit", "flower", "compare", "cluster-destroy"]
+    assert "test" in listed
 
 
-def test_bare_make_lists_a_subset_of_make_help() -> None:
-    def listed(*goals: str) -> list[str]:
-        done = subprocess.run(["make", *goals], cwd=ROOT, capture_output=True, text=True, check=True)
-        return re.findall(r"^  ([a-z-]+) ", done.stdout, re.MULTILINE)
-
-    everyday = listed()
-    others = set(listed("help")[len(everyday) :])
-    assert len(everyday) == 13
-    assert {*everyday, *make.targets()} <= others
+def test_a_removed_alias_names_its_command() -> None:
+    done = subprocess.run(["make", "host-drain"], cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 2
+    assert "`./clusterkit host drain`" in done.stderr
 
 
 def test_replaces_the_environment_only_for_another_interpreter(checkout: Path, tmp_path: Path) -> None:

@@ -70,10 +70,9 @@ def parse_make(words: list[str], *, complete: bool) -> None:
     for target in (word for word in words if "=" not in word):
         if target in OWN_TARGETS:
             assert typed.keys() <= OWN_TARGETS[target], f"accepts only {OWN_TARGETS[target]}"
-        elif complete or typed:
-            parse(make.arguments(target, typed), complete=complete)
         else:
-            assert target in make.targets(), "no such target"
+            assert f"\n{target}: ## " in (ROOT / "Makefile").read_text(), "no such target"
+            parse(make.arguments(target, typed), complete=complete)
 
 
 def commands_in(text: str) -> Iterator[tuple[str, bool]]:
@@ -119,11 +118,11 @@ def mistakes(text: str) -> Iterator[str]:
         "```sh\ntrue && A=b ./clusterkit host drain   # no host\n```",
         "```sh\nclusterkit worker scale cpu many\n```",
         "```sh\nclusterkit cluster status prod\n```",
-        "```sh\nmake host-drain HOST=h4 FORCED=yes\n```",
+        "```sh\nmake cluster-up FORCED=yes\n```",
         "Run `cluster drain`.",
         "Run `failed list\n--deadly`.",
         "With `--service worker-cpu`, `cluster restart` restarts one node, but `cluster logs` shows both.",
-        "Run `make cluster-drain`.",
+        "Run `make cluster-status`.",
         "Run `make test TEST=x`.",
     ],
 )
