@@ -64,7 +64,7 @@ def tool(wheel: Path) -> Path:
         "tool",
         "install",
         *options,
-        wheel,
+        f"{wheel}[compare]",
         cwd=folder,
         UV_TOOL_DIR=f"{folder}/tools",
         UV_TOOL_BIN_DIR=f"{folder}/bin",
@@ -136,6 +136,7 @@ def test_command_and_library_share_an_environment_and_are_removed_separately(
 
     pip("uninstall", "celery-clusterkit-runtime")
     assert __version__ in run(scripts / "clusterkit", "--version", cwd=tmp_path)
+    assert "optional packages ppft" in run(scripts / "clusterkit", "compare", cwd=tmp_path, code=4)
 
     pip("install", library)
     pip("uninstall", "celery-clusterkit")

@@ -46,7 +46,7 @@ def _normal(name: str) -> str:
 @pytest.mark.parametrize(
     ("project", "folder"),
     [
-        (".", "deploy/clusterkit/ops"),
+        *((".", f"deploy/clusterkit/{package}") for package in ("entry", "extras", "ops")),
         ("deploy/clusterkit/runtime", "deploy/clusterkit/runtime"),
         ("deploy/clusterkit/extras/comparison", "deploy/clusterkit/extras/comparison"),
         ("tasks", "tasks/tasks"),

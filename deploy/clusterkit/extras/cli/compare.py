@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import shutil
+from importlib.util import find_spec
 from typing import Annotated
 
 import typer
@@ -13,7 +14,7 @@ from clusterkit.extras.compare.workloads import Selection  # noqa: TC001 - typer
 from clusterkit.ops.cli.console import print_json, print_line, stderr, stdout
 from clusterkit.ops.cli.options import ROOT, Json, OwnClusterName, load
 from clusterkit.ops.common import resources
-from clusterkit.ops.common.errors import ComparisonError
+from clusterkit.ops.common.errors import ComparisonError, PreflightError
 
 
 def compare(
@@ -50,6 +51,11 @@ def compare(
       clusterkit compare mymodule:resize --args '["picture.png", 200]'      # the same arguments in every call
       clusterkit compare mymodule:resize --args '[["a.png", 200], ["b.png", 200]]' -n 40   # 40 calls in total
     """
+    if missing := [name for name in ("ppft", "psutil") if not find_spec(name)]:
+        raise PreflightError(
+            f"clusterkit compare needs the optional packages {' and '.join(missing)}",
+            next_step="in a clone, run `make compare`, or reinstall with `uv tool install '.[compare]'`",
+        )
     from clusterkit.extras.compare import report, runs, tables
 
     names = tuple(name for given in only or () for name in given.replace(",", " ").split())
