@@ -30,8 +30,8 @@ from clusterkit.runtime.bulk import (
     arguments,
     submit_many,
 )
+from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.headers import SENT
-from clusterkit.runtime.contract.size_limits import LARGEST_MESSAGE
 from clusterkit.runtime.errors import MessageTooLargeError, PublishTimeoutError
 
 LIVE_SERVICES = ("worker-default",)
@@ -126,7 +126,7 @@ def fields(message: Any, task_id: str) -> dict[str, Any]:
 def test_client_and_broker_have_the_same_message_size_limit(
     app: Celery, operator: Celery, parked: Callable[[int], list[Any]]
 ) -> None:
-    too_large = "x" * LARGEST_MESSAGE
+    too_large = "x" * MAX_MESSAGE_SIZE
     for send in (app.send_task, lambda name, args, **more: submit_many(name, args, app=app, **more)):
         with pytest.raises(
             MessageTooLargeError, match=rf"{ECHO} has 16,777,\d+ bytes; the limit is 16,777,216"

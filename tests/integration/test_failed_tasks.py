@@ -35,10 +35,9 @@ from clusterkit.runtime._setup import join
 from clusterkit.runtime._store import task_info
 from clusterkit.runtime._worker.settle import failed_tasks
 from clusterkit.runtime.bulk import submit_many
-from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE, ClusterFile
 from clusterkit.runtime.contract.failure_record import FAILED, Failure
 from clusterkit.runtime.contract.headers import FAILURE
-from clusterkit.runtime.contract.size_limits import LARGEST_MESSAGE
 from clusterkit.runtime.errors import BadInputError
 
 SETTINGS = everypool.SETTINGS
@@ -401,9 +400,9 @@ def test_running_tasks_finish_when_their_queue_is_deleted(
 
 @pytest.mark.long
 def test_keeps_a_message_near_the_size_limit(cluster: LocalCluster, app: Celery, gate: str) -> None:
-    app.send_task(TASK, [gate, ["x" * (LARGEST_MESSAGE - 200)]])
+    app.send_task(TASK, [gate, ["x" * (MAX_MESSAGE_SIZE - 200)]])
     (failed,) = wait_for(cluster, gate, 1)
-    assert len(failed.message.body) > LARGEST_MESSAGE - 200
+    assert len(failed.message.body) > MAX_MESSAGE_SIZE - 200
     cluster.make("failed-drop", f"ERROR={gate}", "YES=1")
 
 

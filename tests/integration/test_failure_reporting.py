@@ -23,8 +23,8 @@ from clusterkit.ops.queues import transport
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime.bulk import submit_many
+from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.failure_record import FAILED
-from clusterkit.runtime.contract.size_limits import LARGEST_MESSAGE
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime.errors import DeadLetterError, MessageTooLargeError, ResultTooLargeError
 
@@ -158,9 +158,9 @@ def test_20000_failures_with_large_arguments_fill_neither_the_store_nor_the_brok
 
 def test_oversized_result_fails_alone_and_in_a_chain(app: Celery) -> None:
     for queue in POOLS:
-        first = app.signature("promises.app.many", [LARGEST_MESSAGE], queue=queue)
+        first = app.signature("promises.app.many", [MAX_MESSAGE_SIZE], queue=queue)
         assert isinstance(error_of(first.apply_async()), ResultTooLargeError)
-        storable = app.signature("promises.app.many", [LARGEST_MESSAGE - 2], queue=queue)
+        storable = app.signature("promises.app.many", [MAX_MESSAGE_SIZE - 2], queue=queue)
         error = error_of((storable | app.signature(ECHO, queue=queue)).apply_async())
         assert isinstance(error, MessageTooLargeError)
         assert f"the message for {ECHO} has 16,777," in str(error)

@@ -38,7 +38,7 @@ from clusterkit.ops.queues.sources import RedisSource
 from clusterkit.ops.queues.transport import connected
 from clusterkit.ops.state import audit
 from clusterkit.ops.state.credentials import pki
-from clusterkit.runtime.contract.size_limits import LARGEST_MESSAGE
+from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from tests.component.ops.config.test_plain_celery import TlsStore
 from tests.integration.test_client_certificates import Broker, broker  # noqa: F401 - a fixture
 
@@ -86,7 +86,7 @@ def test_keeps_and_reports_what_it_cannot_forward_and_runs_no_revoked_task(
     with Celery(broker=url, set_as_current=False) as old:
         server.lpush("celery", "not a message")
         wanted, revoked = (old.send_task(FIBONACCI, [10]).id for _ in range(2))
-        old.send_task(FIBONACCI, ["x" * LARGEST_MESSAGE])
+        old.send_task(FIBONACCI, ["x" * MAX_MESSAGE_SIZE])
     Celery(backend=url, set_as_current=False).backend.mark_as_revoked(revoked)
     server.client_kill_filter(_type="normal", skipme=True)  # the producer has stopped
 

@@ -97,6 +97,10 @@ class Broker:
             )
         return str(overview["rabbitmq_version"])
 
+    def vhosts(self) -> set[str]:
+        """Return the names of the virtual hosts that the login sees. An administrator sees all."""
+        return {vhost["name"] for vhost in self.items("vhosts", "name")}
+
     def queues(self) -> dict[str, Queue]:
         """Return every queue of the virtual host by name."""
         found = self.get(f"{self.scoped('queues')}?disable_stats=false&enable_queue_totals=true")

@@ -27,6 +27,7 @@ from kombu.utils.functional import maybe_list
 from clusterkit.runtime._config import task_keys
 from clusterkit.runtime._store.backend import BUILT_IN
 from clusterkit.runtime.contract import size_limits
+from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.errors import BadInputError, NotCallableError, ResultTooLargeError
 
 if TYPE_CHECKING:
@@ -43,7 +44,7 @@ MAX_DELIVERIES: Final = 10
 #: Maximum characters of JSON in a chunk of several calls. Larger messages are no faster.
 CHUNK_SIZE: Final = 2**20
 #: Maximum characters of JSON in one call; 1 MiB is reserved for the rest of the message.
-CALL_SIZE: Final = size_limits.LARGEST_MESSAGE - 2**20
+CALL_SIZE: Final = MAX_MESSAGE_SIZE - 2**20
 #: Types whose values are always JSON-serializable.
 _PLAIN: Final = frozenset({int, float, bool, str, type(None)})
 #: The `SystemExit` code with which a pool process leaves a task on SIGTERM (billiard.common).
@@ -282,7 +283,7 @@ def _encoded(outcome: dict[str, Any]) -> str:
     """
     try:
         text = str(kombu_json.dumps(outcome))
-        if len(text) <= size_limits.LARGEST_MESSAGE:
+        if len(text) <= MAX_MESSAGE_SIZE:
             return text
     except (TypeError, ValueError, RecursionError):
         pass

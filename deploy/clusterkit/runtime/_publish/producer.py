@@ -29,6 +29,7 @@ from clusterkit.runtime._publish import argsrepr, connecting, priorities, refusa
 from clusterkit.runtime._publish.routes import Router
 from clusterkit.runtime._util import causes, server_waits
 from clusterkit.runtime.contract import priority_order, publish_ids, size_limits
+from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.headers import FIRST_SENT, SENT, Headers, extended
 from clusterkit.runtime.errors import PublishTimeoutError
 
@@ -69,7 +70,7 @@ class Producer(BaseProducer):
         self, *args: Any, deadline: float | None = None, cluster: ClusterFile | None = None, **kwargs: Any
     ) -> None:
         self.deadline, self._cluster = deadline, cluster
-        self._largest = cluster.max_message_size if cluster else size_limits.LARGEST_MESSAGE
+        self._largest = cluster.max_message_size if cluster else MAX_MESSAGE_SIZE
         self._may_be_cut = bool(cluster and cluster.existing_broker)
         #: Why the latest attempts to connect have failed, and when that was logged.
         self._refusal: Exception | None = None

@@ -38,6 +38,7 @@ from clusterkit.runtime._store.connection import (
 from clusterkit.runtime._store.encoding import EncodingBackend
 from clusterkit.runtime._util.backoff import Backoff
 from clusterkit.runtime.contract import publish_ids, size_limits
+from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.headers import COPY_RESULT, FIRST_SENT, SENT
 from clusterkit.runtime.errors import NotAllowedError
 
@@ -277,7 +278,7 @@ class Backend(EncodingBackend):
         meta = self.result_meta(result=result, state=state, traceback=traceback, request=request)
         meta["task_id"] = bytes_to_str(task_id)
         stored = self.encode(meta)
-        if len(stored) > size_limits.LARGEST_MESSAGE:  # includes the arguments and the children
+        if len(stored) > MAX_MESSAGE_SIZE:  # includes the arguments and the children
             size_limits.check_result(self.encode(result))
         key = self.get_key_for_task(task_id)
         if state != states.SUCCESS:

@@ -54,6 +54,7 @@ from clusterkit.runtime._worker.receive import broker_liveness
 from clusterkit.runtime._worker.receive.redelivery import RequeueLog
 from clusterkit.runtime._worker.settle import failed_tasks
 from clusterkit.runtime.contract.node_name import pool_of
+from clusterkit.runtime.contract.size_limits import CONSUMERS_PER_CHANNEL
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -71,8 +72,6 @@ _TIMEOUT_WINDOW = 5.0
 _SWEEP_INTERVAL = 10.0
 #: Seconds between attempts to log in, after the broker has refused one.
 _LOGIN_INTERVAL = 1.0
-#: The lowest limit among providers, Amazon MQ's. No API reports a broker's limit.
-CONSUMERS_PER_CHANNEL = 10
 #: Celery's bootsteps that clusterkit replaces.
 _REPLACED_STEPS = {
     "Control": "clusterkit.runtime._worker.control:ControlStep",

@@ -6,14 +6,16 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kombu.utils import json
 
+from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.failure_record import without_arguments
 from clusterkit.runtime.errors import MessageTooLargeError, ResultTooLargeError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-#: In bytes: the default `max_message_size`, and the limit of a result, which may be the next task's argument.
-LARGEST_MESSAGE: Final = 16 * 2**20
+#: The consumers on a node's channel, unless it has more queues. This is the lowest limit among providers,
+#: Amazon MQ's. No API reports a broker's limit.
+CONSUMERS_PER_CHANNEL: Final = 10
 #: Characters kept of a traceback or an exception's argument. Flower holds 10,000 tasks in memory.
 LONGEST_TEXT: Final = 16_384
 #: Characters of `argsrepr`, and of `kwargsrepr`, kept with a result. A typical failure then stays below 4 KB.
@@ -24,10 +26,10 @@ _MAX_ARGUMENTS_JSON: Final = 2**20
 def largest(app: Any) -> int:
     """Return the bytes of the largest message that the broker of the Celery ``app`` accepts."""
     cluster = app.conf.get("clusterkit_cluster_file")
-    return int(cluster.max_message_size) if cluster else LARGEST_MESSAGE
+    return int(cluster.max_message_size) if cluster else MAX_MESSAGE_SIZE
 
 
-def check(body: str | bytes, task: Any, limit: int = LARGEST_MESSAGE) -> None:
+def check(body: str | bytes, task: Any, limit: int = MAX_MESSAGE_SIZE) -> None:
     """Raise `MessageTooLargeError` if the message ``body`` of ``task`` exceeds ``limit`` bytes."""
     if len(body) * 4 <= limit:  # a character has four bytes at most
         return
@@ -40,10 +42,10 @@ def check(body: str | bytes, task: Any, limit: int = LARGEST_MESSAGE) -> None:
 
 
 def check_result(stored: str | bytes) -> None:
-    """Raise `ResultTooLargeError` if a serialized result exceeds `LARGEST_MESSAGE`."""
-    if len(stored) > LARGEST_MESSAGE:
+    """Raise `ResultTooLargeError` if a serialized result exceeds `MAX_MESSAGE_SIZE`."""
+    if len(stored) > MAX_MESSAGE_SIZE:
         raise ResultTooLargeError(
-            f"the result has {len(stored):,} bytes; the limit is {LARGEST_MESSAGE:,}",
+            f"the result has {len(stored):,} bytes; the limit is {MAX_MESSAGE_SIZE:,}",
             next_step="put the data in shared storage, and return its location",
         )
 

@@ -58,7 +58,7 @@ from clusterkit.runtime._store.connection import (
 from clusterkit.runtime._worker.admit.rates import ClusterRate
 from clusterkit.runtime.contract import counters as counts
 from clusterkit.runtime.contract import schedule_keys
-from clusterkit.runtime.contract.size_limits import LARGEST_MESSAGE
+from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.errors import NotAllowedError, ResultTooLargeError, WaitTimeoutError
 from clusterkit.runtime.outbox import backlog
 from clusterkit.runtime.outbox.database import add_tables
@@ -241,14 +241,14 @@ def test_only_a_failure_expires_after_result_failure_expires(store: Store, own: 
 def test_a_result_that_is_too_large_is_a_failure(store: Store) -> None:
     worker, producer = store.app("worker"), store.app("producer")
     with start_worker(worker, pool="solo", perform_ping_check=False):
-        sent = producer.send_task("add", ("x" * LARGEST_MESSAGE, ""))
+        sent = producer.send_task("add", ("x" * MAX_MESSAGE_SIZE, ""))
         with pytest.raises(ResultTooLargeError, match="has 16,777,218 bytes; the limit is 16,777,216"):
             sent.get(timeout=60)
 
 
 def test_a_small_result_of_large_arguments_is_stored(store: Store) -> None:
     backend = store.app("worker").backend
-    backend.mark_as_done("small", 1, Context(task="add", args=["x" * LARGEST_MESSAGE]))
+    backend.mark_as_done("small", 1, Context(task="add", args=["x" * MAX_MESSAGE_SIZE]))
     assert backend.get_result("small") == 1
 
 

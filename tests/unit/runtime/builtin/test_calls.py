@@ -16,7 +16,7 @@ from kombu.utils import json
 
 from clusterkit.runtime import configure
 from clusterkit.runtime._builtin import calls
-from clusterkit.runtime.contract.size_limits import LARGEST_MESSAGE
+from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.errors import BadInputError, NotCallableError
 from tasks.app import app as default_app
 from tasks.compute import fibonacci, tile_pixels
@@ -116,7 +116,7 @@ def test_an_unserializable_value_fails_only_its_own_call() -> None:
 
 
 def test_an_oversized_value_fails_only_its_own_call() -> None:
-    outcome = {"values": ["x" * LARGEST_MESSAGE, "small"], "errors": {}}
+    outcome = {"values": ["x" * MAX_MESSAGE_SIZE, "small"], "errors": {}}
     published = json.loads(calls._encoded(outcome))
     assert published["values"] == [None, "small"]
     assert published["errors"]["0"]["exc_type"] == "ResultTooLargeError"

@@ -13,8 +13,8 @@ from sqlalchemy.orm import Session
 from clusterkit.runtime import outbox
 from clusterkit.runtime._publish import frames
 from clusterkit.runtime._setup import protect
+from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.queues import DELAY, queues
-from clusterkit.runtime.contract.size_limits import LARGEST_MESSAGE
 from clusterkit.runtime.errors import BadInputError, MessageTooLargeError, PublishTimeoutError
 from clusterkit.runtime.outbox.database import MESSAGES, run
 from clusterkit.runtime.outbox.relay import Row
@@ -103,7 +103,7 @@ def seconds(row: Row) -> int:
 
 def test_a_message_that_is_too_large_is_refused_at_once(app: Celery, engine: Engine) -> None:
     with engine.begin() as connection, pytest.raises(MessageTooLargeError, match=r"unit\.take"):
-        outbox.add(app.tasks["unit.take"].s("x" * LARGEST_MESSAGE), connection)
+        outbox.add(app.tasks["unit.take"].s("x" * MAX_MESSAGE_SIZE), connection)
     assert rows(engine) == []
 
 

@@ -31,13 +31,13 @@ from clusterkit.runtime._store import backend, checkpoints
 from clusterkit.runtime._store import revokes as revoked
 from clusterkit.runtime._worker.consumer import Consumer
 from clusterkit.runtime._worker.execute import revokes
+from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.headers import ORIGIN, SENT
-from clusterkit.runtime.contract.size_limits import LARGEST_MESSAGE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-UNSTORABLE: dict[str, Callable[[], object]] = {"no JSON": object, "too large": lambda: "x" * LARGEST_MESSAGE}
+UNSTORABLE: dict[str, Callable[[], object]] = {"no JSON": object, "too large": lambda: "x" * MAX_MESSAGE_SIZE}
 
 
 class Worker:

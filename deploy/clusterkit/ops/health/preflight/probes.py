@@ -14,6 +14,7 @@ from clusterkit.ops.config import topology
 from clusterkit.ops.health.preflight.report import Check, Verdict
 from clusterkit.runtime._config.capabilities import fitted
 from clusterkit.runtime.contract.queues import DELAY_PREFIX
+from clusterkit.runtime.contract.size_limits import CONSUMERS_PER_CHANNEL
 from clusterkit.runtime.contract.x_death import NOTIFICATIONS, last_death
 from clusterkit.runtime.errors import ClusterUnreachableError
 
@@ -35,8 +36,6 @@ _EXPIRES: Final = 600_000
 #: Declared only when a worker or Flower starts.
 _CELERY_EXCHANGES: Final = ("celeryev", "celery.pidbox", "reply.celery.pidbox")
 _REPLICAS: Final = 3
-#: A node has at most this many consumers on its channel, unless it has more queues.
-_CONSUMERS: Final = 10
 _REQUIREMENT: Final = (
     "use RabbitMQ 3.10 or later, and a `policymaker` login with all permissions on its vhost"
 )
@@ -165,7 +164,7 @@ class Probes:
         return Verdict.HOLDS, f"the broker confirmed a message of {size:,} bytes (`max_message_size`)", ""
 
     def _consumers(self) -> _Result:
-        most = max([_CONSUMERS, *(len(node.queues) for node in self._cluster.worker_nodes)])
+        most = max([CONSUMERS_PER_CHANNEL, *(len(node.queues) for node in self._cluster.worker_nodes)])
         channel: Any = self._connection.channel()
         for _ in range(most):
             channel.basic_consume(self._task)

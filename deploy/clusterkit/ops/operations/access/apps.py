@@ -99,7 +99,7 @@ def remove(cluster: Cluster, name: str, console: Console, *, discard: bool = Fal
         Clone(cluster).check_inventory()  # another operator may have added the app
         broker, own = session.administrator(cluster), apps.vhost(cluster, name)
         # A restored vault may lack the app. The name becomes part of a path.
-        has_vhost = "/" not in name and own in _vhosts(broker)
+        has_vhost = "/" not in name and own in broker.vhosts()
         if not has_vhost and name not in (known := secrets.apps(cluster)):
             raise BadInputError(
                 f"cluster {cluster.name!r} has no app {name!r} to remove",
@@ -142,10 +142,6 @@ def refuse_destroy(cluster: Cluster) -> None:
         )
 
 
-def _vhosts(broker: Broker) -> set[str]:
-    return {vhost["name"] for vhost in broker.items("vhosts", "name")}
-
-
 def _held(cluster: Cluster, name: str) -> str:
     """Describe the queues of the app ``name``, or return "" if it has none that can hold a task.
 
@@ -153,7 +149,7 @@ def _held(cluster: Cluster, name: str) -> str:
     """
     broker = session.administrator(cluster)
     broker.vhost = apps.vhost(cluster, name)
-    if broker.vhost not in _vhosts(broker):
+    if broker.vhost not in broker.vhosts():
         return ""
     queues = broker.items(broker.scoped("queues"), "name", "auto_delete", "arguments", "messages")
     # Celery's control and event queues delete themselves.

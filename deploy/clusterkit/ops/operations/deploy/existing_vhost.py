@@ -69,7 +69,7 @@ class VirtualHost:
 
     def exists(self) -> bool:
         """Return whether the login sees the virtual host. An administrator sees all."""
-        return self.broker.vhost in {vhost["name"] for vhost in self.broker.items("vhosts", "name")}
+        return self.broker.vhost in self.broker.vhosts()
 
     def contents(self) -> tuple[list[str], list[str]]:
         """Return the classic queues, and the other objects that would get in the way of a new cluster."""

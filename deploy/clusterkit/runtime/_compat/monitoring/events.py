@@ -26,6 +26,7 @@ from celery.utils.time import utcoffset
 from kombu.utils import json
 
 from clusterkit.runtime.contract import size_limits
+from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -66,7 +67,7 @@ class _Dispatcher(celery.events.dispatcher.EventDispatcher):
 
     def enable(self) -> None:
         super().enable()
-        if (limit := size_limits.largest(self.app)) < size_limits.LARGEST_MESSAGE:
+        if (limit := size_limits.largest(self.app)) < MAX_MESSAGE_SIZE:
             in_parts = functools.partial(_publish_in_parts, self.producer._publish, limit)
             self.producer._publish = functools.wraps(_publish_in_parts)(in_parts)  # a retry reads its name
 
