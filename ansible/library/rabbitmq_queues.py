@@ -39,7 +39,7 @@ def rebalance_leaders(api: Api, nodes: list[str], *, check_mode: bool) -> list[s
     if not check_mode:
         api.request("POST", "rebalance/queues", {})
         # Remaining skew is not an error: a queue whose followers lag keeps its leader.
-        wait_until(lambda: ["skewed"] * Queues(api).skewed(nodes), _REBALANCE_TIMEOUT)
+        wait_until(lambda: ["skewed"] if Queues(api).skewed(nodes) else [], _REBALANCE_TIMEOUT)
     return ["leaders of quorum queues are spread over the nodes"]
 
 

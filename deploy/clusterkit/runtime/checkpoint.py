@@ -136,7 +136,8 @@ def _call(step: Position, function: Callable[[Run, Position], _T]) -> _T:
         position = run.begin(step)
         if position.finished:
             return values.decode(position.value, _MissingResult(run, step.name))  # type: ignore[no-any-return]
-        _finish(run, position, result := function(run, position))
+        result = function(run, position)
+        _finish(run, position, result)
         run.write()
         return result
 
@@ -146,7 +147,8 @@ async def _await(step: Position, function: Callable[[Run, Position], Awaitable[_
         position = await asyncio.to_thread(run.begin, step)
         if position.finished:
             return values.decode(position.value, _MissingResult(run, step.name))  # type: ignore[no-any-return]
-        _finish(run, position, result := await function(run, position))
+        result = await function(run, position)
+        _finish(run, position, result)
         await asyncio.to_thread(run.write)
         return result
 

@@ -110,7 +110,7 @@ def left_out(folder: Path) -> list[str]:
     """Return the paths in ``folder`` that the app's wheel omits: git-ignored paths and `.env` files."""
     paths = {*ignored(folder), *folder.glob(".env"), *folder.glob("*/.env")}
     return sorted(
-        f"{path.relative_to(folder)}{'/' * path.is_dir()}"
+        f"{path.relative_to(folder)}{'/' if path.is_dir() else ''}"
         for path in paths
         if not project.is_private(folder, str(path.relative_to(folder)))
         if path.name == ".env"

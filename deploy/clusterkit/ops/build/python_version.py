@@ -55,8 +55,8 @@ class Wanted:
         allowed = _matching(offered, self.required)
         fitting = [candidate for candidate in allowed if self.setting in {"", candidate.python}]
         if not fitting:
-            wanted = [f"the inventory's python is {self.setting}"] * bool(self.setting)
-            wanted += [f"the app requires Python {self.required}"] * bool(self.required)
+            wanted = [f"the inventory's python is {self.setting}"] if self.setting else []
+            wanted += [f"the app requires Python {self.required}"] if self.required else []
             versions = " or ".join(sorted({candidate.python for candidate in allowed or offered}))
             change = "set python in the inventory to" if allowed else "make the app's requires-python allow"
             raise ReleaseError(

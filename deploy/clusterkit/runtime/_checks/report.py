@@ -105,7 +105,7 @@ class Report:
     def summary(self) -> str:
         """Return the number of findings of each kind, as in ``0 errors, 1 warning, 2 infos, 1 accepted``."""
         counts = {name: sum(finding.severity == name for finding in self.open) for name in SEVERITIES}
-        parts = [f"{count} {name}{'s' * (count != 1)}" for name, count in counts.items()]
+        parts = [f"{count} {name}{'' if count == 1 else 's'}" for name, count in counts.items()]
         return ", ".join([*parts, f"{len(self.findings) - len(self.open)} accepted"])
 
     def to_json(self) -> list[dict[str, Any]]:

@@ -33,7 +33,8 @@ class Change:
 
     def _problems(self, positional: int | None, keywords: Collection[str]) -> list[Problem]:
         old, new = Parameters.parse(self.old), Parameters.parse(self.new)
-        if old.problems(positional, keywords):  # it fails anyway
+        # A call that already fails on the old release is not broken by the new one.
+        if old.problems(positional, keywords):
             return []
         return old.differences(new, positional, keywords)
 

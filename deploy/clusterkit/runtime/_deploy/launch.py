@@ -122,7 +122,8 @@ def _prepare() -> tuple[str, NodeFile | None]:
         _fail(f"node {node.name} needs the runtime's extras {extras}", f"pip install 'WHEEL[{extras}]'")
     os.environ.update(node.environment | dict(os.environ))
     os.environ[EXTERNAL] = json.dumps({"settings": node.settings, "auto": node.auto})
-    if not re.fullmatch(r"[1-9]\d*", timeout := os.environ.get("CLUSTERKIT_STOP_TIMEOUT", "1")):
+    timeout = os.environ.get("CLUSTERKIT_STOP_TIMEOUT", "1")
+    if not re.fullmatch(r"[1-9]\d*", timeout):
         _fail(
             f"$CLUSTERKIT_STOP_TIMEOUT is {timeout!r}",
             "set it to the grace period in whole seconds, such as 30",
@@ -186,7 +187,8 @@ def _worker_options(node: NodeFile, given: list[str]) -> list[str]:
             )
         if not os.access(os.environ.get("TMPDIR", "/tmp"), os.W_OK):  # noqa: S108 - only tested
             os.environ["TMPDIR"] = _SHARED_MEMORY
-    host = re.sub(r"[^A-Za-z0-9]", "-", os.uname().nodename)  # whole: Kamal uses IP addresses
+    # Keep the whole name, not only its first label: Kamal names hosts by IP address.
+    host = re.sub(r"[^A-Za-z0-9]", "-", os.uname().nodename)
     name = ["--hostname", f"{node.name}@{host}-{os.urandom(3).hex()}"]
     if isinstance(size, dict):
         os.environ["CLUSTERKIT_NODE_FILE"] = _in_memory("size", json.dumps({"concurrency": size}))

@@ -259,7 +259,8 @@ class Pipeline:
         if self._overdue():
             self._give_up()
         if self._timeout is None and now - self._logged_at >= _LOG_INTERVAL and self.unconfirmed:
-            self._logged_at = now  # it would wait in silence
+            # Without a timeout, the caller would block and log nothing.
+            self._logged_at = now
             logger.warning(
                 "waiting for the broker to confirm %d messages: %s",
                 len(self.unconfirmed),

@@ -177,7 +177,8 @@ class Producer(BaseProducer):
             self._logged_at = now
         if causes.of(self._refusal) != causes.CERTIFICATE:  # the last attempt may be too short to tell
             self._refusal = error
-        if now - self._logged_at >= _LOG_INTERVAL and self.deadline is None:  # it would wait in silence
+        # Without a deadline, the caller would block and log nothing.
+        if now - self._logged_at >= _LOG_INTERVAL and self.deadline is None:
             self._logged_at = now
             logger.warning("cannot connect to the broker to publish: %s", causes.explained(error))
 

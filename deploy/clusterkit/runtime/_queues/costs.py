@@ -35,7 +35,8 @@ def table(reports: Mapping[str, Report], sort: str) -> dict[str, Any]:
     Raises:
         BadInputError: ``sort`` is neither `task` nor one of `NUMBERS`, which sort the largest first.
     """
-    if sort not in (keys := ("task", *NUMBERS)):
+    keys = ("task", *NUMBERS)
+    if sort not in keys:
         raise BadInputError(f"cannot sort by {sort!r}", next_step=f"choose one of {', '.join(keys)}")
     nodes: dict[tuple[str, str], list[Report]] = defaultdict(list)
     for report in reports.values():

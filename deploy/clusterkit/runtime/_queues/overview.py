@@ -77,7 +77,8 @@ def last_hour(
     hour = "lengths_age=3600&lengths_incr=60&msg_rates_age=3600&msg_rates_incr=60"
     columns = "name,messages_ready_details,message_stats.ack,message_stats.ack_details"
     items = {item["name"]: item for item in get(f"queues/{quote(vhost, safe='')}?{hour}&columns={columns}")}
-    minutes = range(now := int(time.time() // 60), now - MINUTES, -1)
+    now = int(time.time() // 60)
+    minutes = range(now, now - MINUTES, -1)
     found: dict[str, dict[str, list[int]]] = {}
     for name in names:
         item = items.get(name, {})

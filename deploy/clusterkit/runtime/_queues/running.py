@@ -157,7 +157,7 @@ def _sample_solo(store: Any, task: Json, seconds: float) -> Profile:
     frames: list[Frame] = []
     samples: list[tuple[int, ...]] = []
     for number in range(max(round(seconds / _SOLO_INTERVAL), 1)):
-        time.sleep(_SOLO_INTERVAL * bool(number))
+        time.sleep(_SOLO_INTERVAL if number else 0)
         for solo_task in _of_solo(store, task["node"]).get("tasks", ()):
             if (solo_task["id"], solo_task["started"]) == (task["id"], task["started"]) and solo_task.get(
                 "stack"

@@ -335,7 +335,8 @@ def may_have_position(app: Celery, fields: Mapping[str, Any]) -> bool:
     problem = "the result store has failed recently"
     if _backoff.is_over():
         try:
-            found = bool((store := client_of(app)) and has_position(store, fields))
+            store = client_of(app)
+            found = bool(store and has_position(store, fields))
         except (RedisError, OSError) as error:
             _backoff.start()
             problem = repr(error)
@@ -355,7 +356,8 @@ def resume(task: Any, call: Attempt) -> None:
         Reject: The result store has failed, so the message must be requeued.
     """
     try:
-        found = (store := backend.store_of(task.app)) and has_position(store.client, _fields_of(task.request))
+        store = backend.store_of(task.app)
+        found = store and has_position(store.client, _fields_of(task.request))
     except RedisError as error:
         raise Reject(repr(error), requeue=True) from error
     if found:

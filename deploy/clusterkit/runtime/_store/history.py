@@ -110,9 +110,9 @@ class Attempt:
         record: Record = [(f"task:{self._id}", self._field, text)]
         for key, field, value in self._links:
             # A failure also fails the later steps, which may be members of a group.
-            rank = (
-                FAILED if state in FAILURES else SUCCEEDED * (state == states.SUCCESS and field == self._id)
-            )
+            rank = FAILED if state in FAILURES else 0
+            if state == states.SUCCESS and field == self._id:
+                rank = SUCCEEDED
             record.append((key, field, value + rank if isinstance(value, int) else value))
         return record
 

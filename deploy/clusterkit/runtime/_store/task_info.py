@@ -191,7 +191,8 @@ def _task(task_id: str, links: Json, marks: list[float | None], stored: bytes | 
     # While the last recorded attempt runs, a result may come from another message with the same id.
     overlaps = done and "ended" not in last and done > last.get("started", done)
     if (began and not last) or is_later or (overlaps and _is_other_message(result.get(SENT), attempts)):
-        attempts.append(last := unrecorded)
+        last = unrecorded
+        attempts.append(last)
     state = status
     if last and done:
         state = last["state"] if (last.get("started") or 0) > done else status
@@ -337,11 +338,12 @@ def _waiting(steps: list[Json]) -> str:
         lost = sum(count for state, count in step["counts"].items() if state in FAILURES)
         unknown, total = step["counts"].get(_FINISHED, 0), f"{step['size']:,} members"
         left = step["size"] - lost - unknown - step["counts"].get(states.SUCCESS, 0)
-        return (
-            f"{lost:,} of {total} failed. " * bool(lost)
-            + f"{unknown:,} of {total} finished with an unknown outcome. " * bool(unknown)
-            + f"Waiting for {left:,} of {total}." * bool(left)
-        ).strip()
+        sentences = {
+            f"{lost:,} of {total} failed.": lost,
+            f"{unknown:,} of {total} finished with an unknown outcome.": unknown,
+            f"Waiting for {left:,} of {total}.": left,
+        }
+        return " ".join(sentence for sentence, count in sentences.items() if count)
     return "Every step that is shown has succeeded." if steps else ""
 
 
@@ -383,7 +385,7 @@ def _error(value: Any) -> str:
 
 def _text(value: Any) -> str | None:
     text = value if value is None or isinstance(value, str) else json.dumps(value, ensure_ascii=False)
-    return text and text[:_LONGEST] + "…" * (len(text) > _LONGEST)
+    return f"{text[:_LONGEST]}…" if text and len(text) > _LONGEST else text
 
 
 def _decoded(fields: dict[bytes, bytes]) -> Json:

@@ -74,7 +74,8 @@ def _listen(module: str, name: str, event: str, listener: Any) -> None:
 
 def _own_sessions() -> WeakSet[Any]:
     if (found := sessions.get()) is None:
-        sessions.set(found := WeakSet())
+        found = WeakSet()
+        sessions.set(found)
     return found
 
 

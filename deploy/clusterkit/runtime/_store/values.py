@@ -48,7 +48,8 @@ def _pack(value: Any) -> Any:
         if zone.utcoffset(None) is None:  # kombu keeps only the offset, which changes in this zone
             raise ValueError(f"this one has the time zone {zone!r}; use zoneinfo.ZoneInfo or UTC")
     if isinstance(value, Enum):
-        if _enum(name := f"{kind.__module__}:{kind.__qualname__}") is kind:
+        name = f"{kind.__module__}:{kind.__qualname__}"
+        if _enum(name) is kind:
             return {_TAG: [name, _pack(value.value)]}
     elif isinstance(value, _SCALARS):
         return value

@@ -83,7 +83,8 @@ def probe(kind: str) -> None:
         sys.exit("no clusterkit-worker runs here with this $CLUSTERKIT_CONFIG")
     when, timeout, shown = max(found, key=lambda fields: float(fields[0]))
     state, *fault = shown.split(":")
-    if 0 < float(timeout) < (silent := time.monotonic() - float(when)):
+    silent = time.monotonic() - float(when)
+    if 0 < float(timeout) < silent:
         sys.exit(f"the main process has been unresponsive for {silent:.0f} s")
     if kind == READY and fault and state != "stopping":
         sys.exit(f"the node cannot connect to the {fault[0]} ({fault[1]}); see its log")

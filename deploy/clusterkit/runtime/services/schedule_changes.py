@@ -115,7 +115,8 @@ def _last_run(  # noqa: PLR0913, PLR0917
     covered: datetime = last + (old_due - last) / 2
     if old_due - last >= _DAY:
         covered = max(covered, datetime.combine(last.astimezone(new.tz), time.max, new.tz).astimezone(UTC))
-    if due(new, last) > (covered := min(covered, now)):
+    covered = min(covered, now)
+    if due(new, last) > covered:
         return None
     _log.info("beat: %r has a new schedule, and does not repeat its run of %s", name, last.isoformat())
     return covered

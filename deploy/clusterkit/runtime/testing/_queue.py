@@ -279,7 +279,8 @@ def _deliver(
             if interruptions is None:
                 raise
         carried[CHECKPOINT] = run.dump()
-        interruptions.append(progress := repr(run.progress()))
+        progress = repr(run.progress())
+        interruptions.append(progress)
         if progress in seen:
             raise AssertionError(
                 f"{task.name} is not resumable: a step has returned to an earlier cursor, so it repeats its"

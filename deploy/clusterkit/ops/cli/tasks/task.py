@@ -152,7 +152,8 @@ commands.command()(costs)
 
 
 def _progress(current: int, total: int, step: str | None) -> str:
-    return f"{current:,}" + f" of {total:,}" * bool(total) + f"  {step}" * bool(step)
+    count = f"{current:,} of {total:,}" if total else f"{current:,}"
+    return f"{count}  {step}" if step else count
 
 
 def _print(task: dict[str, Any]) -> None:
@@ -186,7 +187,8 @@ def _print(task: dict[str, Any]) -> None:
             continue
         counts = ", ".join(f"{count:,} {state}" for state, count in step["counts"].items())
         line(branch, step | {"summary": f"{step['label']}: {counts}"}, "summary")
-        for member in (listed := step["members"][:_LISTED]):
+        listed = step["members"][:_LISTED]
+        for member in listed:
             line(f"{indent}  ", member, "name", "id", "error")
         if step["size"] > len(listed):
             print_line(f"{indent}  and {step['size'] - len(listed):,} more")

@@ -106,7 +106,8 @@ class Probes:
             while len(names) < queues:
                 names.append(channel.queue_declare(exclusive=True).queue)
             for number in range(len(wanted)):  # each ends with the queue that it is bound to
-                channel.exchange_declare(exchange := f"{self._name}.{number}", "fanout", auto_delete=True)
+                exchange = f"{self._name}.{number}"
+                channel.exchange_declare(exchange, "fanout", auto_delete=True)
                 channel.queue_bind(names[0], exchange)
         finally:
             for name in names:
@@ -160,7 +161,8 @@ class Probes:
         return Verdict.HOLDS, "a rejected message reached a dead-letter queue", ""
 
     def _largest_message(self) -> _Result:
-        self._publish(self._dead, bytes(size := self._cluster.max_message_size))
+        size = self._cluster.max_message_size
+        self._publish(self._dead, bytes(size))
         return Verdict.HOLDS, f"the broker confirmed a message of {size:,} bytes (`max_message_size`)", ""
 
     def _consumers(self) -> _Result:

@@ -305,7 +305,8 @@ def compare_secrets(backup: Backup, cluster: Cluster, directory: Path) -> Secret
         # time has branched off, as after the restore of an older backup, and may have revoked something.
         is_later = ours.revision >= saved.revision or ours.changed > saved.changed
         return Secrets.LATER if is_later else Secrets.OLDER
-    if not cluster.on_hosts:  # it has no takeover
+    # Only a cluster on hosts can be taken over.
+    if not cluster.on_hosts:
         return Secrets.FOREIGN
     if not ours:
         raise PreflightError(

@@ -100,7 +100,8 @@ class ClusterImport:
                 connected = _connected_producers(old, new, broker)
                 (report.warnings if dry_run or force else report.problems).extend(connected)
             if dry_run or report.problems:  # only then are the counts shown
-                (copier := Copier(source, None, replicated=False)).copy()
+                copier = Copier(source, None, replicated=False)
+                copier.copy()
                 report.results, report.chords = copier.results, copier.chords
         return report
 
@@ -318,7 +319,8 @@ def _disconnect(cluster: Cluster, names: dict[str, str], progress: Progress) -> 
 def _move_results(old: Cluster, new: Cluster, report: Report, progress: Progress) -> None:
     progress.start(RESULTS)
     with _both_stores(old, new) as (source, target):
-        (copier := Copier(source, target, replicated=existing.is_store_replicated(new))).copy(progress.doing)
+        copier = Copier(source, target, replicated=existing.is_store_replicated(new))
+        copier.copy(progress.doing)
         if target.exists(revokes.KEY):
             _broadcast_revokes(new, target)
     report.results, report.chords, report.warnings = copier.results, copier.chords, [*copier.problems()]

@@ -177,7 +177,8 @@ class Watch:
     def _has_seen_enough(self, pairs: Sequence[Pair], start: float, looks: int) -> bool:
         now, limits, seen = time.monotonic(), self._settings, self._seen
         pairs = [pair for pair in pairs if pair.new not in self._unjudged]
-        if any(self._missed[pair.new] for pair in pairs):  # it answers again, or is given up
+        # Wait until a silent node answers again, or is given up.
+        if any(self._missed[pair.new] for pair in pairs):
             return False
         if not pairs or now - start >= limits.seconds:
             return True

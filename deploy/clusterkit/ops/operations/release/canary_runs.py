@@ -178,7 +178,7 @@ class Comparison:
         before, self._replies[node] = self._replies.get(node), reply
         for task, runs in _between(before or ({} if is_new else reply), reply).items():
             self._failures[not is_new][task] += runs["failed"] + runs["rejected"]
-            self._incompatible[task] += is_new * runs[INCOMPATIBLE]
+            self._incompatible[task] += runs[INCOMPATIBLE] if is_new else 0
         if "senders" not in reply:
             return
         if not before or before["pid"] != reply["pid"]:

@@ -32,7 +32,8 @@ def set_concurrency(cluster: Cluster, node: str, size: int) -> Cluster:
     before = next(
         deployed_node.concurrency for deployed_node in cluster.worker_nodes if deployed_node.name == node
     )
-    before = cluster.omitted.get(node, {}).get("concurrency", before)  # not the app's
+    # Record the inventory's default, not a value that the app's settings supplied.
+    before = cluster.omitted.get(node, {}).get("concurrency", before)
     earlier = {before, *marks.get(node, {}).get("replaces", ())} - {size}
     mark = {"concurrency": size, "replaces": sorted(earlier, key=str), "who": audit.person()}
     _write(cluster, {**marks, node: mark})

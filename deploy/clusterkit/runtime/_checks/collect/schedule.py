@@ -133,5 +133,6 @@ def _load_row(kind: Any, name: str, entry: dict[str, Any], *, is_own: bool) -> N
             raise TypeError(f"it cannot store the schedule class {type(schedule).__name__}")
     dumps([entry.get("args"), entry.get("kwargs"), (entry.get("options") or {}).get("headers")])
     kind.Model(name=name, **{key: value for key, value in entry.items() if key not in _CONVERTED})
-    if len(name) > (longest := kind.Model.name.field.max_length):
+    longest = kind.Model.name.field.max_length
+    if len(name) > longest:
         raise ValueError(f"its name has more than {longest} characters")

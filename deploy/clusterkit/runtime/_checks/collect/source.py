@@ -64,7 +64,7 @@ def of(modules: Iterable[str]) -> Source:
                 calls.setdefault("redbeat", []).append(f"{place} imports redbeat")
                 continue
             called = _dotted(node)
-            shown = ".".join(called.split(".")[-2:]) + "()" * isinstance(node, ast.Call)
+            shown = ".".join(called.split(".")[-2:]) + ("()" if isinstance(node, ast.Call) else "")
             for kind in _kinds(node, called, in_task=in_task):
                 key = "inspect_in_task" if in_task and kind == "inspect" else kind
                 calls.setdefault(key, []).append(f"{place}: {shown}")
@@ -103,7 +103,8 @@ def _walk(top: Path) -> list[Path]:
 def _nodes_in(path: Path) -> list[ast.AST]:
     with contextlib.suppress(OSError, SyntaxError, ValueError, RecursionError), warnings.catch_warnings():
         warnings.simplefilter("ignore")  # such as for an invalid escape sequence
-        if _WORDS.search(text := path.read_bytes()):
+        text = path.read_bytes()
+        if _WORDS.search(text):
             return list(ast.walk(ast.parse(text)))
     return []
 

@@ -45,8 +45,10 @@ def soft_limit_above_hard(_: Cluster, manifest: Manifest) -> Iterator[str]:
     given = manifest.get("settings", {})
     for task, soft, hard in _limits(manifest):
         if _raises(manifest, soft, hard):
-            soft_name = "task_" * (given.get("task_soft_time_limit") == soft) + "soft_time_limit"
-            hard_name = "task_" * (given.get("task_time_limit") == hard) + "time_limit"
+            soft_name = (
+                "task_soft_time_limit" if given.get("task_soft_time_limit") == soft else "soft_time_limit"
+            )
+            hard_name = "task_time_limit" if given.get("task_time_limit") == hard else "time_limit"
             yield f"{task}: {soft_name} is {soft:g}, {hard_name} is {hard:g}"
 
 
@@ -81,7 +83,8 @@ def time_limit_above_node(cluster: Cluster, manifest: Manifest) -> Iterator[str 
     needed: dict[str, int] = {}
     for task, _, hard in _limits(manifest):
         for node in review.nodes_of(cluster, manifest, task):
-            if hard > (covered := cluster.longest_task_of(node)):
+            covered = cluster.longest_task_of(node)
+            if hard > covered:
                 needed[node.name] = max(needed.get(node.name, 0), math.ceil(hard))
                 yield f"{task}: time_limit is {hard:g}, but {covered} on node {node.name}"
     keys = " and ".join(f"{{name: {name}, time_limit: {limit}}}" for name, limit in needed.items())

@@ -83,7 +83,8 @@ def _exchange(sock: socket.socket, commands: list[list[bytes]]) -> list[bytes] |
     sock.sendall(b"".join(request))
     received = b""
     while received.count(b"\n") < len(commands):
-        received += (more := sock.recv(256))
+        more = sock.recv(256)
+        received += more
         if not more or b"-" in received:  # closed, or an error reply
             return None
     return received.split()

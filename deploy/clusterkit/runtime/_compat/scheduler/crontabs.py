@@ -44,7 +44,8 @@ def next_time(pattern: crontab, last: datetime, zone: tzinfo) -> datetime:
         ):
             return []
         found = times(day, hours, minutes, zone)
-        return found[(first := bisect(found, last)) : first + 1]
+        first = bisect(found, last)
+        return found[first : first + 1]
 
     # A time skipped before midnight is due after midnight, so consider each day together with the next.
     start = last.astimezone(zone).date() - _DAY

@@ -62,7 +62,8 @@ def wrap_tracer(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
         name, token = request.pop(UNIQUE)  # a retry would copy it
         outcome = run(uuid, args, kwargs, request)
         # A resumed task has done some of its work before the calls that wait now.
-        has_resumed = (steps := checkpoints.latest()) and steps.is_resumed
+        steps = checkpoints.latest()
+        has_resumed = steps and steps.is_resumed
         if not (outcome.info or has_resumed) and outcome.runtime is not None:
             try:
                 _share(task, leases.Lease(name, 1, token), outcome.retval)

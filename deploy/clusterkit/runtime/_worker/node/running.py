@@ -120,7 +120,8 @@ class _Sampler:
                     weights[tuple(lines)] += now - last
                     samples += 1
                     was_dumped |= bool(self._probe and self._probe.was_dumped)
-                if (last := now) - started >= seconds + _TIMEOUT * (not samples):
+                last = now
+                if now - started >= (seconds if samples else seconds + _TIMEOUT):
                     break
                 sleep(_INTERVAL)
             if samples:

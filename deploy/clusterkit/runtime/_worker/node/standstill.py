@@ -66,7 +66,7 @@ class Watch:
         typical = longest.get(OTHER, median_high(own) if own else math.inf)  # 0.6.0 has stored `OTHER`
         usual = max(longest.get(name, typical) for name in names)
         allowed = [getattr(request.task, "clusterkit_stalled_after", None) or 0 for request in requests]
-        allowed.append(_LONG_TASKS * (profiles.current() is profiles.PROFILES["long-tasks"]))
+        allowed.append(_LONG_TASKS if profiles.current() is profiles.PROFILES["long-tasks"] else 0)
         return {
             "seconds": round(seconds),
             "tasks": names,

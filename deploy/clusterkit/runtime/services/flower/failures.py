@@ -145,7 +145,7 @@ class FailuresPage(Page):
         names = [message.name for message in found.values()] if len(found) <= _SHOWN else []
         return Action(
             tuple(command),
-            f"{verb} {len(found):,} {source.noun}{'s' * (len(found) > 1)}?",
+            f"{verb} {len(found):,} {source.noun}{'s' if len(found) > 1 else ''}?",
             verb,
             f"{'; '.join(counts)}. {effect} Later failures are not affected. {note}",
             fields=(("keys", " ".join(found)), ("names", " ".join(names))),

@@ -28,6 +28,6 @@ class StackPage(Page):
 
     async def contents(self, *path: str) -> dict[str, Any]:
         """Return the task with its stack, and its samples as a file for speedscope."""
-        seconds = self.seconds * bool(self.get_query_argument("sample", ""))
+        seconds = self.seconds if self.get_query_argument("sample", "") else 0
         task = await asyncio.to_thread(running.stack, self.capp, self.site.store, path[0], seconds)
         return {"task": task, "speedscope": base64.b64encode(running.speedscope(task).encode()).decode()}
