@@ -30,6 +30,7 @@ def clusterkit(*arguments: str) -> subprocess.CompletedProcess[str]:
     ("arguments", "code", "output"),
     [
         (("cluster", "upp"), 2, "upp"),
+        (("host", "autoscale"), 2, "external nodes"),
         (("dlq", "list"), 2, "failed list --dead"),
         (("cluster", "move", "--to", "green"), 2, "cluster import --from"),
         (("cluster", "drain", "h4"), 2, "run clusterkit host drain"),

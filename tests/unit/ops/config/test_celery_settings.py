@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from celery import Celery
 from celery.app.defaults import DEFAULTS
+from settingstable import OTHER_BACKENDS, UNCHANGED
 
 from clusterkit.ops.compose import plan
 from clusterkit.ops.config import app_report, app_settings, topology
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory
 
 FILE = ClusterFile("unit", "worker", "amqp://b//", "redis://:s@r:2/0", ("default",), "default", "shop")
-KEPT = {*rules.UNCHANGED.split(), *(name for name in DEFAULTS if name.startswith(rules.OTHER_BACKENDS))}
+KEPT = {*UNCHANGED.split(), *(name for name in DEFAULTS if name.startswith(OTHER_BACKENDS))}
 
 
 def joined(**own: Any) -> Celery:

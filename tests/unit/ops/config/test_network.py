@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import pytest
+import reference
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config import network, operators
@@ -146,7 +147,7 @@ def test_adding_a_worker_does_not_change_other_hosts_files(load: Load) -> None:
 
 def test_reference_lists_every_port(load: Load) -> None:
     assert network.PORTS.keys() == Ports.model_fields.keys()
-    text = network.document()
+    text = reference.ports()
     assert all(f"| `{name}` |" in text for name in Ports.model_fields)
 
 

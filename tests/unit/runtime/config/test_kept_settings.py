@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from celery.app.defaults import DEFAULTS
 from keptsettings import EFFECTS, NO_EFFECT, VARIANTS
-
-from clusterkit.runtime._config.celery_settings import UNCHANGED
+from settingstable import UNCHANGED
 
 
 def test_every_kept_setting_is_exercised_or_has_a_reason_why_not() -> None:

@@ -354,14 +354,14 @@ def _history(reply: Outcomes, task: str) -> Runs:
     latest, every = reply["latest"].get(task), Runs(reply["tasks"][task])
     if "senders" not in reply or not latest or len(latest) < min(every["succeeded"], LATEST_RUNS):
         return every
-    runs = Runs(failure if isinstance(failure, str) else "succeeded" for failure in latest)
+    runs = Runs(run if isinstance(run, str) else "succeeded" for run in latest)
     return runs + Runs(started=len(latest))
 
 
 def _times(reply: Outcomes, task: str, number: int) -> list[float]:
     """Return the run times of at most ``number`` of the latest successes of ``task``."""
     latest = reply["latest"].get(task, ()) if number else ()
-    return [failure for failure in latest if not isinstance(failure, str)][-number:]
+    return [run for run in latest if not isinstance(run, str)][-number:]
 
 
 def _between(before: Outcomes, after: Outcomes) -> dict[str, Runs]:
