@@ -207,11 +207,11 @@ def show_secrets(cluster: Cluster, found: Iterable[Secret], console: Console) ->
     """Print a table of the app's secrets: name, source, services and last change, but not the value."""
     columns = ("secret", "value from", "services", "last changed")
     table = new_table(f"Secrets of the app on cluster {cluster.name}", *columns, whole=("last changed",))
-    for logged in found:
-        when = logged.since[:19].replace("T", " ") or "not deployed yet"
-        everybody = len(logged.services) == 1 + len(cluster.worker_nodes)
-        services = "scheduler, all worker nodes" if everybody else ", ".join(logged.services)
-        table.add_row(logged.name, escape(logged.source), services, when)
+    for secret in found:
+        when = secret.since[:19].replace("T", " ") or "not deployed yet"
+        everybody = len(secret.services) == 1 + len(cluster.worker_nodes)
+        services = "scheduler, all worker nodes" if everybody else ", ".join(secret.services)
+        table.add_row(secret.name, escape(secret.source), services, when)
     console.print(table)
 
 
@@ -291,16 +291,16 @@ def show_releases(cluster: Cluster, found: Iterable[KnownRelease], console: Cons
         right=("tasks",),
         whole=("release", "when (UTC)"),
     )
-    for logged in found:
-        entry = logged.entry
+    for known in found:
+        entry = known.entry
         mark = f" ({entry.outcome})" if entry.outcome else ""
         table.add_row(
-            f"{entry.id}{' *' if logged.current else ''}",
+            f"{entry.id}{' *' if known.current else ''}",
             entry.when[:16].replace("T", " "),
             f"{entry.how}{mark}",
             entry.who,
             str(len(entry.tasks)),
-            ", ".join(logged.hosts) or ("installed" if logged.installed else "gone"),
+            ", ".join(known.hosts) or ("installed" if known.installed else "gone"),
             escape(entry.source),
         )
     console.print(table)

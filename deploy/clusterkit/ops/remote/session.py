@@ -141,7 +141,7 @@ def merge_page_actions(cluster: Cluster) -> str:
 
 
 def _merge(cluster: Cluster, stored: list[bytes]) -> None:
-    entries = {line: audit.validated(line) for line in (name.decode(errors="replace") for name in stored)}
+    entries = {line: audit.validated(line) for line in (raw.decode(errors="replace") for raw in stored)}
     # Flower must not be able to record a command, such as a backup, that the status relies on.
     audit.merge(
         cluster, (line for line, entry in entries.items() if entry and entry.command.startswith(AUDIT_PREFIX))

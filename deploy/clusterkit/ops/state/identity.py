@@ -106,7 +106,7 @@ def check_hosts(cluster: Cluster, host_cas: Mapping[str, str]) -> None:
         )
     if known != recorded:
         with keystore.publishing(cluster):
-            write_private(pki / _CA_DIGESTS_FILE, "".join(f"{name}\n" for name in sorted(known)).encode())
+            write_private(pki / _CA_DIGESTS_FILE, "".join(f"{digest}\n" for digest in sorted(known)).encode())
     _checked.add((cluster.state_dir, frozenset(cluster.hosts)))
 
 

@@ -51,7 +51,7 @@ def read(get: Callable[[str], Any], store: redis.Redis, names: Sequence[str], vh
         *health.of_stalls(queues, reports, paused),
     ]
     problems = [(name, f"queue {name} is not declared") for name in names if name not in queues]
-    problems += [(queue.name, queue.what) for queue in found if not queue.is_remark]
+    problems += [(problem.name, problem.what) for problem in found if not problem.is_remark]
     short = {name: what.removeprefix(f"queue {name} ") for name, what in problems}
     return {
         "queues": [

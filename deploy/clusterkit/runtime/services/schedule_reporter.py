@@ -64,8 +64,8 @@ class Reporter:
         self._next_report, self._error = 0.0, ""
         self._all, self._tick = (scheduler, *others), scheduler.tick
         scheduler.tick = self.tick
-        for candidate in self._all:
-            candidate.apply_async = functools.partial(self.apply_async, candidate.apply_async)
+        for member in self._all:
+            member.apply_async = functools.partial(self.apply_async, member.apply_async)
 
     def apply_async(self, send: Any, /, entry: Any, *args: Any, **options: Any) -> Any:
         """Send the task of ``entry`` with a scheduler's own method ``send``, and remember its id."""

@@ -89,29 +89,24 @@ def metrics(
         return
     samples = [sample for family in text_string_to_metric_families(found) for sample in family.samples]
     if as_json:
-        print_json(
-            [
-                {"name": candidate.name, "labels": candidate.labels, "value": candidate.value}
-                for candidate in samples
-            ]
-        )
+        print_json([{"name": point.name, "labels": point.labels, "value": point.value} for point in samples])
         return
     for table in _tables(samples):
         stdout.print(table)
-    for candidate in samples:
-        if candidate.name == "clusterkit_source_up" and not candidate.value:
+    for point in samples:
+        if point.name == "clusterkit_source_up" and not point.value:
             logs = loaded.log_command("metrics", "flower")
             print_warnings(
-                f"no metrics from the {SOURCES[candidate.labels['source']]}: check the log with `{logs}`"
+                f"no metrics from the {SOURCES[point.labels['source']]}: check the log with `{logs}`"
             )
 
 
 def _tables(samples: list[Sample]) -> Iterator[Table]:
     for title, (label, columns) in _TABLES.items():
         sums: dict[tuple[str, str], float] = defaultdict(float)
-        for candidate in samples:
-            if label in candidate.labels:
-                sums[candidate.name, candidate.labels[label]] += candidate.value
+        for point in samples:
+            if label in point.labels:
+                sums[point.name, point.labels[label]] += point.value
         # Omit tasks that never ran: their counters are exported as 0.
         rows = sorted(
             {

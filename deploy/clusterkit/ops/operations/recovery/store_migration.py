@@ -144,7 +144,9 @@ class Copier:
                 if not (batch := list(itertools.islice(keys, _BATCH_SIZE))):
                     break
                 found = [entry._replace(key=entry.key[start:]) for entry in _fetch(self._old, batch)]
-            entries = [key for key in found if not self._url or self._accept(key, everything=everything)]
+            entries = [
+                entry for entry in found if not self._url or self._accept(entry, everything=everything)
+            ]
             if self._new is not None:
                 changed = _merge(self._new, entries, replicated=self._replicated)
                 grown |= {

@@ -234,7 +234,7 @@ def _resume_consuming(cluster: Cluster, host: str) -> None:
             list(wanted), timeout=_DISCOVERY_TIMEOUT, limit=len(wanted)
         ).active_queues()
         for node, active in (consumed or {}).items():
-            for queue in sorted({*wanted[node]} - {task["name"] for task in active or ()}):
+            for queue in sorted({*wanted[node]} - {consumed["name"] for consumed in active or ()}):
                 replies = control.add_consumer(
                     queue, destination=[node], reply=True, timeout=_DISCOVERY_TIMEOUT, limit=1
                 )
