@@ -9,15 +9,13 @@ States:
         exists. Returns `missing`, `installed`, and `programs`: first name -> the path that exists, or "".
     inspected: Update the package lists and report what `upgraded` would change. Returns the installed
         `version`, the `candidate`, their `order` (newer, same, older), and `changes` and `versions`
-        (package -> version). For the whole host, the versions are codenames, and the result also has
-        `removed`, `megabytes` and the new `python` version.
+        (package -> version).
     fetched: Download `version` of `upgrade` and its dependencies.
     upgraded: Install that version.
 
 Options:
-    upgrade: The package to inspect, fetch or upgrade. If empty, the whole host is upgraded to `release`.
-    release: The codename of another Debian release to take packages from. The host's apt sources are changed
-        only when the whole host is upgraded.
+    upgrade: The package to inspect, fetch or upgrade.
+    release: The codename of another Debian release to take packages from.
     bundle: The directory of an offline bundle, used as the only apt source. A bundle with the operator's own
         packages, or that names a source, is added to the host's sources instead.
 """
@@ -80,20 +78,9 @@ _INSTALL = [
     "--option=Dpkg::Options::=--force-confdef",
     "--option=Dpkg::Options::=--force-confold",
 ]
-# As in Debian's release notes: conflicting packages are removed and newly recommended ones are installed.
-_UPGRADE_ALL = [
-    *("apt-get", "dist-upgrade", "--quiet", "--assume-yes", "--fix-broken"),
-    "--option=Dpkg::Options::=--force-confdef",
-    "--option=Dpkg::Options::=--force-confold",
-]
 
 #: A line of `apt-get --simulate`: Inst name [installed version] (new version and origin).
 _WOULD_INSTALL = re.compile(r"^Inst (\S+)(?: \[[^]]*\])? \((\S+)", re.MULTILINE)
-_WOULD_REMOVE = re.compile(r"^Remv (\S+)", re.MULTILINE)
-#: A line of `apt-get --print-uris`: 'uri' name size checksum.
-_WOULD_FETCH = re.compile(r"^'\S+' \S+ (\d+) ", re.MULTILINE)
-#: Disk space per downloaded byte: the archive, plus three times its size unpacked next to the old files.
-_DISK_FACTOR = 4
 #: Reported with the package's version, because a RabbitMQ upgrade also depends on the Erlang version.
 _RUNTIMES = ["erlang-base", "erlang-base-hipe"]
 
@@ -113,11 +100,10 @@ class UnknownPackageError(PackagesError):
 class Apt:
     """Runs apt with the host's sources, an offline package `bundle`, or another distribution `release`.
 
-    For another release, apt uses only the distribution's main source. With `whole` (an upgrade of the whole
-    host), apt uses all of the host's sources.
+    For another release, apt uses only the distribution's main source.
     """
 
-    def __init__(self, bundle: str, lock_timeout: int, release: str = "", *, whole: bool = False) -> None:
+    def __init__(self, bundle: str, lock_timeout: int, release: str = "") -> None:
         self.lists = Path(bundle, "lists") if bundle else _LISTS
         self.deadline = time.monotonic() + lock_timeout
         self.environment = {**os.environ, "LC_ALL": "C.UTF-8", "DEBIAN_FRONTEND": "noninteractive"}
@@ -126,8 +112,7 @@ class Apt:
         if bundle:
             self.environment["APT_CONFIG"] = str(bundle_configuration(Path(bundle)))
         elif release and release != release_name():
-            configure = whole_configuration if whole else release_configuration
-            self.environment["APT_CONFIG"] = str(configure(_OTHER_RELEASE / release, release))
+            self.environment["APT_CONFIG"] = str(release_configuration(_OTHER_RELEASE / release, release))
 
     def run(self, command: list[str]) -> str:
         """Run a command and return its output. Wait for locks, and resume an interrupted dpkg run.
@@ -239,38 +224,6 @@ def release_configuration(directory: Path, release: str) -> Path:
     return exclusive_configuration(directory, "".join(f"{line}\n" for line in dict.fromkeys(lines)))
 
 
-def whole_configuration(directory: Path, release: str) -> Path:
-    """Write an apt configuration for upgrading the whole host to Debian `release`; return its path."""
-    parts = directory / "sources.list.d"
-    shutil.rmtree(parts, ignore_errors=True)
-    parts.mkdir(parents=True)
-    sources = switched_sources(release)
-    sources_list = sources.pop(_SOURCES, "")
-    for path, text in sources.items():
-        (parts / path.name).write_text(text, encoding="utf-8")
-    return exclusive_configuration(directory, sources_list, parts)
-
-
-def switched_sources(release: str) -> dict[Path, str]:
-    """Return the text of each apt source file, with the Debian codename replaced by `release`."""
-    return {
-        path: switch_suite(text, release_name(), release, by_line=path.suffix == ".list")
-        for path, text in source_files().items()
-    }
-
-
-def switch_suite(text: str, here: str, release: str, *, by_line: bool) -> str:
-    """Return the apt sources `text` with the suite `here` (such as trixie) replaced by `release`.
-
-    The -updates and -security suites are replaced too. Entries without a `main` component are unchanged.
-    """
-    suite = re.compile(rf"(?<!\S){re.escape(here)}(?=(-updates|-security)?(?!\S))")
-    entries = re.split(r"(\n)" if by_line else r"(\n\s*\n)", text)
-    return "".join(
-        suite.sub(release, entry) if re.search(r"(?<!\S)main(?!\S)", entry) else entry for entry in entries
-    )
-
-
 def sources_of(text: str, here: str, release: str) -> list[str]:
     """Return `deb` lines for the suite `release`, derived from the entries for the suite `here` in `text`.
 
@@ -293,14 +246,14 @@ def sources_of(text: str, here: str, release: str) -> list[str]:
     return found
 
 
-def exclusive_configuration(directory: Path, sources_list: str, parts: Path = Path("/dev/null")) -> Path:
+def exclusive_configuration(directory: Path, sources_list: str) -> Path:
     """Write an apt configuration with only the given sources into `directory` and return its path."""
     sources, lists, configuration = directory / "sources.list", directory / "lists", directory / "apt.conf"
     (lists / "partial").mkdir(parents=True, exist_ok=True)
     sources.write_text(sources_list, encoding="utf-8")
     settings = {
         "Dir::Etc::SourceList": sources,
-        "Dir::Etc::SourceParts": parts,
+        "Dir::Etc::SourceParts": "/dev/null",
         "Dir::State::Lists": lists,
         "Dir::Cache::PkgCache": "",
         "Dir::Cache::SrcPkgCache": "",
@@ -419,53 +372,6 @@ def upgrade(apt: Apt, name: str, version: str) -> bool:
     return True
 
 
-def inspect_host(apt: Apt, release: str) -> dict[str, Any]:
-    """Return the package changes that upgrading the host to the distribution `release` would make.
-
-    Raises:
-        PackagesError: An apt source lacks the release, packages conflict, or there is too little disk space.
-    """
-    here = release_name()
-    found = {"version": here, "candidate": release, "order": "same" if here == release else "newer"}
-    if here == release:
-        # An interrupted upgrade may already have changed the codename, but not yet Python.
-        pending = {"python3": apt.candidate("python3", bundle=False)}
-        return {**found, "changes": {}, "removed": [], "megabytes": 0, "python": python_version(apt, pending)}
-    apt.update()
-    simulated = apt.run([*_UPGRADE_ALL, "--simulate"])
-    changes = dict(_WOULD_INSTALL.findall(simulated))
-    fetched = sum(map(int, _WOULD_FETCH.findall(apt.run([*_UPGRADE_ALL, "--print-uris"])))) // 1_000_000
-    free = min(shutil.disk_usage(path).free for path in ("/usr", "/var")) // 1_000_000
-    if free < _DISK_FACTOR * fetched:
-        raise PackagesError(
-            f"the upgrade needs {_DISK_FACTOR * fetched} MB of disk space, but only {free} MB are free"
-        )
-    removed = sorted(set(_WOULD_REMOVE.findall(simulated)) - changes.keys())
-    return {
-        **found,
-        "changes": changes,
-        "removed": removed,
-        "megabytes": fetched,
-        "python": python_version(apt, changes),
-    }
-
-
-def python_version(apt: Apt, changes: Mapping[str, str]) -> str:
-    """Return the host's Python version, such as 3.14, after the package `changes` (name -> version)."""
-    return ".".join((changes.get("python3") or apt.installed("python3")).split(".")[:2])
-
-
-def upgrade_host(apt: Apt, release: str) -> None:
-    """Switch the host's sources to `release` and upgrade all packages, or resume an interrupted upgrade.
-
-    Packages may restart their services here, because an old process may not work with the new files.
-    """
-    for path, text in switched_sources(release).items():
-        path.write_text(text, encoding="utf-8")
-    apt.update()
-    apt.run(_UPGRADE_ALL)
-
-
 @contextlib.contextmanager
 def block_service_starts() -> Iterator[None]:
     """Prevent packages that are installed inside the `with` block from starting their services.
@@ -529,24 +435,6 @@ def failure_message(error: PackagesError, missing: list[str], bundle: str) -> st
     return text
 
 
-def run_host_upgrade(module: AnsibleModule) -> dict[str, Any]:
-    """Inspect, download or install a release upgrade of the whole host. Return the module's result."""
-    options = module.params
-    release, timeout = options["release"], options["lock_timeout"]
-    if options["state"] == "upgraded":
-        before = existing_services(options["services"])
-        if not module.check_mode:
-            upgrade_host(Apt("", timeout), release)
-        disable(Apt("", timeout), sorted(existing_services(options["services"]) - before))
-        return {"changed": True}
-    apt = Apt("", timeout, release, whole=True)
-    if options["state"] == "inspected":
-        return {"changed": False, **inspect_host(apt, release)}
-    apt.update()
-    apt.run([*_UPGRADE_ALL, "--download-only"])
-    return {"changed": False}
-
-
 def run_package_upgrade(module: AnsibleModule) -> dict[str, Any]:
     """Inspect, download or install another version of one package. Return the module's result."""
     options = module.params
@@ -587,16 +475,10 @@ def main() -> None:
     )
     if module.params["state"] == "present":
         module.exit_json(**install_missing(module))
-    name = module.params["upgrade"]
     try:
-        module.exit_json(**(run_package_upgrade(module) if name else run_host_upgrade(module)))
+        module.exit_json(**run_package_upgrade(module))
     except PackagesError as error:
-        release = module.params["release"]
-        msg = (
-            failure_message(error, [name], module.params["bundle"])
-            if name
-            else f"cannot upgrade to {release}: {error}"
-        )
+        msg = failure_message(error, [module.params["upgrade"]], module.params["bundle"])
         module.fail_json(msg=msg, stderr=error.output)
 
 

@@ -1,14 +1,12 @@
 """Upgrading from Debian 13 to 14 loses no task while a client keeps publishing.
 
-The brokers are upgraded first, all at once. Then each host is upgraded in place or replaced.
+The brokers are upgraded first, all at once. Then each host is replaced.
 """
 
 from __future__ import annotations
 
 import contextlib
 import json
-import os
-import signal
 import subprocess
 import sys
 import time
@@ -17,9 +15,8 @@ from pathlib import Path
 
 import pytest
 import yaml
-from harness import ENVIRONMENT, MAKE_TIMEOUT, ROOT, WAIT_TIMEOUT
+from harness import MAKE_TIMEOUT, ROOT, WAIT_TIMEOUT
 from labcluster import LAB, MEASUREMENTS, LabCluster, new_lab
-from maketargets import MAKE
 
 from clusterkit.ops.remote import session
 from clusterkit.runtime import client
@@ -28,22 +25,6 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(6 * MAKE_TIMEOUT)]
 TO_FORKY = ("TO=forky", "YES=yes")
 #: The number of tasks with a one-day countdown, which stay in the brokers throughout the upgrade.
 DELAYED = 50
-#: The steps after which the test presses Ctrl-C, in order.
-BEFORE_BROKERS_STOP = ("Download the package", "Stop the AMQP listener", "Migrate the metadata to Khepri")
-WHILE_CLIENTS_WAIT = (
-    "Stop the services",
-    "Copy the node's data",
-    "Replace the package",
-    "all nodes have joined",
-    "Start the AMQP listener",
-)
-HOST_STEPS = (
-    "Download the package",
-    "Drain the node",
-    "Stop the services",
-    "Replace the package",
-    "Install the release",
-)
 
 
 @pytest.fixture
@@ -58,24 +39,6 @@ def trixie(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[LabCluste
         password.write_text("of the backup\n")
         lab.make("cluster-backup", f"FILE={tmp_path / 'lab.backup'}", f"PASSWORD_FILE={password}")
         yield lab
-
-
-def interrupt_after(cluster: LabCluster, target: str, step: str) -> str:
-    """Start or resume an upgrade, press Ctrl-C once a host has finished ``step``, and return the output."""
-    command = [*MAKE, target, f"CLUSTER={cluster.directory}", *TO_FORKY]
-    with subprocess.Popen(
-        command, cwd=ROOT, env=ENVIRONMENT, stderr=subprocess.PIPE, text=True, start_new_session=True
-    ) as running:
-        assert running.stderr
-        output = ""
-        for line in running.stderr:
-            output += line
-            if step in line and " waiting " not in line:
-                os.killpg(running.pid, signal.SIGINT)
-                break
-        output += running.stderr.read()
-    assert "interrupted in the middle of" in output, output
-    return output
 
 
 @contextlib.contextmanager
@@ -110,26 +73,6 @@ def nothing_is_lost(cluster: LabCluster, way: str) -> Iterator[None]:
         f"Debian 13 to 14, {way}: {(time.monotonic() - started) / 60:.0f} min, {DELAYED} tasks waited before"
         f" and after, {output['confirmed']} confirmed meanwhile, 0 lost; calls waited {output['waits']} s"
     )
-
-
-def test_in_place_upgrade_loses_no_task(trixie: LabCluster) -> None:
-    with nothing_is_lost(trixie, "in place"):
-        trixie.make("host-upgrade", *TO_FORKY, timeout=3 * MAKE_TIMEOUT)
-
-
-def test_interrupted_upgrade_resumes_after_each_step(trixie: LabCluster) -> None:
-    with nothing_is_lost(trixie, "interrupted at each step"):
-        for step in BEFORE_BROKERS_STOP:
-            assert "blocked until" not in interrupt_after(trixie, "broker-upgrade", step)
-            trixie.healthy()
-        for step in WHILE_CLIENTS_WAIT:
-            assert "clients are blocked until" in interrupt_after(trixie, "broker-upgrade", step)
-            assert "has an unfinished RabbitMQ upgrade" in trixie.make("cluster-up", code=4).stderr
-        assert json.loads(trixie.make("broker-upgrade", "JSON=yes").stdout)["messages"] >= DELAYED
-        trixie.healthy()
-        for step in HOST_STEPS:
-            assert "to resume with h" in interrupt_after(trixie, "host-upgrade", step)
-        trixie.make("host-upgrade", *TO_FORKY, timeout=3 * MAKE_TIMEOUT)
 
 
 def test_with_fresh_hosts_the_upgrade_loses_no_task(trixie: LabCluster) -> None:

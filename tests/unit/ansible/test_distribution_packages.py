@@ -42,12 +42,6 @@ case "$tool $1" in
         esac
         echo "APT_CONFIG=$APT_CONFIG" >> calls
         touch bin/rabbitmq-server bin/redis-server units/rabbitmq-server.service units/epmd.socket ;;
-    "apt-get dist-upgrade")
-        case "$*" in
-            *--simulate*) printf 'Remv old [1]\nInst python3 [3.13.5-1] (3.14.8-1 Debian:forky [amd64])\n' ;;
-            *--print-uris*) echo "'http://mirror/pool/python3.deb' python3_3.14.deb 90000000 SHA256:0" ;;
-            *) echo "APT_CONFIG=$APT_CONFIG" >> calls ;;
-        esac ;;
     "dpkg --configure") rm interrupted ;;
     "dpkg --print-architecture") echo amd64 ;;
 esac
@@ -375,90 +369,6 @@ def test_fails_without_source_for_host_release(
     monkeypatch.setattr(distribution_packages, "_SOURCES_PARTS", tmp_path / "none.d")
     monkeypatch.setattr(distribution_packages, "release_name", lambda: "trixie")
     assert "trixie, and the host has none" in host.replace("inspected", release="forky")["msg"]
-
-
-SOURCES = """Types: deb
-URIs: http://far/trixie
-Suites: trixie trixie-updates trixie-backports
-Components: main
-
-Types: deb
-URIs: https://other/debian
-Suites: trixie
-Components: stable
-"""
-
-
-@pytest.fixture
-def sources_directory(host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Set up a Debian 13 host with one-line and deb822 sources, and return its sources directory."""
-    parts = tmp_path / "sources.list.d"
-    parts.mkdir()
-    (parts / "debian.sources").write_text(SOURCES)
-    (tmp_path / "sources.list").write_text(
-        "deb http://near/debian trixie main\ndeb http://x/ trixie stable\n"
-    )
-    monkeypatch.setattr(distribution_packages, "_SOURCES", tmp_path / "sources.list")
-    monkeypatch.setattr(distribution_packages, "_SOURCES_PARTS", parts)
-    monkeypatch.setattr(distribution_packages, "_OTHER_RELEASE", tmp_path / "other")
-    monkeypatch.setattr(distribution_packages, "release_name", lambda: "trixie")
-    return parts
-
-
-def upgrade_release(host: Host, state: str) -> dict[str, Any]:
-    return host.call("distribution_packages", state=state, release="forky")
-
-
-def test_inspecting_release_upgrade_keeps_host_sources(host: Host, sources_directory: Path) -> None:
-    found = upgrade_release(host, "inspected")
-    assert (found["version"], found["candidate"], found["order"]) == ("trixie", "forky", "newer")
-    assert (found["python"], found["removed"], found["megabytes"]) == ("3.14", ["old"], 90)
-    assert (sources_directory / "debian.sources").read_text() == SOURCES
-    there = host.here / "other/forky"
-    assert (
-        there / "sources.list"
-    ).read_text() == "deb http://near/debian forky main\ndeb http://x/ trixie stable\n"
-    moved = SOURCES.replace("Suites: trixie trixie-updates", "Suites: forky forky-updates")
-    assert (there / "sources.list.d/debian.sources").read_text() == moved
-
-
-def test_release_upgrade_fails_without_disk_space(
-    host: Host, sources_directory: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    usage = type("Usage", (), {"free": 300_000_000})
-    monkeypatch.setattr(distribution_packages.shutil, "disk_usage", lambda _: usage)
-    assert (
-        "the upgrade needs 360 MB of disk space, but only 300 MB are free"
-        in upgrade_release(host, "inspected")["msg"]
-    )
-
-
-def test_release_upgrade_rewrites_host_sources(host: Host, sources_directory: Path) -> None:
-    assert upgrade_release(host, "upgraded")["changed"]
-    assert (
-        "Suites: forky forky-updates trixie-backports" in (sources_directory / "debian.sources").read_text()
-    )
-    assert "APT_CONFIG=" in host.calls
-
-
-def test_release_upgrade_changes_nothing_on_upgraded_host(
-    host: Host, sources_directory: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(distribution_packages, "release_name", lambda: "forky")
-    (host.here / "installed-python3").write_text("3.14.8-1")
-    (host.here / "candidate").write_text("3.14.8-1")
-    found = upgrade_release(host, "inspected")
-    assert (found["order"], found["python"]) == ("same", "3.14")
-    assert host.called("apt-get") == 0
-
-
-def test_interrupted_release_upgrade_reports_target_python(
-    host: Host, sources_directory: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(distribution_packages, "release_name", lambda: "forky")
-    (host.here / "installed-python3").write_text("3.13.5-1")
-    (host.here / "candidate").write_text("3.14.8-1")
-    assert upgrade_release(host, "inspected")["python"] == "3.14"
 
 
 @pytest.mark.integration

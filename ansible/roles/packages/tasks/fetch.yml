@@ -1,5 +1,5 @@
 ---
-- name: Download another version of {{ packages_upgrade or 'all packages' }}
+- name: Download another version of {{ packages_upgrade }}
   become: true
   block:
     - name: Upload the bundle

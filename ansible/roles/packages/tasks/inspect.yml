@@ -1,5 +1,5 @@
 ---
-- name: Query versions of {{ packages_upgrade or 'all packages' }}
+- name: Query versions of {{ packages_upgrade }}
   become: true
   block:
     - name: Upload the bundle

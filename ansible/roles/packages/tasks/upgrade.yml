@@ -1,5 +1,5 @@
 ---
-- name: Install another version of {{ packages_upgrade or 'all packages' }}
+- name: Install another version of {{ packages_upgrade }}
   become: true
   block:
     - name: Replace the package without starting its services

@@ -31,6 +31,7 @@ def clusterkit(*arguments: str) -> subprocess.CompletedProcess[str]:
     [
         (("cluster", "upp"), 2, "upp"),
         (("host", "autoscale"), 2, "external nodes"),
+        (("host", "upgrade", "--to", "forky"), 2, "clusterkit host drain"),
         (("dlq", "list"), 2, "failed list --dead"),
         (("cluster", "move", "--to", "green"), 2, "cluster import --from"),
         (("cluster", "drain", "h4"), 2, "run clusterkit host drain"),

@@ -91,18 +91,18 @@ def test_release_passes_all_role_variables(kind: str, request: pytest.FixtureReq
     assert "'reload' is undefined" in str(complaints(cluster, "up", variables))
 
 
-#: The variables that the commands add for the playbooks that change brokers and hosts.
+#: The variables that the commands add for the playbooks that change brokers.
 SWITCHES: dict[str, Any] = {
-    **dict.fromkeys(["broker_version", "broker_release", "broker_bundle", "host_release"], "new"),
-    **dict.fromkeys(["broker_hosts", "hosts_to_check"], ("h1",)),
+    **dict.fromkeys(["broker_version", "broker_release", "broker_bundle"], "new"),
+    "broker_hosts": ("h1",),
     **dict.fromkeys(["broker_gate_timeout", "broker_messages", "broker_upgraded"], 1),
-    **dict.fromkeys(["broker_host", "host_upgraded"], "h1"),
+    "broker_host": "h1",
     "cluster_services": [],
 }
 RARE = [path.stem for path in ANSIBLE.glob("playbooks/broker_*.yml") if path.stem != "broker_remove"]
 
 
-@pytest.mark.parametrize("name", [*sorted(RARE), "host_offers", "host_upgrade", "rotate", "takeover"])
+@pytest.mark.parametrize("name", [*sorted(RARE), "rotate", "takeover"])
 def test_maintenance_playbooks_read_only_defined_variables(cluster: Cluster, name: str) -> None:
     assert complaints(cluster, name, extra_vars.for_brokers(cluster) | SWITCHES) == []
 

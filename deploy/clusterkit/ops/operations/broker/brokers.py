@@ -140,19 +140,6 @@ def upgrade(
         return RestartResult(packages, done.repairs, progress.seconds, kept)
 
 
-def plan_full_stop(cluster: Cluster, release: str, progress: Progress) -> BrokerUpgrade | None:
-    """Plan an upgrade that stops all brokers at once, to the RabbitMQ version in Debian ``release``.
-
-    Return None if a rolling upgrade is possible.
-
-    Raises:
-        PreflightError: the upgrade path is not supported.
-    """
-    variables = _variables(cluster, (), GATE_TIMEOUT)
-    variables |= {"broker_bundle": broker_packages.pack(cluster), "broker_release": release}
-    return _check_versions(cluster, variables, progress)[1]
-
-
 def _check_versions(
     cluster: Cluster, variables: dict[str, Any], progress: Progress
 ) -> tuple[list[Offer], BrokerUpgrade | None]:
