@@ -7,6 +7,7 @@ import random
 import socket
 import ssl
 import warnings
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
@@ -88,10 +89,14 @@ def configure(app: Celery) -> Celery:
         NoClusterError: ``$CLUSTERKIT_CONFIG`` names a file that does not exist.
         BadInputError: the cluster file is invalid, or ``$CLUSTERKIT_NODE_FILE`` is missing or invalid.
     """
-    if not is_configured(app):
-        probe.register(app)
-        calls.register(app)
-        errbacks.register(app)
+    probe.register(app)
+    calls.register(app)
+    errbacks.register(app)
+    return attach(app, with_drills=True)
+
+
+def attach(app: Celery, *, with_drills: bool = False) -> Celery:
+    """Do what `configure` does, but register no task: an app may refuse tasks that it does not know."""
     app.clusterkit_assigned = apps.assigned(app)  # type: ignore[attr-defined, unused-ignore]
     apps.replace(app, "amqp", CapturableAMQP)
     if app.set_as_current:  # type: ignore[attr-defined, unused-ignore]
@@ -100,7 +105,8 @@ def configure(app: Celery) -> Celery:
         app.set_default()
     path = os.environ.get(CONFIG_VARIABLE)
     if path:
-        join(app, ClusterFile.load(path))
+        cluster = ClusterFile.load(path)
+        join(app, cluster if with_drills else replace(cluster, drills=False))
     return app
 
 
@@ -212,6 +218,9 @@ def _connect(app: Celery, cluster: ClusterFile) -> None:
     service = os.environ.get("CLUSTERKIT_SERVICE", cluster.role)
     apps.ignore_environment(app)
     apps.forget_connections(app)
+    task_queues = queues(cluster.queues, declare=declare, kind="classic" if cluster.stock else "quorum")
+    if cluster.stock or _is_tool(app, cluster):  # Celery's own `app.amqp` and Flower read this setting
+        apps.hold(app, task_queues=task_queues)
     apps.hold(
         app,
         broker_url=_broker_url(cluster),
@@ -223,7 +232,7 @@ def _connect(app: Celery, cluster: ClusterFile) -> None:
         broker_failover_strategy="round-robin",
         broker_use_ssl=_broker_tls(cluster),
         result_expires=cluster.result_expires,
-        task_queues=queues(cluster.queues, declare=declare, kind="classic" if cluster.stock else "quorum"),
+        clusterkit_queues=task_queues,
         task_default_queue=cluster.default_queue,
         task_default_routing_key=cluster.default_queue,
         broker_transport_options={

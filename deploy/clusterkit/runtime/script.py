@@ -93,7 +93,8 @@ def submit(  # noqa: PLR0913 - the options of a command
     if not client.known_tasks(app) and (listed or not queue):
         sys.stderr.write("only external nodes know the tasks and their queues; choose with --queue\n")
     if listed:
-        return "\n".join(f"{name:40} {where}" for name, where in client.known_tasks(app).items())
+        tasks = client.known_tasks(app).items()
+        return "\n".join(f"{name:40} {where}" for name, where in tasks if not name.startswith("clusterkit."))
     default = client.queue_of(app, task)
     # Before sending: a Ctrl-C between sending and waiting would advise sending the task again.
     paused = client.pause_of(app, queue or default)

@@ -87,11 +87,11 @@ def test_cluster_file_sets_the_broker_and_queues(file: Path, monkeypatch: pytest
     monkeypatch.setenv("CLUSTERKIT_CONFIG", str(file))
     app = configure(new_app(broker_url="memory://"))
     assert app.conf.broker_url == FILE["broker_url"]
-    assert {queue.name: queue.exchange.type for queue in app.conf.task_queues} == {
+    assert {queue.name: queue.exchange.type for queue in app.amqp.queues.values()} == {
         "default": "topic",
         "cpu": "topic",
     }
-    assert all(queue.queue_arguments == {"x-queue-type": "quorum"} for queue in app.conf.task_queues)
+    assert all(queue.queue_arguments == {"x-queue-type": "quorum"} for queue in app.amqp.queues.values())
 
 
 @pytest.mark.parametrize("order", ["before", "after"])
@@ -329,7 +329,7 @@ def test_two_apps_of_one_broker_each_have_their_own_deadline() -> None:
 def test_only_workers_declare_queues() -> None:
     for role, declares in (("producer", False), ("worker", True), ("scheduler", False)):
         file = ClusterFile(**{**FILE, "role": role, "queues": ("default",)})
-        (queue,) = join(configure(new_app()), file).conf.task_queues
+        (queue,) = join(configure(new_app()), file).amqp.queues.values()
         assert queue.no_declare is not declares
 
 

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import re
 import traceback
-from typing import Final
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
 
 #: Marks the summary's lines among the app's own output.
 _MARK: Final = "clusterkit-import-error: "
+_LIBRARY: Final = re.compile(r"^<|/(celery|clusterkit/runtime|kombu|redis)/")
 _LINE: Final = re.compile(rf"\n[ \t]*{_MARK}(.*)")
 
 
@@ -31,7 +35,26 @@ def summary(error: BaseException) -> str:
             0, text + "".join(f" ({place.rpartition('site-packages/')[2]})" for place in places[-1:])
         )
         link = link.__cause__
-    return _MARK + f"\n{_MARK}which caused ".join(lines)
+    return _MARK + f"\n{_MARK}".join(
+        [lines[0], *(f"which caused {line}" for line in lines[1:]), *_advice(error)]
+    )
+
+
+def _advice(error: BaseException) -> Iterator[str]:
+    if "'Channel' object has no attribute 'client'" in str(error):
+        yield "That line needs Redis as the broker (docs/howto/migrate.md#read-a-queues-length)."
+    if any("django/core/checks/" in frame.filename for frame in traceback.extract_tb(error.__traceback__)):
+        yield 'It is part of a Django system check. To skip those, add CELERY_SKIP_CHECKS: "1" to `environment`.'
+
+
+def place_of(error: BaseException) -> str:
+    """Return the app's last line in the traceback of ``error``, as `file:line`, or else the error itself."""
+    places = [
+        f"{frame.filename.rpartition('site-packages/')[2]}:{frame.lineno}"
+        for frame in traceback.extract_tb(error.__traceback__)
+        if not _LIBRARY.search(frame.filename)
+    ]
+    return places[-1] if places else repr(error)
 
 
 def cause_first(output: str) -> str:

@@ -42,7 +42,10 @@ from clusterkit.runtime._config.app_choices import SCHEDULER_VARIABLE
 from clusterkit.runtime._config.celery_settings import NO_LOSS
 from clusterkit.runtime._deploy import import_error
 from clusterkit.runtime._deploy.user_app import load
+from clusterkit.runtime._publish.frames import captured
+from clusterkit.runtime._publish.producer import CapturableAMQP
 from clusterkit.runtime._setup import protect
+from clusterkit.runtime._store.connection import without_retries
 from clusterkit.runtime._util.memory import resident
 from clusterkit.runtime.contract import queues
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, report
@@ -92,7 +95,7 @@ def manifest(app: Celery, *, with_schedule: bool = True, outbox: str = "") -> Ma
     ``with_schedule`` also checks that the scheduler can load the schedule, and ``outbox`` that this database
     exists. The rules of the compatibility report (`rules`) judge the result.
     """
-    app.loader.import_default_modules()
+    _import_modules(app)
     app.finalize()
     # The drill tasks depend on the inventory, which can change while the release and its manifest stay.
     names = [name for name in sorted(app.tasks) if not name.startswith(("celery.", DRILL))]
@@ -150,6 +153,26 @@ def manifest(app: Celery, *, with_schedule: bool = True, outbox: str = "") -> Ma
         "memory": resident(os.getpid()),
     }
     return known | described
+
+
+def _import_modules(app: Celery) -> None:
+    """Set up Django, if ``app`` uses it, and import the task modules. No server of the cluster need run.
+
+    Raises:
+        BadInputError: the app has failed after it tried to use the cluster's result store.
+    """
+    unsent = captured(app) if isinstance(app.amqp, CapturableAMQP) else contextlib.nullcontext()
+    with apps.broker_in_memory(app), unsent, without_retries() as store_errors:
+        try:
+            app.loader.import_default_modules()
+        except (Exception, SystemExit) as error:
+            if not store_errors:
+                raise
+            raise BadInputError(
+                "the app needs the result store while it starts, but a release is imported without that"
+                f" store, which also refuses an app's own keys: {import_error.place_of(error)}",
+                next_step="give the app its own result backend, and set `result_backend: app` in the inventory",
+            ) from error
 
 
 def _entries(app: Celery) -> Iterator[tuple[str, dict[str, Any]]]:

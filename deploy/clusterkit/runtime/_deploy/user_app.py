@@ -7,11 +7,10 @@ import json
 import logging
 import sys
 
-from celery import Celery
+from celery import Celery, signals
 from celery.app.utils import find_app
 from kombu.utils.encoding import bytes_to_str
 
-import clusterkit.runtime
 from clusterkit.runtime import contract
 from clusterkit.runtime._compat import registry, versions
 from clusterkit.runtime._compat.app import apps
@@ -24,7 +23,8 @@ from clusterkit.runtime.errors import BadInputError, ClusterkitError, report
 def load(name: str) -> Celery:
     """Import and return the app `name` as `celery -A` does. Apply clusterkit's settings if it lacks them.
 
-    The release's `app_setup` function is called first.
+    The release's `app_setup` function is called first. A Django app is connected at once, so that its
+    `AppConfig.ready()` reaches the cluster. It gets clusterkit's tasks and final settings after that method.
 
     Raises:
         BadInputError: `name` is not a Celery app, importing it exits the process, or `app_setup` is invalid.
@@ -45,9 +45,20 @@ def load(name: str) -> Celery:
             next_step="name the module and the Celery instance, as in celery_app: mycompany.worker:celery",
         )
     # After the app, which may monkey-patch or instrument the libraries that this import loads.
-    from clusterkit.runtime._setup import configure, is_configured  # noqa: PLC0415
+    from clusterkit.runtime._setup import attach, configure, is_configured  # noqa: PLC0415
 
-    return app if is_configured(app) else configure(app)
+    if is_configured(app):
+        return app
+    if not apps.awaits_django(app):
+        return configure(app)
+
+    def after_django(**_: object) -> None:
+        signals.import_modules.disconnect(after_django, sender=app)
+        configure(app)
+
+    # Celery's receiver runs first. A `django.setup()` here would make Celery's call reset the app's loggers.
+    signals.import_modules.connect(after_django, sender=app, weak=False)
+    return attach(app)
 
 
 def warn_of_overrides(app: Celery, node: str) -> None:
@@ -96,9 +107,11 @@ def configure_new_apps() -> None:
     """
 
     def configure(app: Celery) -> None:
-        clusterkit.runtime.configure(app)
+        from clusterkit.runtime._setup import attach  # noqa: PLC0415 - as in `load`
+
+        attach(app)
         # Again, to override what the app assigns in between, as `load` does.
-        app.on_after_configure.connect(lambda **_: clusterkit.runtime.configure(app), weak=False)
+        app.on_after_configure.connect(lambda **_: attach(app), weak=False)
 
     apps.on_new_app.append(configure)
     registry.apply(registry.Role.APP_LAUNCHER)

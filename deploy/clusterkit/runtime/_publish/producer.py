@@ -218,6 +218,10 @@ class CapturableAMQP(celery.app.amqp.AMQP):
     It publishes as Celery does, except inside `frames.captured`, which collects the messages in a list.
     """
 
+    def Queues(self, queues: Any, *args: Any, **options: Any) -> Any:  # noqa: N802 - Celery's name
+        """Return the cluster's queues, if any, in place of `task_queues`, which the app may still change."""
+        return super().Queues(self.app.conf.get("clusterkit_queues") or queues, *args, **options)
+
     @property
     def producer_pool(self) -> Any:
         """Celery's producer pool or, inside a `frames.captured` block, a pool that collects messages."""

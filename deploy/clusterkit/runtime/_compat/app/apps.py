@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
+import sys
 import threading
 from typing import TYPE_CHECKING, Any
 
@@ -12,12 +14,14 @@ from celery.app.amqp import AMQP
 from celery.app.annotations import resolve_all
 from celery.app.defaults import _TO_NEW_KEY, _TO_OLD_KEY, DEFAULTS
 from celery.app.utils import Settings
+from celery.fixups.django import DjangoFixup
 from celery.utils.imports import load_extension_class_names
 from celery.utils.text import match_case
+from kombu import Connection
 from kombu.utils.imports import symbol_by_name
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterable, Mapping
+    from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 
 #: The callbacks of `patch_creation`.
 on_new_app: list[Callable[[Celery], object]] = []
@@ -212,6 +216,31 @@ def forget_connections(app: Celery) -> None:
     """Discard the app's cached broker pool and result backend, so that Celery recreates them on next use."""
     app._pool = app._backend_cache = None
     app._local = threading.local()
+
+
+@contextlib.contextmanager
+def broker_in_memory(app: Celery) -> Iterator[None]:
+    """Make the new connections of ``app`` use kombu's in-memory transport, with the cluster's queues."""
+
+    def connection(*_: Any, **__: Any) -> Connection:
+        stand_in = Connection("memory://")
+        for queue in app.conf.get("clusterkit_queues") or ():
+            stand_in.default_channel.queue_declare(queue.name)
+        return stand_in
+
+    app._connection = connection
+    try:
+        yield
+    finally:
+        del app._connection
+        forget_connections(app)
+
+
+def awaits_django(app: Celery) -> bool:
+    """Return whether Celery has yet to set up Django, which it does before it imports the task modules."""
+    registry = sys.modules.get("django.apps")
+    is_ready = registry and registry.apps.ready
+    return not is_ready and any(isinstance(fixup, DjangoFixup) for fixup in app._fixups)
 
 
 def patch_creation() -> None:

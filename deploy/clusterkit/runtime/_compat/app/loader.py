@@ -42,6 +42,7 @@ _stock_route = routes.Router.route
 _stock_broadcast = control.Control.broadcast
 _stock_declare = Channel.queue_declare
 _stock_prepare = pyamqp.Channel.prepare_message
+_stock_queues = amqp.AMQP.Queues
 _stock_sender = amqp.AMQP._create_task_sender
 
 
@@ -54,6 +55,7 @@ class Loader(AppLoader):
         self._settings = {name: getattr(module, name) for name in module.__all__}
         #: Task name -> route in the deployed release. The app's own routes come first.
         self.deployed_routes = self._settings.pop("task_routes")
+        self.queues = self._settings.pop("task_queues")
         self.has_redis_order = module.priority_order == "redis"
         signals.before_task_publish.connect(_add_publish_time)
         routes.Router.route = _route  # not a subclass: Celery may be creating the router right now
@@ -61,6 +63,7 @@ class Loader(AppLoader):
         control.Control.broadcast = _broadcast
         pyamqp.Channel.prepare_message = _prepare
         amqp.AMQP._create_task_sender = _create_sender
+        amqp.AMQP.Queues = _create_queues
         patch_access_refused()
         user = parse_url(module.broker_url.partition(";")[0])["userid"]
         Channel.queue_declare = functools.partialmethod(_declare, user, module.task_queues)
@@ -125,6 +128,12 @@ def _route(  # noqa: PLR0913, PLR0917 - Celery's signature
         "queue": router.queues[queue],
         "mandatory": True,  # otherwise the broker confirms a message that no queue receives
     }
+
+
+def _create_queues(publisher: Any, queues: Any, *args: Any, **options: Any) -> Any:
+    """Return the cluster's queues in place of `task_queues`, which the app may still change."""
+    loader = publisher.app.loader
+    return _stock_queues(publisher, loader.queues if isinstance(loader, Loader) else queues, *args, **options)
 
 
 def _create_sender(publisher: Any) -> Any:
