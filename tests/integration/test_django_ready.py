@@ -30,6 +30,7 @@ django.setup()
 print(readyapp.own_broker.delay().get({WAIT_TIMEOUT}))
 print(readyapp.own_broker())
 """
+URLS = {"READY_BROKER": "$CLUSTERKIT_BROKER_URL"}
 AS_HOOK = "from clusterkit.runtime._deploy.user_app import configure_new_apps; configure_new_apps()"
 
 
@@ -45,13 +46,21 @@ def imported(live: LiveCluster, folder: Path, **variables: str) -> subprocess.Co
 
 
 def test_a_late_queue_that_the_inventory_lacks_is_refused_by_name(live: LiveCluster, tmp_path: Path) -> None:
-    done = imported(live, tmp_path, READY_QUEUE="scans", READY_USES="task")
+    done = imported(live, tmp_path, READY_QUEUE="scans", **URLS)
     assert done.returncode == 0, done.stderr
     manifest = json.loads(done.stdout)
     assert (manifest["declared"], manifest["tasks"]["own_broker"]) == (["scans"], "scans")
     assert (manifest["options"]["own_broker"]["acks_late"], manifest["weakened"]) == (True, {})
+    assert (manifest["has_cluster_url"], manifest["broker_variables"]) == (True, ["READY_BROKER"])
     (error,) = (finding for finding in rules.findings(live.model, manifest) if finding.severity == "error")
     assert "scans" in str(error.subjects)
+
+
+def test_the_import_check_needs_no_server_for_a_task_that_ready_sends(
+    live: LiveCluster, tmp_path: Path
+) -> None:
+    done = imported(live, tmp_path, READY_USES="task")
+    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.parametrize(
@@ -72,12 +81,16 @@ def test_workers_producers_and_hooks_use_a_queue_that_ready_adds(
     export = tmp_path / "export"
     export.mkdir()
     producers.write_texts(
-        export, plain_celery.texts(Producer(name="web"), live.file("producer"), str(export))
+        export, plain_celery.texts(Producer(name="web"), live.file("producer"), str(export), URLS)
     )
     monkeypatch.setattr(LiveCluster, "release_bin", Path(sys.executable).parent)  # the example lacks Django
     with contextlib.closing(Workers(live, "io", tmp_path, "readyapp")) as workers:
-        workers.wait_until_ready(workers.launch(ENTRY, "--concurrency=1", CLUSTERKIT_APP="readyapp:app"))
-        assert stockcelery.run(SEND, export) == ["redis://127.0.0.1:1"] * 2
+        workers.wait_until_ready(
+            workers.launch(ENTRY, "--concurrency=1", CLUSTERKIT_APP="readyapp:app", **URLS)
+        )
+        assert stockcelery.run(SEND, export) == [
+            live.file(role).broker_url for role in ("worker", "producer")
+        ]
         config = {"CLUSTERKIT_CONFIG": str(live.home / "worker" / "cluster.json")}
         assert len(printed_lines([sys.executable, "-c", AS_HOOK + SEND], config)) == 2
         assert live.producer().send_task("clusterkit.probe", queue="io").get(WAIT_TIMEOUT)["node"]

@@ -8,7 +8,7 @@ from django.apps import AppConfig
 from django.core import checks
 from kombu import Exchange, Queue
 
-SECRET_KEY = "unused"  # noqa: S105
+SECRET_KEY = "unused"
 INSTALLED_APPS = ["readyapp.Config"]
 CELERY_BROKER_URL = os.environ.get("READY_BROKER", "redis://127.0.0.1:1")
 CELERY_TASK_QUEUES: list[Queue] = []

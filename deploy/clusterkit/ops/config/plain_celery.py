@@ -8,11 +8,14 @@ from string import Template
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.config import cluster_files
+from clusterkit.runtime._config import url_variables
 from clusterkit.runtime._store.connection import store_addresses
 from clusterkit.runtime.contract.queues import EXCHANGE
 from clusterkit.runtime.contract.schedule_keys import PREFIX
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from clusterkit.ops.inventory.model import Producer
     from clusterkit.runtime.contract.cluster_file import ClusterFile
 
@@ -69,15 +72,19 @@ def _path(name: str) -> _Code | None:
     return _Code(f"str(_FOLDER / {name!r})") if name else None
 
 
-def texts(producer: Producer, file: ClusterFile, folder: str) -> dict[str, str]:
+def texts(
+    producer: Producer, file: ClusterFile, folder: str, environment: Mapping[str, str] | None = None
+) -> dict[str, str]:
     """Return the files that connect a stock Celery producer to the cluster, as {relative path: content}.
 
     The files are `celery.env` and a Python package with Celery settings and a Celery loader. ``file`` has the
     connection settings. ``folder`` is the directory that will hold the files on the producer's machine.
+    Of the inventory's ``environment``, only the variables that stand for the cluster's URLs are exported.
     """
     file = cluster_files.exported(file)
     settings = {**_broker(file), **_results(producer, file), **_schedule(file)}
     variables = {
+        **url_variables.resolved(environment or {}, file.to_json()),
         "CELERY_BROKER_URL": settings["broker_url"],
         "CELERY_RESULT_BACKEND": settings.get("result_backend"),
         "CELERY_LOADER": f"{_PACKAGE}.loader:Loader",

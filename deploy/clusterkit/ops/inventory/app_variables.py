@@ -9,6 +9,7 @@ from pydantic import AfterValidator, BeforeValidator, model_validator
 
 from clusterkit.ops.inventory.strict import Model, none_as_empty
 from clusterkit.ops.inventory.yaml_source import describe_value
+from clusterkit.runtime._config import url_variables
 
 #: Keys that define the app's environment variables, at the top level and in each worker node.
 APP_VARIABLES: Final = ("environment", "secrets")
@@ -43,6 +44,12 @@ def variable_value(value: str) -> str:
         value.encode()
     except UnicodeEncodeError:
         raise ValueError("contains a lone surrogate, which is not valid UTF-8") from None
+    return value
+
+
+def _placeholder(value: str) -> str:
+    if re.search(r"\$\{?CLUSTERKIT_\w*URL", value) and value not in url_variables.KEYS:
+        raise ValueError(f"would not be replaced: the whole value must be {' or '.join(url_variables.KEYS)}")
     return value
 
 
@@ -99,7 +106,9 @@ class AppSecret(SecretSource):
 
 
 VariableName = Annotated[str, AfterValidator(_variable_name)]
-VariableValue = Annotated[str, BeforeValidator(_text), AfterValidator(variable_value)]
+VariableValue = Annotated[
+    str, BeforeValidator(_text), AfterValidator(variable_value), AfterValidator(_placeholder)
+]
 Environment = Annotated[dict[VariableName, VariableValue], BeforeValidator(none_as_empty)]
 Secret = Annotated[SecretSource, BeforeValidator(_secret_source)]
 SecretSources = Annotated[

@@ -1,6 +1,6 @@
-"""Prepares a process for the app: its working directory, and the inventory's `app_setup` function.
+"""Prepares a process for the app: the cluster's URLs, its working directory, and the `app_setup` function.
 
-A release records both keys, so a rollback restores them.
+A release records the last two, so a rollback restores them.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ import sysconfig
 from pathlib import Path
 from typing import Any, Final
 
+from clusterkit.runtime._config import url_variables
+from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
 from clusterkit.runtime.errors import BadInputError
 
 #: A package without code that the build adds to a release, and its file with the release's `app_setup`.
@@ -63,11 +65,15 @@ def working_directory(*, for_hook: bool = False) -> Path | None:
 
 
 def set_up() -> None:
-    """Change to the app's folder, and call the function that the release's `app_setup` names, if any.
+    """Resolve `url_variables`, change to the app's folder, and call the release's `app_setup`, if any.
 
     Raises:
         BadInputError: the function does not exist, or is `async`.
     """
+    if url_variables.KEYS.keys() & os.environ.values():
+        path = os.environ.get(CONFIG_VARIABLE)
+        file = ClusterFile.load(path).to_json() if path else url_variables.NO_CLUSTER
+        os.environ.update(url_variables.resolved(os.environ, file))
     if folder := working_directory():
         os.environ.setdefault(STATE_VARIABLE, str(Path.cwd()))  # SIGHUP restarts a worker in the app's folder
         os.environ["PWD"] = str(folder)

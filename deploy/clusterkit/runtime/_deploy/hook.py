@@ -22,7 +22,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from clusterkit.runtime._config import app_setup
+from clusterkit.runtime._config import app_setup, url_variables
 from clusterkit.runtime._deploy.environment import text_of, with_files
 from clusterkit.runtime._util.redaction import passwords_in, redacted
 
@@ -86,6 +86,7 @@ def run(order: HookOrder) -> list[CommandResult]:
         cluster_file.write_text(order.cluster_file, encoding="utf-8")
         # Unbuffered, or a Python program that is killed on timeout would lose its output.
         variables = {"PYTHONUNBUFFERED": "1", **with_files(order.variables)}
+        variables |= url_variables.resolved(variables, json.loads(order.cluster_file))
         variables["CLUSTERKIT_CONFIG"] = str(cluster_file)
         variables["CLUSTERKIT_APP_FOLDER"] = str(_app_folder())
         if directory := app_setup.working_directory(for_hook=True):

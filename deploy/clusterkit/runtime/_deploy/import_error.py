@@ -44,7 +44,7 @@ def _advice(error: BaseException) -> Iterator[str]:
     if "'Channel' object has no attribute 'client'" in str(error):
         yield "That line needs Redis as the broker (docs/howto/migrate.md#read-a-queues-length)."
     if any("django/core/checks/" in frame.filename for frame in traceback.extract_tb(error.__traceback__)):
-        yield 'It is part of a Django system check. To skip those, add CELERY_SKIP_CHECKS: "1" to `environment`.'
+        yield 'A Django system check ran it. To skip those, add CELERY_SKIP_CHECKS: "1" to `environment`.'
 
 
 def place_of(error: BaseException) -> str:

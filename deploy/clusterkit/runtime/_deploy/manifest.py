@@ -133,6 +133,9 @@ def manifest(app: Celery, *, with_schedule: bool = True, outbox: str = "") -> Ma
     routes = {
         f"task_routes {name}": queue for name, route in _routes(app) if (queue := queue_of(name, {}, route))
     }
+    scheduled_urgently = {
+        entry["task"] for entry in entries.values() if "priority" in (entry.get("options") or {})
+    }
     if outbox:
         with defects.caught("outbox"):
             database.find(outbox)
@@ -144,7 +147,7 @@ def manifest(app: Celery, *, with_schedule: bool = True, outbox: str = "") -> Ma
         "declared": sorted(bindings.queues.keys() - {DEFAULT}) if own.task_queues else [],
         "default_queue": own.task_default_queue if own.task_default_queue != DEFAULT else None,
         "degraded": versions.degradation(),
-        "urgent": [name for name in tasks if _has_priority(app, name)],
+        "urgent": [name for name in tasks if _has_priority(app, name) or name in scheduled_urgently],
         "async": {name: queue for name, queue in tasks.items() if async_tasks.is_async(app.tasks[name])},
         "unprefixed": {name: found for name in names if (found := task_keys.unprefixed(app.tasks[name]))},
         "keyed": keyed,
@@ -171,7 +174,7 @@ def _import_modules(app: Celery) -> None:
             raise BadInputError(
                 "the app needs the result store while it starts, but a release is imported without that"
                 f" store, which also refuses an app's own keys: {import_error.place_of(error)}",
-                next_step="give the app its own result backend, and set `result_backend: app` in the inventory",
+                next_step="give the app its own result backend, and set `result_backend: app`",
             ) from error
 
 

@@ -87,6 +87,8 @@ class Manifest(_Async, total=False):
     options: dict[str, dict[str, Any]]  # task name -> its `facts.OPTIONS` after annotations, unless None
     settings: dict[str, Any]  # those of `facts.SETTINGS` that the app itself sets; durations in seconds
     broker: str  # the scheme of the app's own broker URL, such as "redis", or ""
+    has_cluster_url: bool  # whether the inventory has given the app the cluster's broker URL as its own
+    broker_variables: list[str]  # the environment variables that hold the app's own broker URL
     relative_backend: bool  # whether the app's own result backend is a file with a relative path
     add_ons: list[str]  # those of `facts.ADD_ONS` that the app imports
     persistent_databases: list[str]  # Django's PostgreSQL databases with `CONN_MAX_AGE` or a pool

@@ -57,6 +57,11 @@ def test_commands_get_their_variables_byte_for_byte_and_the_releases_python(tmp_
     assert python.output == f"{Path(sys.executable).parent}/python\n"
 
 
+def test_commands_get_the_clusters_url_under_the_apps_name(tmp_path: Path) -> None:
+    run('echo "$BROKER" > url', directory=tmp_path, variables={"BROKER": "$CLUSTERKIT_BROKER_URL"})
+    assert (tmp_path / "url").read_text() == "amqp://worker:broker-pass@h1//\n"
+
+
 def release(folder: Path) -> tuple[Path, Path]:
     """Create an environment with this one's packages. Return its Python and its site-packages."""
     venv.create(folder / "venv")

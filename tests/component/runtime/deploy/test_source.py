@@ -55,6 +55,11 @@ sqlite3.connect("orders.db"), sqlite3.connect(":memory:"), sqlite3.connect("/srv
 Reject("bad"), Reject("bad", False), Reject("bad", requeue=False)
 sender.scheduler.add(name="init", task="work", schedule=5)
 backend.store_result(headers["id"], None, "SENT")
+work.apply_async(priority=0), Ticket(priority=0)
+def length():
+    if not settings.BROKER.startswith("redis://"):
+        return 0
+    return client.llen("celery")
 """
 LOOPS = """\
 from clusterkit.runtime import checkpoint
@@ -93,6 +98,8 @@ def test_finds_the_calls_in_an_unpackaged_app_but_not_in_its_tests(manifest: Any
             "web/views.py:3: Redis()",
             "web/views.py:4: default_channel.client",
         ],
+        "redis_branch": ["web/views.py:21: client.llen()"],
+        "priority": ["web/views.py:17"],
         "inspect": ["web/views.py:5: control.ping()"],
         "revoke": ["web/views.py:6: AsyncResult.revoke()"],
         "forget": ["web/views.py:7: task.forget()"],
@@ -108,6 +115,16 @@ def test_finds_the_calls_in_an_unpackaged_app_but_not_in_its_tests(manifest: Any
         "requeue": ["shop.py:16: Reject()"],
         "iterate": [f"loops.py:{line}" for line in (5, 6, 7, 8)],
     }
+
+
+def test_the_clusters_url_cures_only_redis_calls_behind_a_test_of_the_broker(manifest: Any) -> None:
+    cluster = loader.load("local", ROOT)
+    finding = RULES["redis-branch"].apply(cluster, manifest | {"broker_variables": ["SHOP_BROKER"]})
+    assert finding
+    assert "`SHOP_BROKER: $CLUSTERKIT_BROKER_URL`" in finding.fix
+    cured = manifest | {"broker": "amqp", "has_cluster_url": True}
+    assert not RULES["redis-branch"].apply(cluster, cured)
+    assert subjects("redis-broker-access", cluster, cured) == manifest["source"]["calls"]["redis"]
 
 
 def test_refuses_an_app_that_uses_checkpoint_iterate(manifest: Any) -> None:

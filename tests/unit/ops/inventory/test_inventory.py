@@ -254,6 +254,7 @@ def test_app_source_may_list_requirements(
         ("app_source: [./deploy, psycopg]", "add a version: psycopg==VERSION"),
         ("app_source: shop==one", "invalid requirement 'shop==one'"),
         ("app_source: []", "is empty"),
+        ("environment: {CACHE: $CLUSTERKIT_RESULT_URL/1}", "the whole value must be"),
         ("app_setup: nautobot.setup", "use the form module:function"),
         ("dependency_groups: [--no-index]", "use no version and no extras"),
         ("exclude_packages: [uwsgi==2.0]", "use no version and no extras"),

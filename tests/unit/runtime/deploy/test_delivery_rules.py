@@ -42,14 +42,33 @@ def found(manifest: Any, **keys: Any) -> dict[str, tuple[str, ...]]:
     return {finding.id: finding.subjects for rule in own if (finding := rule.apply(cluster, manifest))}
 
 
-def test_asks_an_app_from_redis_for_the_key_although_no_task_has_a_priority() -> None:
+def test_asks_an_app_from_redis_for_the_key_only_if_it_uses_priorities() -> None:
     manifest = manifest_of({"plain": {}}, broker_url="redis://old")
+    assert found(manifest) == {}
+    manifest["source"] = {"calls": {"priority": ["views.py:3"]}}
+    assert found(manifest | {"broker": "amqp", "has_cluster_url": True}) == {
+        "priority-order": ("views.py:3",)
+    }
     assert found(manifest).keys() == {"priority-order"}
     assert found(manifest, priority_order="redis").keys() == {"priority-levels"}
     assert found(manifest_of({"plain": {}}, broker_url="amqp://old")) == {}
     assert found(manifest_of(broker_transport_options=TEN_STEPS)).keys() == {"priority-order", "queue-order"}
     degraded = manifest | {"degraded": {"celery": "5.4.0"}}
     assert found(degraded, priority_order="redis")["priority-order-unsupported"] == ("Celery 5.4.0",)
+
+
+def test_says_which_levels_merge_before_the_key_is_set() -> None:
+    manifest = manifest_of(broker_url="redis://old", task_default_priority=5)
+    finding = RULES["priority-order"].apply(SimpleNamespace(priority_order="amqp"), manifest)
+    assert finding
+    assert "no task overtakes the default, 5" in finding.fix
+
+
+def test_an_app_that_chooses_priorities_for_rabbitmq_needs_no_reversal() -> None:
+    manifest = manifest_of(broker_url="amqp://new", task_default_priority=2, task_queue_max_priority=3)
+    manifest["has_cluster_url"] = True
+    assert found(manifest) == {"priority-levels": ("RabbitMQ 4.0 to 4.2: priorities 0 to 3 are equal",)}
+    assert "priority-order" in found(manifest, priority_order="redis")
 
 
 @pytest.mark.parametrize(

@@ -90,7 +90,9 @@ class Settings(Model):
 
     environment: Environment = Field(default={})
     """Environment variables for the app, as `NAME: value`. They are set for worker nodes, the scheduler and
-    the import check of a new release. Values must be strings; Jinja syntax in them is not expanded."""
+    the import check of a new release. Values must be strings; Jinja syntax in them is not expanded.
+    The values `$CLUSTERKIT_BROKER_URL` and `$CLUSTERKIT_RESULT_URL` become the cluster's URLs, also in a
+    producer's `celery.env`."""
 
     secrets: SecretSources = Field(default={})
     """Secret environment variables for the app, as `NAME: source`, such as `TOKEN: {file: secrets.yml}`."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.metadata
+import os
 import re
 import sys
 from datetime import timedelta
@@ -14,7 +15,7 @@ from packaging.utils import canonicalize_name
 from clusterkit.runtime._asyncio import django_threads
 from clusterkit.runtime._compat.app import apps
 from clusterkit.runtime._compat.worker.django_connections import persistent_aliases
-from clusterkit.runtime._config import app_setup
+from clusterkit.runtime._config import app_setup, url_variables
 from clusterkit.runtime.contract import priority_order
 
 if TYPE_CHECKING:
@@ -41,6 +42,7 @@ SETTINGS: Final = (
     "result_compression",
     "task_acks_late",
     "task_default_priority",
+    "task_queue_max_priority",
     "task_soft_time_limit",
     "task_store_eager_result",
     "task_time_limit",
@@ -60,12 +62,18 @@ _RELATIVE_BACKEND: Final = re.compile(r"(db\+sqlite\S*?:///|file://(?!localhost/
 def of(app: Celery, tasks: Iterable[str]) -> Manifest:
     """Return the facts about ``app`` and its ``tasks``. Call this before clusterkit imports an add-on."""
     own = apps.own(app)
+    file = app.conf.get("clusterkit_cluster_file")
+    cluster_url = file.broker_url if file else url_variables.NO_CLUSTER["broker_url"]
     return {
         "options": {name: _options(app.tasks[name]) for name in tasks},
         "settings": {name: _plain(value) for name, value in apps.given(app, SETTINGS).items()},
         "redis_order": _redis_order(own.broker_transport_options),
         "unmet_requirements": dict(_unmet_requirements()),
         "broker": _scheme(own.broker_write_url),
+        "has_cluster_url": own.broker_write_url == cluster_url,
+        "broker_variables": sorted(
+            name for name, url in os.environ.items() if url and url == own.broker_write_url
+        ),
         "relative_backend": bool(_RELATIVE_BACKEND.match(str(own.result_backend))),
         "add_ons": [name for name in ADD_ONS if name in sys.modules],
         "persistent_databases": persistent_aliases() if django_threads.is_in_use() else [],

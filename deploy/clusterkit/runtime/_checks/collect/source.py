@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 _WORDS: Final = re.compile(
     rb"llen\(|\._size\(|\.client\b|[Cc]ontrol\b|\.revoke|\.forget\(|\.abort\(|queue ?=|(?i:broker\w*url)"
     rb"|\.backend\.|store_result|redbeat|scheduler\.add\(|Reject\(|sqlite3|open\([^)]*['\"][wax]|\biterate\b"
+    rb"|priority"
 )
 _SKIPPED: Final = re.compile(r"\..*|tests?|testing|test_.*|.*_tests?|conftest|migrations|node_modules|docs")
 _LIBRARIES: Final = {"celery", "clusterkit"}
@@ -46,6 +47,8 @@ _CALLS: Final = {
 }
 _REDIS_CLIENT: Final = re.compile(r"(?i)redis\w*$|\bfrom_url$")
 _BROKER_URL: Final = re.compile(r"(?i)broker\w*url")
+#: A condition that may tell Redis from another broker.
+_BROKER_TEST: Final = re.compile(r"'(redis|amqp)s?[:/]*'|hasattr\(.*, 'client'\)")
 #: The methods of tasks, signatures and apps that take a queue.
 _SENDS: Final = re.compile(r"\.(apply_async\w*|send_task|signature|subtask|retry|set)$")
 
@@ -58,6 +61,8 @@ def of(modules: Iterable[str]) -> Source:
         nodes = _nodes_in(path)
         for line in _lines_with("clusterkit.runtime.checkpoint.iterate", nodes):
             calls.setdefault("iterate", []).append(f"{name}:{line}")
+        for line in _priority_lines(nodes):
+            calls.setdefault("priority", []).append(f"{name}:{line}")
         for node, in_task in _uses_in(nodes):
             place = f"{name}:{node.lineno}"
             if isinstance(node, ast.stmt):
@@ -67,6 +72,8 @@ def of(modules: Iterable[str]) -> Source:
             shown = ".".join(called.split(".")[-2:]) + ("()" if isinstance(node, ast.Call) else "")
             for kind in _kinds(node, called, in_task=in_task):
                 key = "inspect_in_task" if in_task and kind == "inspect" else kind
+                if kind == "redis" and _follows_broker_test(node.lineno, nodes):
+                    key = "redis_branch"
                 calls.setdefault(key, []).append(f"{place}: {shown}")
             for keyword in node.keywords if isinstance(node, ast.Call) and _SENDS.search(called) else ():
                 if keyword.arg == "queue" and (queue := _constant(keyword.value, path)):
@@ -118,6 +125,23 @@ def _lines_with(target: str, nodes: list[ast.AST]) -> list[int]:
             if f"{target}.".startswith(f"{imported}."):
                 spellings.add((alias.asname or alias.name) + target.removeprefix(imported))
     return sorted({use.lineno for use in nodes if isinstance(use, ast.expr) and _dotted(use) in spellings})
+
+
+def _priority_lines(nodes: list[ast.AST]) -> list[int]:
+    """Return the lines that send a task with `priority=`."""
+    sends = (node for node in nodes if isinstance(node, ast.Call) and _SENDS.search(_dotted(node)))
+    return sorted(send.lineno for send in sends if any(option.arg == "priority" for option in send.keywords))
+
+
+def _follows_broker_test(line: int, nodes: list[ast.AST]) -> bool:
+    """Return whether the function around ``line`` has tested the kind of its broker before that line."""
+    return any(
+        isinstance(branch, ast.If) and branch.lineno <= line and _BROKER_TEST.search(ast.unparse(branch.test))
+        for function in nodes
+        if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef)
+        and function.lineno <= line <= (function.end_lineno or 0)
+        for branch in ast.walk(function)
+    )
 
 
 def _uses_in(nodes: list[ast.AST]) -> list[tuple[ast.expr | ast.stmt, bool]]:

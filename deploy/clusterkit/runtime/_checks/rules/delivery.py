@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from clusterkit.runtime._checks.findings import rule
+from clusterkit.runtime._checks.findings import Fix, rule
 from clusterkit.runtime._config import capabilities
 from clusterkit.runtime.contract.priority_order import LAST, STEPS, for_rabbitmq, number
 
@@ -23,7 +23,22 @@ _BROKERS: Final = {"4.3": "4.3", "4.0 to 4.2": "4.0", "3": "3.0"}
 
 def _comes_from_redis(manifest: Manifest) -> bool:
     is_redis = manifest.get("broker") in {"redis", "rediss", "sentinel", "redis+socket"}
-    return is_redis or bool(manifest.get("redis_order"))
+    may_be_redis = manifest.get("has_cluster_url") and not _amqp_levels(manifest)
+    return bool(is_redis or may_be_redis or manifest.get("redis_order"))
+
+
+def _amqp_levels(manifest: Manifest) -> int:
+    """Return the highest priority of an app that has configured priorities for RabbitMQ, or else 0."""
+    highest = number(manifest.get("settings", {}).get("task_queue_max_priority"))
+    return highest if "amqp" in manifest.get("broker", "") else 0
+
+
+def _priority_uses(manifest: Manifest) -> list[str]:
+    """Return the settings that show that the app uses priorities, or else the tasks and lines that do."""
+    settings: dict[str, object] = {**manifest.get("settings", {}), **manifest.get("redis_order", {})}
+    names = [name for name in ("task_default_priority", "priority_steps") if settings.get(name)]
+    calls = manifest.get("source", {}).get("calls", {}).get("priority", [])
+    return [f"{name} = {settings[name]}" for name in names] or [*manifest.get("urgent", ()), *calls]
 
 
 def _without(manifest: Manifest, option: str) -> list[str]:
@@ -52,16 +67,22 @@ def order_on(version: str, manifest: Manifest) -> str:
 @rule(
     "warning",
     "priorities run in the opposite order: Redis starts with 0, and RabbitMQ with the highest number",
-    fix="set `priority_order: redis` in the inventory, unless the app uses no priorities",
+    fix="set `priority_order: redis` in the inventory",
 )
-def priority_order(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
+def priority_order(cluster: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
     """The app's own broker is Redis, so its urgent tasks would run last.
 
-    Callers and add-ons often pass a priority only with the call, where the report cannot see it.
+    The check finds priorities in settings, task options, routes, the schedule and calls with `priority=`.
+    It cannot see those of other programs or in a database.
     """
     if _comes_from_redis(manifest) and cluster.priority_order != "redis":
-        yield "any call with `priority=`"
-        yield from manifest.get("urgent", ())
+        yield from _priority_uses(manifest)
+        yield Fix(
+            f"set `priority_order: redis`. Even then, on RabbitMQ 4.0 to 4.2, {order_on('4.0', manifest)}"
+        )
+    elif cluster.priority_order == "redis" and _amqp_levels(manifest) and not _comes_from_redis(manifest):
+        yield "the app sets task_queue_max_priority, so its numbers are RabbitMQ's already"
+        yield Fix("remove `priority_order: redis`")
 
 
 @rule(
@@ -77,6 +98,9 @@ def priority_levels(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
     """
     if cluster.priority_order == "redis":
         yield from (f"RabbitMQ {name}: {order_on(first, manifest)}" for name, first in _BROKERS.items())
+    elif highest := _amqp_levels(manifest):
+        upper = f", and so are those above {_LOW}" if highest > _LOW else ""
+        yield f"RabbitMQ 4.0 to 4.2: priorities 0 to {min(highest, _LOW)} are equal{upper}"
 
 
 @rule(

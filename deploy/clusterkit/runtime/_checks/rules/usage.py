@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.runtime._checks.findings import Fix, rule
+from clusterkit.runtime._config.url_variables import BROKER
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -28,13 +29,30 @@ def _backend(manifest: Manifest) -> str:
 
 def _redis_calls(manifest: Manifest) -> list[str]:
     # An app without a broker URL probably takes it from a variable that the inventory does not set.
-    return [] if "amqp" in manifest.get("broker", "") else _calls(manifest, "redis")
+    is_for_rabbitmq = "amqp" in manifest.get("broker", "") and not manifest.get("has_cluster_url")
+    return [] if is_for_rabbitmq else _calls(manifest, "redis")
+
+
+@rule(
+    "warning",
+    "this code tests for a Redis broker, and the app's own setting does not name RabbitMQ",
+    fix=f"in `environment`, set the app's variable for its broker URL to `{BROKER}`",
+)
+def redis_branch(_: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
+    """The cluster replaces Celery's broker URL, but not the app's own copy, such as a Django setting.
+
+    With [the cluster's URL](../howto/migrate.md#give-the-app-the-clusters-urls), the code skips Redis.
+    """
+    if "amqp" not in manifest.get("broker", ""):
+        yield from {call.partition(":")[0]: call for call in _calls(manifest, "redis_branch")}.values()
+        if len(names := manifest.get("broker_variables", [])) == 1:
+            yield Fix(f"first set `{names[0]}: {BROKER}` in `environment`, and check again")
 
 
 @rule(
     "warning",
     "this code may read the broker with Redis commands; it would read 0, or raise an error",
-    fix=f"get a queue's length from RabbitMQ, and give locks and caches their own Redis URL ({_LENGTHS})",
+    fix=f"no inventory key helps: change these lines, or do without their feature ({_LENGTHS})",
 )
 def redis_broker_access(_: Cluster, manifest: Manifest) -> Iterator[str]:
     """The broker is RabbitMQ, so `app.conf.broker_url` is no Redis URL, and the old Redis has no queues.
