@@ -35,6 +35,7 @@ TIER = tiers.current()
 #: Files that deploy their own cluster on their own ports. Each is a separate group.
 ALONE = {
     "integration/test_benchmarks.py",
+    "integration/test_check.py",
     "integration/test_compare.py",
     "integration/test_existing_scope.py",
     "integration/test_init.py",

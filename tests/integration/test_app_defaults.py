@@ -94,7 +94,7 @@ def test_a_release_may_lower_the_time_limit_but_only_up_raises_it(
 
     write_app(folder, 600)
     cluster.make("cluster-release")
-    shown = cluster.make("check", "ALL=yes").stdout
+    shown = cluster.make("check", "STATIC=yes", "ALL=yes").stdout
     assert "worker_prefetch_multiplier = 0; clusterkit: 20 on node prefork" in shown
     node = cluster.running_slot("worker-prefork").removeprefix("worker-") + "@localhost"
     stats = session.operator_app(cluster.model).control.inspect([node], WAIT_TIMEOUT).stats()

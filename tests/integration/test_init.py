@@ -98,13 +98,13 @@ def test_deploys_celerys_django_example(tool: Path, tmp_path: Path) -> None:
     assert printed.endswith(" clusterkit cluster up\n")
     assert " clusterkit check\n" in printed
 
-    report = project.run("check")
+    report = project.run("check", "--static")
     assert len(report.splitlines()) <= 40, report
     for line in ("warning data-in-release: ", "DATABASES['default']: db.sqlite3", "info changed-defaults: "):
         assert line in report
     shared = project.folder / "deploy/clusters/shared.yml"
     shared.write_text(f"{shared.read_text()}accepted_findings: [data-in-release]\n")
-    findings = json.loads(project.run("check", "--cluster", "production", "--json"))[
+    findings = json.loads(project.run("check", "--static", "--cluster", "production", "--json"))[
         "findings"
     ]  # no such hosts
     assert [finding["id"] for finding in findings if finding["accepted"]] == ["data-in-release"]

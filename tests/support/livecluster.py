@@ -27,6 +27,7 @@ from clusterkit.ops.config.roles import flower, scheduler, valkey, worker
 from clusterkit.ops.config.roles import release as release_role
 from clusterkit.ops.config.roles.app import App
 from clusterkit.ops.health import metrics
+from clusterkit.ops.operations.deploy import throwaway
 from clusterkit.ops.remote import session
 from clusterkit.ops.state import audit
 from clusterkit.ops.state.credentials import app_environment, secrets
@@ -109,7 +110,7 @@ class LiveCluster(LocalCluster):
             scheduler.entries(app),
             flower.entries(model, app.secrets, {host: environment}),
         ):
-            roles.write_files(services := entries[host]["service_set"])
+            throwaway.write_files(services := entries[host]["service_set"])
             if wanted := [service for service in services["services"] if service["name"] in names]:
                 roles.apply("services", **services | {"services": wanted, "wait": False})
         for name in names:
@@ -147,7 +148,7 @@ def running(folder: Path, **settings: Any) -> Iterator[LiveCluster]:
     shutil.copy(ROOT / "deploy/clusters/local/hosts.yml", cluster.directory)
     model = cluster.model
     (entry,) = valkey.entries(model, secrets.of(model), None).values()
-    roles.write_files(store := entry["service_set"])
+    throwaway.write_files(store := entry["service_set"])
     audit.path(model).touch(0o600)
     (server,) = store["services"]
     (cluster.home / "bin" / "rabbitmqctl").symlink_to(cluster.shared.model.home / "bin" / "rabbitmqctl")

@@ -51,18 +51,6 @@ def apply(name: str, **arguments: Any) -> dict[str, Any]:
     return result
 
 
-def write_files(services: ServiceSet) -> None:
-    """Create the directories and files of a service set."""
-    for directory in (
-        services["log_directory"],
-        *(directory["path"] for directory in services["directories"]),
-    ):
-        Path(directory).mkdir(parents=True, exist_ok=True)
-    for file in services["files"]:
-        Path(file["path"]).write_text(file["content"])
-        Path(file["path"]).chmod(int(file.get("mode", "0600"), 8))
-
-
 def spawn(services: ServiceSet, service: Service) -> subprocess.Popen[bytes]:
     """Start ``service`` as a child process."""
     common = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "CLUSTERKIT_HOME": services["home"]}

@@ -26,6 +26,7 @@ from ports import free_ports
 from clusterkit.ops.config.roles import rabbitmq
 from clusterkit.ops.inventory.loader import load
 from clusterkit.ops.inventory.model import Cluster
+from clusterkit.ops.operations.deploy import throwaway
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime._util.rabbitmq_api import ERRORS, HttpApi
 
@@ -54,7 +55,7 @@ class SharedBroker:
             #: The HTTP API, as an administrator.
             self.api = HttpApi(login["url"], login["username"], login["password"], timeout=WAIT_TIMEOUT)
             if not running:
-                roles.write_files(services := entry["service_set"])
+                throwaway.write_files(services := entry["service_set"])
                 _STARTED.extend(roles.spawn(services, service) for service in services["services"])
             self.version: str = eventually(self._version, what="the shared broker serves", every=0.3)
         for process in processes_of(directory / _HOME):

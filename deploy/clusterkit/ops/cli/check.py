@@ -25,19 +25,20 @@ def check(
         bool, typer.Option("--all", help="Also show the accepted findings, and shorten no list.")
     ] = False,
     strict: Annotated[bool, typer.Option("--strict", help="Also fail for a warning.")] = False,
+    static: Annotated[bool, typer.Option("--static", help="Only import the app; start nothing.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Report how the app would differ from stock Celery.
+    """Start the app on throwaway servers; report problems.
 
-    Builds and imports the app on this machine. Needs no running cluster, contacts no host and changes
-    nothing. Exits with 8 if the app cannot be imported, or if a finding is an error. To accept a finding, add
-    its id to `accepted_findings` in the inventory.
+    Starts each worker node, the scheduler and each producer on this machine. No task runs and no cluster is
+    contacted, but the app's start-up code runs with the inventory's variables. Exits with 8 if the app cannot
+    be imported, or if a finding is an error. To accept a finding, add its id to `accepted_findings`.
 
     \b
     Examples:
       clusterkit check
       clusterkit check --all
-      clusterkit check --cluster production --strict   # in CI
+      clusterkit check --cluster production --static --strict   # in CI
       clusterkit check --json | jq -r '.findings[].id'
     """
     from clusterkit.ops.operations.deploy import check
@@ -47,7 +48,7 @@ def check(
     loaded = loader.load(cluster, options.ROOT)  # `options.load` would read the hosts' state
     options.loaded[:] = [loaded]
     print_warnings(*loaded.warnings)
-    done = check.check(loaded, stderr)
+    done = check.check(loaded, stderr, static=static)
     report = done.report
     warnings = [finding for finding in report.open if finding.severity == "warning"]
     if as_json:
@@ -61,11 +62,13 @@ def check(
             step = f"fix each warning, or add its id to `accepted_findings` in the inventory; then {step}"
         lines = {
             "checked": f"{loaded.celery_app}: {done.tasks} tasks; queues {', '.join(done.queues)}",
+            "started": ", ".join(done.started),
+            "not tried": ", ".join(done.untried),
             "found": f"{report.summary()}; --all shows everything",
             "docs": f"{REFERENCE} in {resources.DOCS}" if resources.INSTALLED else REFERENCE,
             "next": f"fix each error, then run {loaded.command('check')} again" if report.errors else step,
         }
-        print_line(text + "\n".join(f"{label:10}{line}" for label, line in lines.items()))
+        print_line(text + "\n".join(f"{label:10}{line}" for label, line in lines.items() if line))
     if report.errors or (strict and warnings):
         raise typer.Exit(ReleaseError.exit_code)  # a result, so no error message
 

@@ -104,13 +104,13 @@ def with_lines(message: str, source: Path | str, lines: list[str]) -> str:
 
 def _excerpt(lines: list[str]) -> list[str]:
     """Shorten a log to its last traceback and last lines. Without a traceback, keep the first lines too."""
-    start, end = _last_traceback(lines) or (0, _HEAD_LINES)
+    start, end = last_traceback(lines) or (0, _HEAD_LINES)
     rest = max(end, len(lines) - _TAIL_LINES)
     hidden = [f"... {rest - end} lines ..."] if rest > end else []
     return [*lines[start:end], *hidden, *lines[rest:]]
 
 
-def _last_traceback(lines: list[str]) -> tuple[int, int] | None:
+def last_traceback(lines: list[str]) -> tuple[int, int] | None:
     """Return the line range of the last traceback, including the tracebacks chained to it."""
     starts = [number for number, line in enumerate(lines) if _TRACEBACK in line]
     if not starts:

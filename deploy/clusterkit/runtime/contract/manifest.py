@@ -20,7 +20,6 @@ class Choices(TypedDict, total=False):
     installed: list[str]  # the available serializers
     result_backend: str  # its URL scheme or name, or ""
     own_json_decoder: bool  # whether the app has replaced kombu's
-    as_root: bool  # whether the app was imported as root, without `C_FORCE_ROOT`
 
 
 class RedisOrder(TypedDict, total=False):
@@ -118,3 +117,4 @@ class Manifest(_Async, total=False):
     # The control machine adds these:
     defaults_by_host: dict[str, dict[str, Any]]  # `defaults` on each host that has imported the app
     build_notes: list[str]
+    start_failures: dict[str, str]  # a role that `clusterkit check` has started -> how it failed

@@ -162,10 +162,8 @@ def test_code_that_has_only_moved_is_not_new(inventory: Inventory) -> None:
     assert Report.of(inventory.load(), moved, known=before.marks()).new == []
 
 
-@pytest.mark.parametrize(
-    "manifest", [{"add_ons": ["django_celery_beat"]}, {"choices": {"result_backend": "django-db"}}]
-)
-def test_asks_for_a_migration_if_celery_needs_tables(inventory: Inventory, manifest: Any) -> None:
+def test_asks_for_a_migration_if_celery_needs_tables(inventory: Inventory) -> None:
+    manifest: Any = {"choices": {"result_backend": "django-db"}}
     inventory.settings(result_backend="result_backend: app")
     hooks = fix("no-migration-hook", inventory.load(), manifest).split("`")[1]
     inventory.settings(result_backend="result_backend: app", hooks=hooks)
@@ -207,7 +205,7 @@ def test_the_exit_code_follows_the_severity(
     monkeypatch.setattr(options, "ROOT", inventory.root)
     monkeypatch.setattr(options, "loaded", [])
     monkeypatch.setattr(
-        check, "check", lambda model, _: check.Checked("test", "r", 8, (), Report.of(model, manifest))
+        check, "check", lambda model, _, **__: check.Checked("test", "r", 8, (), Report.of(model, manifest))
     )
     text, as_json = (
         CliRunner().invoke(app, ["check", "-c", "test", *flags, *more]) for more in ([], ["--json"])

@@ -49,13 +49,6 @@ def test_refuses_a_serializer_that_is_not_enabled_or_supported() -> None:
     assert subjects("signed-messages", OWN, manifest) == ["task b"]
 
 
-@pytest.mark.parametrize(("backend", "is_refused"), [("supervisor", True), ("systemd", False)])
-def test_refuses_pickle_only_where_the_workers_would_run_as_root(backend: str, is_refused: bool) -> None:
-    cluster = OWN.model_copy(update={"service_backend": backend})
-    assert bool(subjects("pickle-as-root", cluster, {"choices": {"as_root": True}})) is is_refused
-    assert not subjects("pickle-as-root", cluster, {"choices": {"as_root": False}})
-
-
 def test_warns_about_a_task_that_no_worker_accepts() -> None:
     manifest = {"choices": {"unaccepted": {"thumbnail": "pickle"}}}
     assert subjects("unaccepted-serializer", CLUSTER, manifest) == ["thumbnail: pickle"]

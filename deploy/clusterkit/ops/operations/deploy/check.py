@@ -1,4 +1,4 @@
-"""Report how an app would behave on a cluster, by importing it on this machine. No host is contacted."""
+"""Report how an app would behave on a cluster, by starting it on this machine. No host is contacted."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import app_report, app_settings, routes
 from clusterkit.ops.config.roles import release as release_role
 from clusterkit.ops.config.roles.app import App
-from clusterkit.ops.operations.deploy import prepare
+from clusterkit.ops.operations.deploy import prepare, trial
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state.credentials import app_environment, secrets
 from clusterkit.ops.state.records.releases import Record
@@ -36,6 +36,7 @@ class Checked:
     """The compatibility report for ``release``, which was built from the app's source.
 
     ``tasks`` is the number of the app's own tasks, and ``queues`` are those that the cluster would have.
+    ``started`` has the roles that came up, and ``untried`` describes what was not started.
     """
 
     cluster: str
@@ -43,6 +44,8 @@ class Checked:
     tasks: int
     queues: tuple[str, ...]
     report: Report
+    started: tuple[str, ...] = ()
+    untried: tuple[str, ...] = ()
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as a JSON-serializable dict."""
@@ -51,12 +54,14 @@ class Checked:
         }
 
 
-def check(cluster: Cluster, console: Console) -> Checked:
-    """Build and import the app, and return its compatibility report. Only caches are written.
+def check(cluster: Cluster, console: Console, *, static: bool = False) -> Checked:
+    """Build, import and start the app, and return its compatibility report. Only caches are written.
+
+    The app is not started with ``static``, or if a finding would already stop a deployment.
 
     Raises:
         BadInputError: no host of the cluster runs the app.
-        PreflightError: the app's secrets cannot be read.
+        PreflightError: the app's secrets cannot be read, or the throwaway servers do not start.
         ReleaseError: the app cannot be built or imported on this machine.
     """
     if cluster.servers_only:
@@ -66,7 +71,8 @@ def check(cluster: Cluster, console: Console) -> Checked:
         )
     environment = app_environment.load(cluster)
     cluster.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
-    with Progress(f"cluster {cluster.name}: check", [prepare.BUILD, _IMPORT], console) as progress:
+    phases = [prepare.BUILD, _IMPORT, *(() if static else (trial.SERVERS, trial.START))]
+    with Progress(f"cluster {cluster.name}: check", phases, console) as progress:
         progress.start(prepare.BUILD)
         built = build_here(cluster, progress.doing)
         progress.start(_IMPORT)
@@ -75,10 +81,23 @@ def check(cluster: Cluster, console: Console) -> Checked:
         except ReleaseError:
             progress.notify(*built.notes)  # a file that was left out may be the cause
             raise
-    manifest["build_notes"] = list(built.notes)
-    cluster = app_settings.adopted(routes.derived(cluster, manifest, lambda _: None), manifest)
-    report = app_report.of(cluster, {"": manifest}, Record.load(cluster))
-    return Checked(cluster.name, built.id, len(manifest["options"]), tuple(cluster.queues), report)
+        manifest["build_notes"] = list(built.notes)
+        cluster = app_settings.adopted(routes.derived(cluster, manifest, lambda _: None), manifest)
+        if static or app_report.of(cluster, {"": manifest}).errors:
+            outcome = trial.Trial(untried=["starting the worker nodes, the scheduler and the producers"])
+        else:
+            app = App(cluster, secrets.generate(cluster.own_users), environment, built.id)
+            outcome = trial.run(app, _here(cluster).state_dir / "releases", manifest["tasks"], progress)
+    manifest["start_failures"] = outcome.failures
+    return Checked(
+        cluster.name,
+        built.id,
+        len(manifest["options"]),
+        tuple(cluster.queues),
+        app_report.of(cluster, {"": manifest}, Record.load(cluster)),
+        tuple(outcome.started),
+        tuple(outcome.untried),
+    )
 
 
 def _here(cluster: Cluster) -> Cluster:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, Final
 
@@ -50,7 +49,6 @@ def of(app: Celery, entries: Mapping[str, Mapping[str, Any]]) -> Choices:
         ),
         "result_backend": str(own.result_backend or "").partition("://")[0],
         "own_json_decoder": internals.is_json_decoder_replaced(),
-        "as_root": os.geteuid() == 0 and not os.environ.get("C_FORCE_ROOT"),
     }
     if (
         (cluster := app.conf.get("clusterkit_cluster_file"))

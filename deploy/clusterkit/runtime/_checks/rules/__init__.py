@@ -16,6 +16,7 @@ from clusterkit.runtime._checks.rules import (  # noqa: F401 - they define the r
     release,
     schedule,
     settings,
+    start,
     usage,
 )
 

@@ -76,18 +76,6 @@ def unsafe_serializer(cluster: Cluster, _: Manifest) -> Iterator[str]:
 
 
 @rule(
-    "error",
-    "Celery refuses to start a worker that accepts pickle as root",
-    fix='run this cluster as another user, or set `environment: {C_FORCE_ROOT: "1"}`',
-)
-def pickle_as_root(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
-    """The workers of a local cluster run as the user who deploys it. On hosts, they never run as root."""
-    is_this_user = cluster.service_backend in {"supervisor", "external"}
-    if is_this_user and "pickle" in cluster.serializers and manifest.get("choices", {}).get("as_root"):
-        yield "serializers: pickle"
-
-
-@rule(
     "warning",
     "the app replaces Celery's JSON decoder, which reads every producer's messages",
     fix="check that the replacement is safe for untrusted input (SECURITY.md), then accept this finding",

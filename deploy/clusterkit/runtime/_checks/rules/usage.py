@@ -139,8 +139,6 @@ def no_producer(cluster: Cluster, _: Manifest) -> Iterator[str]:
 def no_migration_hook(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
     """A [hook](../howto/release.md#database-migrations-and-other-hooks) can migrate with each release."""
     has_no_hook = hasattr(cluster, "hooks") and not cluster.hooks.before_release
-    if has_no_hook and "django_celery_beat" in manifest.get("add_ons", ()):
-        yield "the scheduler needs the tables of django-celery-beat"
     if has_no_hook and cluster.result_backend == "app" and _backend(manifest) == "django-db":
         yield "the result backend needs the tables of django-celery-results"
 
