@@ -113,6 +113,7 @@ nav:
       - reference/api.md
       - reference/clusterkit-worker.md
       - reference/celery-settings.md
+      - reference/differences.md
       - reference/findings.md
       - reference/doctor.md
       - reference/exit-codes.md

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from keptsettings import EFFECTS
 from livecluster import LiveCluster
-from sidebyside import Facts, Kit, Side
+from sidebyside import Facts, Kit, Side, documented
 from workers import Workers
 
 from clusterkit.runtime._checks import rules
@@ -20,52 +20,53 @@ from clusterkit.runtime._checks import rules
 LIVE_SERVICES = ("flower",)
 LIVE = {"priority_order": "redis"}
 ASPECTS = ("runs", "order", "result", "expiry", "signals", "request", "caller", "flower", "times", "log")
-#: (A finding's id, the start of one of its lines) -> regular expressions for the differences that it reports.
+PAGE = "differences.md"
+#: (A finding's id or `PAGE`, the start of one of its lines) -> patterns for the differences that it reports.
 #: A difference reads `ASPECT ID FIELD: STOCK -> KIT`, with `-` for a missing value.
 REPORTED = {
     ("priority-levels", "RabbitMQ 4.0 to 4.2"): ["order usual.priorities strict: true -> false"],
     ("overridden-settings", "task_send_sent_event"): [
         r"flower old\.\S+ (args|kwargs|client|exchange|routing_key|sent): .* -> (-|false)$"
     ],
-    ("changed-defaults", "a task is acknowledged after it has run"): [
+    (PAGE, "crashes"): [
         r"runs usual.crash(.1 count: 1 -> 2| ids)",
         r"(result|expiry|signals|flower|log) usual.crash.1 ",
         r"request usual.crash.1 1\.",
     ],
-    ("stock-differences", "request"): [
+    (PAGE, "request"): [
         r'request \S+ \d\.delivery_info.exchange: .* -> "celery"$',
         r'(request|result) usual.routes.key \S+: "own.key" -> "default"$',
         r"request \S+ \d\.(headers\.)?(clusterkit|x)-\S+: - -> ",
         r"request \S+ \d\.properties\.(application_headers\.\S+|content_type|content_encoding): - -> ",
         r"request \S+ \d\.properties\.(argsrepr|body_encoding|delivery_(info\.\w+|tag)|origin): .* -> -$",
     ],
-    ("stock-differences", "results"): [
+    (PAGE, "results"): [
         r"result \S+ clusterkit-\S+: - -> ",
         r"result (rare|old)\.\S+ (name|args|kwargs|worker|retries|queue): - -> ",
         r'result usual.success.hidden args: .* -> "\(\.\.\.\)"',
     ],
-    ("stock-differences", "delays"): [
+    (PAGE, "delays"): [
         r"(flower|times|log|signals) \w+\.(unfinished.waiting|distant.1) .* -> -$",
         r'caller \w+\.distant 0: - -> "BadInputError"',
         r'(request|flower) \w+\.delays.naive \S*eta: "TIME(\+00:00)?" -> "TIME\+',
     ],
-    ("stock-differences", "prefetch"): [
+    (PAGE, "prefetch"): [
         r"flower \S+ rejected: false -> true",
         r'signals \S+ task_received: \["received"(, "received")*\] -> \["received", "received"',
     ],
-    ("stock-differences", "dead letters"): [
+    (PAGE, "dead letters"): [
         r"(result|flower) \w+\.undeliverable\.\w+ (?!status|state)",
         r"(signals|log) \w+\.undeliverable.expired (main|received): .* -> -$",
     ],
-    ("stock-differences", "Flower"): [r"flower usual.retries.\w+ retries: (3 -> 2|2 -> 1)$"],
-    ("stock-differences", "Ignore"): [r"(result|expiry) \w+\.ignored.2 \S+: - -> "],
-    ("stock-differences", "hard time limit"): [
+    (PAGE, "Flower"): [r"flower usual.retries.\w+ retries: (3 -> 2|2 -> 1)$"],
+    (PAGE, "Ignore"): [r"(result|expiry) \w+\.ignored.2 \S+: - -> "],
+    (PAGE, "hard time limit"): [
         (
             r'signals \w+\.limits.hard main: .* -> \["errback TimeLimitExceeded", '
             r'"on_failure TimeLimitExceeded", "after_return FAILURE", "task_failure TimeLimitExceeded"\]$'
         )
     ],
-    ("stock-differences", "log"): [
+    (PAGE, "log"): [
         r'log \S+ received: "(.*)" -> "\1( again)?, N s after \S+ sent it to \w+"$',
         r'log \w+\.success.long succeeded: .* -> ".*x\.\.\."$',
     ],
@@ -124,6 +125,7 @@ def test_check_reports_each_listed_difference_and_each_still_occurs(cluster: Liv
         for finding in rules.findings(cluster.model, run.kit.manifest(name))
     ]
     lines = [f"{finding.id} {subject}" for finding in report for subject in finding.subjects]
+    lines += [f"{PAGE} {line}" for line in documented()]
     assert [key for key in REPORTED if not any(line.startswith(" ".join(key)) for line in lines)] == []
     # These depend on RabbitMQ's version or on timing.
     occasional = {"RabbitMQ 4.0 to 4.2", "Flower", "prefetch"}

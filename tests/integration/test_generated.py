@@ -21,9 +21,8 @@ import everypool
 import livecluster
 import pytest
 from harness import ROOT, WAIT_TIMEOUT
-from sidebyside import Kit, Side
+from sidebyside import Kit, Side, documented
 
-from clusterkit.runtime._checks import rules
 from clusterkit.runtime.contract.queues import DELAY_PREFIX
 
 LIVE_SERVICES = ()  # each test has a live cluster of its own
@@ -35,7 +34,7 @@ Facts = dict[int, dict[str, Any]]
 class Listed(NamedTuple):
     """An intended difference."""
 
-    #: The start of its line in the finding `stock-differences`.
+    #: The start of its line in docs/reference/differences.md.
     line: str
     #: An effect that a step of the example, not a callback, must have on stock Celery; "" for any.
     cause: str
@@ -175,7 +174,6 @@ def test_generated_calls_behave_as_on_stock_celery(
     ):
         live.start()
         differing = compare(stock, kit, examples, pool, replaced)
-        findings = rules.findings(live.model, kit.manifest(replaced))
     assert not differing, "\n".join([f"{len(differing)} of {count} examples differ", *differing[:10]])
-    (lines,) = (finding.subjects for finding in findings if finding.id == "stock-differences")
+    lines = documented()
     assert [listed for listed in LISTED if not any(line.startswith(listed.line) for line in lines)] == []

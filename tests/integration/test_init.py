@@ -99,8 +99,8 @@ def test_deploys_celerys_django_example(tool: Path, tmp_path: Path) -> None:
     assert " clusterkit check\n" in printed
 
     report = project.run("check", "--static")
-    assert len(report.splitlines()) <= 40, report
-    for line in ("warning data-in-release: ", "DATABASES['default']: db.sqlite3", "info changed-defaults: "):
+    assert len(report.split()) <= 200, report
+    for line in ("warning data-in-release: ", "DATABASES['default']: db.sqlite3", "differences.md"):
         assert line in report
     shared = project.folder / "deploy/clusters/shared.yml"
     shared.write_text(f"{shared.read_text()}accepted_findings: [data-in-release]\n")

@@ -22,7 +22,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     try:
         printed = cluster.make("cluster-up").stderr
         assert "queues derived from the app: Media.videos, celery, mail; default queue: celery" in printed
-        assert "warning default-time-limit: " in printed
+        assert "docs/reference/differences.md" in printed
         yield cluster
     finally:
         cluster.make("cluster-destroy", "YES=1")

@@ -19,7 +19,7 @@ from typing import Any
 import redis
 import testservers
 from celery.backends import base
-from harness import BIN, ENVIRONMENT, WAIT_TIMEOUT, eventually, http_get
+from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, eventually, http_get
 from keptsettings import VARIANTS
 from livecluster import LiveCluster
 from ports import free_ports
@@ -299,3 +299,9 @@ def _steady(text: str) -> str:
     for pattern, replacement in _VARYING.items():
         text = re.sub(pattern, replacement, text)
     return text
+
+
+def documented() -> list[str]:
+    """Return the differences that hold for every app, each as "SUBJECT: TEXT"."""
+    lines = (ROOT / "docs/reference/differences.md").read_text().splitlines()
+    return [line.strip("| ").replace(" | ", ": ") for line in lines if line.startswith("|")]

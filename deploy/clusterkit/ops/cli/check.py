@@ -22,7 +22,7 @@ _STYLES: Final = {"error": "bold red", "warning": "bold yellow", "info": "bold",
 def check(
     cluster: ClusterName = DEFAULT_CLUSTER,
     everything: Annotated[
-        bool, typer.Option("--all", help="Also show the accepted findings, and shorten no list.")
+        bool, typer.Option("--all", help="Show every finding in full, also the accepted ones.")
     ] = False,
     strict: Annotated[bool, typer.Option("--strict", help="Also fail for a warning.")] = False,
     static: Annotated[bool, typer.Option("--static", help="Only import the app; start nothing.")] = False,
@@ -42,7 +42,7 @@ def check(
       clusterkit check --json | jq -r '.findings[].id'
     """
     from clusterkit.ops.operations.deploy import check
-    from clusterkit.runtime._checks.report import REFERENCE
+    from clusterkit.runtime._checks.report import GENERAL, REFERENCE
 
     project_root.check_owns(options.ROOT, cluster)
     loaded = loader.load(cluster, options.ROOT)  # `options.load` would read the hosts' state
@@ -54,18 +54,19 @@ def check(
     if as_json:
         print_json(done.to_json())
     else:
-        text = Text(f"{report.text(everything=everything)}\n\n".lstrip())
+        text = Text(f"{report.text(everything=True) if everything else report.brief()}\n\n".lstrip())
         for label, style in _STYLES.items():
             text.highlight_regex(rf"(?m)^{label} [\w-]+", style)
         step = loaded.command("compose up" if loaded.service_backend == "compose" else "cluster up")
         if warnings:
-            step = f"fix each warning, or add its id to `accepted_findings` in the inventory; then {step}"
+            step = f"fix each warning or list it in `accepted_findings`; then {step}"
         lines = {
-            "checked": f"{loaded.celery_app}: {done.tasks} tasks; queues {', '.join(done.queues)}",
+            "checked": f"{loaded.celery_app}: {done.tasks} tasks; queues: {len(done.queues)}",
             "started": ", ".join(done.started),
             "not tried": ", ".join(done.untried),
-            "found": f"{report.summary()}; --all shows everything",
-            "docs": f"{REFERENCE} in {resources.DOCS}" if resources.INSTALLED else REFERENCE,
+            "found": f"{report.summary()}; see --all, {REFERENCE}" if report.findings else "nothing",
+            "every app": GENERAL,
+            "docs": str(resources.DOCS) if resources.INSTALLED else "",
             "next": f"fix each error, then run {loaded.command('check')} again" if report.errors else step,
         }
         print_line(text + "\n".join(f"{label:10}{line}" for label, line in lines.items() if line))

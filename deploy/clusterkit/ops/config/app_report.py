@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.runtime._checks.findings import RULES
-from clusterkit.runtime._checks.report import REFERENCE, Report
+from clusterkit.runtime._checks.report import GENERAL, REFERENCE, Report
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -50,6 +50,10 @@ def enforce(
 ) -> None:
     """Call `refuse_errors`, then show what is new since the last deployment, and count all findings."""
     refuse_errors(report, is_back=is_back)
+    if report.known is None:
+        notify(f"on a cluster, {GENERAL}")
+    if not report.findings:
+        return
     count = f"{report.summary()}; {cluster.command('check', '--all')} shows all findings"
     if not report.new:
         notify(f"compatibility: nothing new; {count}")

@@ -50,7 +50,6 @@ class Rule:
     title: str
     fix: str
     acceptable: bool
-    folded: bool
     explanation: str
     check: Check
 
@@ -66,14 +65,12 @@ class Rule:
 RULES: Final[dict[str, Rule]] = {}
 
 
-def rule(
-    severity: Severity, title: str, *, fix: str, acceptable: bool = False, folded: bool = False
-) -> Callable[[Check], Check]:
+def rule(severity: Severity, title: str, *, fix: str, acceptable: bool = False) -> Callable[[Check], Check]:
     """Return a decorator that registers a function, which yields a line for each task or setting concerned.
 
     The function's name, with dashes, is the finding's id. Inventories list ids, so never rename one. Its
     docstring is the explanation in docs/reference/findings.md. A warning or an info can always be accepted,
-    and an error only with ``acceptable``. The short form of a report has only the title of a ``folded`` one.
+    and an error only with ``acceptable``.
     """
 
     def register(check: Check) -> Check:
@@ -82,7 +79,7 @@ def rule(
             raise ValueError(f"two rules have the id {name}")
         explanation = inspect.cleandoc(check.__doc__ or "")
         may_accept = acceptable or severity != "error"
-        RULES[name] = Rule(name, severity, title, fix, may_accept, folded, explanation, check)
+        RULES[name] = Rule(name, severity, title, fix, may_accept, explanation, check)
         return check
 
     return register

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from clusterkit.runtime.contract.manifest import Manifest
 
 REFERENCE: Final = "docs/reference/findings.md"
+#: What is true of every app, and therefore no finding.
+GENERAL: Final = "tasks can run twice, and get one hour by default: docs/reference/differences.md"
 #: The most lines that the short form has for one finding's subjects.
 _SHORT: Final = 6
 
@@ -88,6 +90,12 @@ class Report:
         shown = self.findings if everything else (*self.open, *(o for o in self.new if o.id in self.accepted))
         return self.describe(shown, short=not everything)
 
+    def brief(self) -> str:
+        """Return `text` with only one line for each info, because an info needs no decision."""
+        infos = [finding for finding in self.open if finding.severity == "info"]
+        others = replace(self, findings=tuple(finding for finding in self.findings if finding not in infos))
+        return "\n".join([others.text(), "", *(f"info {info.id}: {info.title}" for info in infos)]).strip()
+
     def describe(self, findings: Iterable[Finding], *, short: bool = True) -> str:
         """Return a paragraph for each of ``findings``. ``short`` limits the number of subjects."""
         return "\n\n".join(self._paragraph(finding, short=short) for finding in findings)
@@ -98,8 +106,6 @@ class Report:
             lines[_SHORT - 1 :] = [f"and {len(lines) - _SHORT + 1} more"]
         label = "accepted" if finding.id in self.accepted else finding.severity
         head = f"{label} {finding.id}: {finding.title}"
-        if short and RULES[finding.id].folded:
-            return f"{head} ({len(finding.subjects)} with --all)"
         return "\n  ".join([head, *lines, f"fix: {finding.fix}"])
 
     def summary(self) -> str:

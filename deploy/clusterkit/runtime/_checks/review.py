@@ -66,14 +66,6 @@ def nodes_of(cluster: Cluster, manifest: Manifest, task: str) -> list[Any]:
     return [node for node in cluster.worker_nodes if queue in node.queues]
 
 
-def is_default(cluster: Cluster, node: Any, key: str, value: object) -> bool:
-    """Return whether ``key`` of ``node`` has clusterkit's default ``value``, and the inventory omits it.
-
-    An export does not record what the inventory omits.
-    """
-    return bool(getattr(node, key) == value and key in cluster.omitted.get(node.name, [key]))
-
-
 def kibibytes(size: str) -> int:
     """Convert a size such as `512M` to KiB."""
     return int(size[:-1]) << 10 * "KMG".index(size[-1])

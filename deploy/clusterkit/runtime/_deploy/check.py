@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from clusterkit.runtime._checks import review, signatures
-from clusterkit.runtime._checks.report import REFERENCE, Report
+from clusterkit.runtime._checks.report import GENERAL, REFERENCE, Report
 from clusterkit.runtime._deploy import manifest
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
 from clusterkit.runtime.contract.node_file import NodeFile
@@ -61,7 +61,7 @@ def main() -> None:
         file = ClusterFile.load(os.environ[CONFIG_VARIABLE])
         judged = _compatibility(file, node, found)
         text = f"{judged.text(everything=options.all)}\n\n{judged.summary()}; see {REFERENCE}\n"
-        sys.stderr.write(text.lstrip())
+        sys.stderr.write(f"{text.lstrip()}every app: {GENERAL}\n")
         if previous["tasks"] and "signatures" not in previous:
             sys.stderr.write("warning: the tasks' parameters were not compared, as --previous lacks them\n")
         for warning in signatures.newly_named(previous.get("signatures"), found["signatures"]):

@@ -463,3 +463,9 @@ def test_refuses_a_concurrency_limit_in_degraded_mode(app: Celery, monkeypatch: 
     assert refused("unsupported-option", app) == []
     monkeypatch.setattr("clusterkit.runtime._compat.versions.DEGRADED", True)
     assert refused("unsupported-option", app) == ["export"]
+
+
+def test_the_example_app_has_no_finding() -> None:
+    command = [sys.executable, "-m", "clusterkit.runtime._deploy.manifest", CLUSTER.celery_app]
+    described = json.loads(subprocess.check_output(command, cwd=ROOT / "tasks"))
+    assert Report.of(CLUSTER, described).text() == ""

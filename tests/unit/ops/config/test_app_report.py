@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 from clusterkit.entry.main import app
 from clusterkit.ops.cli import options
 from clusterkit.ops.common.errors import ReleaseError
-from clusterkit.ops.config import app_report, app_settings
+from clusterkit.ops.config import app_report
 from clusterkit.ops.operations.deploy import check
 from clusterkit.runtime._checks import review, rules
 from clusterkit.runtime._checks.report import Report
@@ -33,9 +33,7 @@ def limited(**tasks: tuple[float | None, float | None]) -> Any:
 @pytest.mark.parametrize(
     ("node", "soft", "hard", "expected"),
     [
-        ("", None, None, {"default-time-limit"}),
-        (", pool: threads", None, None, {"default-time-limit"}),
-        (", time_limit: 3600", None, None, set()),
+        ("", None, None, set()),
         ("", 60, None, set()),
         ("", 2, 4, set()),
         ("", 4, 2, {"soft-limit-above-hard"}),
@@ -54,26 +52,9 @@ def test_compares_a_tasks_limits_with_each_other_and_with_its_nodes(
     assert {finding.id for finding in found if "limit" in finding.id} == expected
 
 
-def test_the_apps_own_time_limit_replaces_the_default(inventory: Inventory) -> None:
-    manifest = limited(work=(None, None)) | {"defaults": {"time_limit": 3_600}}  # Celery 5.6 does not copy it
-    assert not subjects("default-time-limit", app_settings.adopted(inventory.load(), manifest), manifest)
-
-
 def test_names_the_limit_that_covers_the_longest_task(inventory: Inventory) -> None:
     advice = fix("time-limit-above-node", inventory.load(), limited(a=(None, 9_000.5), b=(None, 7_200)))
     assert advice.endswith("{name: io, time_limit: 9001}")
-
-
-def test_lists_only_the_defaults_that_neither_the_app_nor_the_inventory_sets(inventory: Inventory) -> None:
-    def listed(manifest: Any) -> list[bool]:
-        text = " ".join(
-            subjects("changed-defaults", app_settings.adopted(inventory.load(), manifest), manifest)
-        )
-        return [key in text for key in ("after 10000 tasks", "prefetch_multiplier", "runs again", "16 MiB")]
-
-    assert listed({}) == [True] * 4
-    inventory.nodes("name: a, prefetch_multiplier: 1")
-    assert listed({"defaults": {"max_tasks_per_child": 10_000}}) == [False, False, True, True]
 
 
 def test_compares_the_memory_limit_with_the_largest_import(inventory: Inventory) -> None:
@@ -102,7 +83,7 @@ def test_judges_the_schedules_calls(inventory: Inventory) -> None:
     [
         ("redis", ["a.py:1: r.llen()"], ["redis-broker-access"]),
         ("", ["a.py:1: r.llen()"], ["redis-broker-access"]),
-        ("sentinel", [], ["redis-broker"]),
+        ("sentinel", [], []),
         ("amqp", ["a.py:1: r.llen()"], []),
     ],
 )
@@ -124,16 +105,13 @@ def test_asks_for_the_permissions_and_queues_that_the_code_uses(inventory: Inven
     assert subjects("unknown-queue-in-call", inventory.load(), manifest) == ["a.py:4: queue mail"]
     nodes = fix("unknown-queue-in-call", inventory.load(), manifest).split("`")[1]
     inventory.write(f"celery_app: shop\nproducers: [{{name: site, revoke: true, inspect: true}}]\n{nodes}")
-    assert {finding.id for finding in rules.findings(inventory.load(), manifest)} == {
-        "changed-defaults",
-        "stock-differences",
-    }
+    assert not rules.findings(inventory.load(), manifest)
 
 
 @pytest.mark.parametrize(
     ("name", "message"),
     [
-        ("default-timelimit", "unknown finding 'default-timelimit'. Did you mean 'default-time-limit'?"),
+        ("earlyack", "unknown finding 'earlyack'. Did you mean 'early-ack'?"),
         ("missing-queue", "'missing-queue' cannot be accepted"),
     ],
 )
@@ -196,7 +174,7 @@ def test_every_rule_is_explained_and_names_only_guides_that_exist() -> None:
 
 @pytest.mark.parametrize(
     ("limits", "flags", "code"),
-    [((None, None), [], 0), ((None, None), ["--strict"], 8), ((2, 4), ["--strict"], 0), ((4, 2), [], 8)],
+    [((4, 4), [], 0), ((4, 4), ["--strict"], 8), ((None, None), ["--strict"], 0), ((4, 2), [], 8)],
 )
 def test_the_exit_code_follows_the_severity(
     inventory: Inventory, monkeypatch: pytest.MonkeyPatch, limits: Any, flags: list[str], code: int
@@ -211,7 +189,8 @@ def test_the_exit_code_follows_the_severity(
         CliRunner().invoke(app, ["check", "-c", "test", *flags, *more]) for more in ([], ["--json"])
     )
     assert (text.exit_code, as_json.exit_code) == (code, code)
-    assert ("and 3 more" in text.stdout) is (limits == (4, 2))
+    assert ("and 3 more" in text.stdout) is (limits != (None, None))
+    assert "docs/reference/differences.md" in text.stdout
     assert all(finding["id"] in text.stdout for finding in json.loads(as_json.stdout)["findings"])
 
 

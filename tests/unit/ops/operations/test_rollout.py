@@ -516,15 +516,15 @@ def test_shows_a_finding_until_a_deployment_has_completed_with_it(start: Start) 
     def shown() -> str:
         notes.clear()
         step.check(allow_missing=False)
-        return notes[0]
+        return "\n".join(notes)
 
     hosts.manifest["unprefixed"] = {"tasks.a": ["debounce"]}
-    assert "changed-defaults" in shown()
+    assert "differences.md" in shown()
     assert "tasks.a: debounce" in shown()
     step.activate((("h1",),), step.new_entry())
     assert shown().startswith("compatibility: nothing new; 0 errors, 1 warning, ")
     hosts.manifest["unprefixed"]["tasks.b"] = ["debounce"]
-    assert [word in shown() for word in ("tasks.a", "tasks.b", "changed-defaults")] == [False, True, False]
+    assert [word in shown() for word in ("tasks.a", "tasks.b", "differences.md")] == [False, True, False]
     step.activate((("h1",),), None)
     assert "nothing new" in shown()
 

@@ -301,7 +301,7 @@ class Settings(Model):
 
     accepted_findings: FindingIds = ()
     """The ids of the [findings](findings.md) of `clusterkit check` that you accept, such as
-    `default-time-limit`. A task or setting that a finding did not concern before is still shown once."""
+    `early-ack`. A task or setting that a finding did not concern before is still shown once."""
 
     ignored_advisories: tuple[Annotated[str, Field(pattern=r"^CVE-\d{4}-\d+$")], ...] = Field(
         default=(), strict=False

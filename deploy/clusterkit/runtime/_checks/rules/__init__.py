@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Final
 from clusterkit.runtime._checks.findings import RULES, SEVERITIES
 from clusterkit.runtime._checks.rules import (  # noqa: F401 - they define the rules
     access,
+    add_ons,
     app,
     choices,
     delivery,
-    differences,
     limits,
     queues,
     release,

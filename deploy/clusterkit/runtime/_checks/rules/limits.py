@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from clusterkit.runtime._checks import review
 from clusterkit.runtime._checks.findings import Fix, rule
-from clusterkit.runtime._config.profiles import PROFILES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from clusterkit.runtime._checks.findings import Cluster
     from clusterkit.runtime.contract.manifest import Manifest
-
-
-_DEFAULT: Final = PROFILES["default"].time_limit
 
 
 def _limits(manifest: Manifest) -> Iterator[tuple[str, float, float]]:
@@ -89,31 +85,6 @@ def time_limit_above_node(cluster: Cluster, manifest: Manifest) -> Iterator[str 
                 yield f"{task}: time_limit is {hard:g}, but {covered} on node {node.name}"
     keys = " and ".join(f"{{name: {name}, time_limit: {limit}}}" for name, limit in needed.items())
     yield Fix(f"in `worker_nodes`, set {keys}")
-
-
-@rule(
-    "warning",
-    "a task without a time limit gets one hour; Celery sets no limit",
-    fix="if a task can take longer, set the node's `time_limit`",
-)
-def default_time_limit(cluster: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
-    """RabbitMQ redelivers a message that stays unacknowledged for too long, so every task needs a limit.
-
-    A `time_limit` in the inventory or the app's `task_time_limit` replaces the default, and ends the finding.
-    """
-    if manifest.get("defaults", {}).get("time_limit") == _DEFAULT:
-        return
-    nodes = {
-        node.name: node
-        for task, soft, hard in _limits(manifest)
-        for node in review.nodes_of(cluster, manifest, task)
-        if not (soft or hard or node.soft_time_limit)
-        and review.is_default(cluster, node, "time_limit", _DEFAULT)
-    }
-    for name, node in nodes.items():
-        is_killed = node.pool in {"prefork", "gevent"}
-        yield f"node {name}: {'killed after' if is_killed else 'may be redelivered after'} {_DEFAULT} s"
-        yield Fix(f"if a task can take longer, set {{name: {name}, time_limit: SECONDS}} in `worker_nodes`")
 
 
 @rule(

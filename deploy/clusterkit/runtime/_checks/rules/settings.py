@@ -1,4 +1,4 @@
-"""Rules about the app's Celery settings, and about clusterkit's defaults."""
+"""Rules about the app's Celery settings."""
 
 from __future__ import annotations
 
@@ -33,36 +33,6 @@ _CONNECTION: Final = ("broker_", "redis_", "result_backend", "redbeat_redis_")
 _INVENTORY: Final = "the inventory has precedence"
 #: The keys of a node that the threads and solo pools do not enforce.
 _NEED_PREFORK: Final = ("time_limit", "soft_time_limit", *sorted(PREFORK_KEYS), "max_wait")
-
-
-@rule(
-    "info",
-    "clusterkit's defaults differ from Celery's",
-    fix="make tasks idempotent; the named keys are in docs/reference/inventory.md",
-)
-def changed_defaults(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
-    """These apply even if the app sets nothing. See also the [guarantees](../promises.md)."""
-    if cluster.stock:
-        return
-    own = manifest.get("defaults", {})
-
-    def values(key: str) -> str:
-        found = {
-            getattr(node, key)
-            for node in cluster.worker_nodes
-            if key not in own and key in cluster.omitted.get(node.name, [key])
-        }
-        return " or ".join(map(str, sorted(found - {None})))
-
-    yield "a task is acknowledged after it has run, so it runs again if its worker dies (delivery_limit)"
-    if count := values("max_tasks_per_child"):
-        yield f"a pool process is replaced after {count} tasks; Celery: never (max_tasks_per_child)"
-    if count := values("prefetch_multiplier"):
-        yield f"prefetch is {count} per slot, and more for short tasks; Celery: 4 (prefetch_multiplier)"
-    if not manifest.get("degraded"):
-        yield "a failed task is kept with its arguments, so that you can retry it (failed_max_days)"
-    yield "delay() waits for the broker, and raises an error for an unknown or full queue (max_length)"
-    yield f"a message can have {cluster.max_message_size / 2**20:g} MiB at most, and a result 16 MiB"
 
 
 def _overrides(cluster: Cluster, manifest: Manifest) -> dict[str, str]:

@@ -63,17 +63,6 @@ def redis_broker_access(_: Cluster, manifest: Manifest) -> Iterator[str]:
     yield from _redis_calls(manifest)
 
 
-@rule(
-    "info",
-    "the broker changes from Redis to RabbitMQ",
-    fix="see docs/howto/migrate.md#differences-between-redis-and-rabbitmq",
-)
-def redis_broker(_: Cluster, manifest: Manifest) -> Iterator[str]:
-    """The app's own code shows no Redis command for the broker, but libraries and scripts were not read."""
-    if manifest.get("broker", "").startswith(("redis", "sentinel")) and not _redis_calls(manifest):
-        yield "a health check, dashboard or autoscaler that reads queue lengths from Redis would read 0"
-
-
 def _needed(cluster: Cluster, manifest: Manifest) -> list[str]:
     """Return the permissions that the app's code uses and no producer has. An export lists no producers."""
     if not hasattr(cluster, "producers"):
@@ -117,18 +106,6 @@ def inspect_in_task(_: Cluster, manifest: Manifest) -> Iterator[str]:
 def control_commands(_: Cluster, manifest: Manifest) -> Iterator[str]:
     """A producer's credentials cannot purge queues, or reconfigure or stop workers."""
     yield from _calls(manifest, "control")
-
-
-@rule(
-    "info",
-    "the inventory lists no program that sends tasks",
-    fix="set `producers: [{name: web}]`, deploy, and start that program with the variables from"
-    " `clusterkit producer export web DIR`",
-)
-def no_producer(cluster: Cluster, _: Manifest) -> Iterator[str]:
-    """A deployment configures only workers and the scheduler. See [producers](../howto/producers.md)."""
-    if hasattr(cluster, "producers") and not cluster.producers:
-        yield "your web process would go on sending tasks to the app's own broker"
 
 
 @rule(
