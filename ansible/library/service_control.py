@@ -8,7 +8,7 @@ Returns:
     services: Each service's `name` (with its slot), `service`, `set`, `state`, `pid`, `uptime`,
         `exit_status`, `error`, and where to find its `log`.
     affected: The names of the services that were stopped, restarted or removed.
-    logged: For each discarded service in `log_starts`, its log output since that position.
+    logged: For each service in `log_starts`, its log output since that position.
 """
 
 from __future__ import annotations
@@ -93,6 +93,7 @@ class Run:
         # Whether anything besides the affected services changed.
         self.changed = False
         self.ready_files = options["ready_files"]
+        self.pids = options["pids"]
         self.log_starts = options["log_starts"]
         self.exited = options["exited"]
         # Log output of the discarded services.
@@ -102,18 +103,33 @@ class Run:
         """Wait until each selected service reports that it is ready, or has stayed up for `start_seconds`."""
         if not self.check_mode:
             names = [name for name in self.names if self.installed[name].mark != RETIRED]
-            self.backend.start([name for name in names if not self._becomes_ready(name)], set(), self.timeout)
+            watched = [name for name in names if name in self.pids]
+            wait_until(lambda: self._are_ready(watched), self.timeout)
+            self.backend.start([name for name in names if name not in watched], set(), self.timeout)
         return []
 
-    def _becomes_ready(self, name: str) -> bool:
-        """Wait for the service's ready file, at most until the service has run for its `start_seconds`."""
-        path, seconds = self.ready_files.get(name), self.installed[name].start_seconds
+    def _are_ready(self, names: list[str]) -> bool:
+        """Return whether the services have started. Raise ServiceFailedError if one has exited."""
+        states = self.backend.states(names)
+        for name, state in states.items():
+            if not state.running or state.pid != self.pids[name]:
+                raise ServiceFailedError(
+                    name, f"{name} exited during start-up\n{self._log(name, exited=True)}"
+                )
+        return all(
+            # A standby scheduler of 0.6.0 writes no file.
+            _pid_in(self.ready_files[name]) == state.pid or state.up_for(self.timeout)
+            if name in self.ready_files
+            else state.up_for(self.installed[name].start_seconds)
+            for name, state in states.items()
+        )
 
-        def is_ready() -> bool:
-            state = self.backend.states([name])[name]
-            return bool(state.up_for(seconds) or (state.running and _pid_in(path) == state.pid))
-
-        return bool(path and wait_until(is_ready, seconds))
+    def _log(self, name: str, *, exited: bool) -> str:
+        """Return a service's last traceback and log lines, after its exit status if it has `exited`."""
+        lines = self.backend.log_since(name, self.log_starts[name])
+        how = self.backend.last_exit(name, self.log_starts[name]) if exited else ""
+        log: str = with_lines(f"{name}: {how}".strip(), self.installed[name].log, lines)
+        return log
 
     def stopped(self) -> list[str]:
         """Stop the services."""
@@ -162,11 +178,8 @@ class Run:
     def discarded(self) -> list[str]:
         """Cancel an update: stop the new service instances that are not active yet. Return their names."""
         new = [name for name in self.names if self.installed[name].mark == NEW]
-        for name in new:
-            if name in self.log_starts:
-                lines = self.backend.log_since(name, self.log_starts[name])
-                how = self.backend.last_exit(name, self.log_starts[name]) if name in self.exited else ""
-                self.logged.append(with_lines(f"{name}: {how}".strip(), self.installed[name].log, lines))
+        failed = [name for name in self.log_starts if name in self.installed]
+        self.logged += [self._log(name, exited=name in self.exited) for name in failed]
         if not self.check_mode:
             again = discard(self.backend, new, self.timeout)
             self.logged += [f"{name} had been stopped, and was started again" for name in again]

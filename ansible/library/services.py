@@ -16,7 +16,7 @@ Returns:
     pending: The services that have changed but still run with their old definition or an edited file.
     leaving: The unlisted services that `keep_serving` left running.
     joining: New slots (`name`, `replaces`), each of which must be promoted or discarded.
-    pids, log_starts: For each joining slot, its main process and its log position before it started.
+    pids, log_starts: For each service that the caller must check, its main process and its log position.
     summary: Service without slot -> add, start, restart, replace or remove, including postponed steps.
     new: Whether the host had no service of this set.
 """

@@ -52,13 +52,16 @@
   any_errors_fatal: true
   tasks:
     - name: Check the services that have started meanwhile
-      ansible.builtin.import_role:
-        name: service
-        tasks_from: wait
-      vars:
-        service_set: "{{ '' if cluster_cold_start | default(false) else 'scheduler' }}"
-        service_ready_files:
+      service_control:
+        backend: "{{ service_backend }}"
+        home: "{{ service_home }}"
+        set: "{{ '' if cluster_cold_start | default(false) else 'scheduler' }}"
+        state: started
+        pids: "{{ __worker_applied.pids | default({}) | combine(__scheduler_applied.pids | default({})) }}"
+        log_starts: "{{ __worker_applied.log_starts | default({}) | combine(__scheduler_applied.log_starts | default({})) }}"
+        ready_files:
           scheduler: "{{ service_home }}/scheduler/state/ready"
+        timeout: 120
       when: not ansible_check_mode
 
 - name: Footprint

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import httpx
+import labapp
 import pytest
 from celery import Celery
 from harness import WAIT_TIMEOUT, eventually
@@ -48,6 +49,21 @@ def test_a_full_disk_is_reported_without_a_traceback(cluster: LabCluster) -> Non
     )
     assert f"{host}: the disk is full" in preflight
     assert "Traceback" not in preflight
+
+
+@pytest.mark.long
+def test_up_reports_a_scheduler_that_crashes_late_in_its_start(cluster: LabCluster) -> None:
+    module = cluster.root / labapp.source(cluster) / "ledger" / "app.py"
+    working = module.read_text()
+    crash = 'if "beat" in sys.argv: time.sleep(10); raise RuntimeError("no licence")'
+    module.write_text(f"{working}\nimport sys\n{crash}\n")
+    try:
+        error = cluster.make("cluster-up", code=8).stderr
+    finally:
+        module.write_text(working)
+        cluster.make("cluster-up")
+    assert "scheduler exited during start-up" in error
+    assert "RuntimeError: no licence" in error
 
 
 def test_a_slow_host_is_not_reported_as_unreachable(cluster: LabCluster) -> None:

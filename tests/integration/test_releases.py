@@ -34,6 +34,17 @@ APP: dict[str, Any] = {
 }
 #: Duration of the long task in seconds: longer than the handover to a new release.
 LONG = 20
+#: Crashes after the supervisor counts the service as started. A fourth start hangs, and so shows no crash.
+LATE_CRASH = """
+import pathlib, sys
+
+if {program!r} in sys.argv:
+    with pathlib.Path({starts!r}).open("a") as starts:
+        starts.write("x")
+        count = starts.tell()
+    time.sleep(8 if count <= 3 else 3600)
+    raise RuntimeError("no licence")
+"""
 
 
 @pytest.fixture(scope="module")
@@ -394,6 +405,30 @@ def test_up_keeps_a_removed_node_until_its_replacement_serves(
     assert "is deployed on 0 of 1 worker hosts\nfailed tasks meanwhile: 0" in refused
     wait_for_processes(cluster, before)
     assert running_version(cluster) != "broken"
+
+
+@pytest.mark.parametrize(
+    ("program", "service"),
+    [("worker", "worker-work"), pytest.param("beat", "scheduler", marks=pytest.mark.long)],
+)
+def test_up_reports_a_late_crash_within_three_starts(
+    cluster: LocalCluster, source: Path, tmp_path: Path, program: str, service: str
+) -> None:
+    version = running_version(cluster)
+    new_version(source, "crashing", LATE_CRASH.format(program=program, starts=str(tmp_path / "starts")))
+    if program == "worker":  # as on a new cluster, there is no handover
+        cluster.make("cluster-down")
+    try:
+        error = cluster.make("cluster-up", code=8).stderr
+    finally:
+        new_version(source, version)
+        cluster.make("cluster-up")
+    assert re.search(rf"{service}(\.\w)? exited during start-up", error), error
+    assert "RuntimeError: no licence" in error
+    assert "fix the error above in the app" in error
+    assert "cluster restart" not in error
+    wait_for_old_node(cluster)
+    assert running_version(cluster) == version
 
 
 def test_refuses_a_same_named_inventory_in_another_folder_until_declared_moved(

@@ -68,7 +68,9 @@ class ActionModule(ActionBase):
 
     def _exited(self) -> list[str]:
         """Return the services whose main process has exited. Ignores connection failures."""
-        pids = {name: str(int(pid)) for name, pid in self._task.args["services"]["pids"].items()}
+        applied = self._task.args["services"]
+        new = {*applied["started"], *(slot["name"] for slot in applied["joining"])}
+        pids = {name: str(int(pid)) for name, pid in applied["pids"].items() if name in new}
         # Not a module, which would compete with the starting services for CPU.
         script = f"for pid in {' '.join(pids.values())}; do test -d /proc/$pid || echo $pid; done"
         try:

@@ -89,7 +89,8 @@ CONTROL: dict[str, dict[str, Any]] = {
     "state": _default("listed", choices=_STATES),
     "services": _default([], elements="str"),  # the slot suffix is optional; all if `set` is empty too
     "set": _default(""),
-    "ready_files": _default({}),  # service -> file; `started` stops waiting once the file has the process ID
-    "log_starts": _default({}),  # from `services`; `discarded` returns the log output since these positions
+    "ready_files": _default({}),  # service -> file; `started` waits for its process ID, up to `timeout`
+    "pids": _default({}),  # from `services`; `started` fails as soon as one of these processes has exited
+    "log_starts": _default({}),  # from `services`; a failed service's log is shown from these positions
     "exited": _default([], elements="str"),  # `discarded` adds their exit status to that output
 }

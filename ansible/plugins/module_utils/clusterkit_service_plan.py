@@ -224,7 +224,8 @@ class Run:
         new = {name for name in self.changes.joining if not self._states[name].running}
         restart = self.changes.started | self.changes.restarted | new
         names = [service["name"] for service in self.services]
-        self.changes.log_starts = {name: self._backend.log_end(name) for name in self.changes.joining}
+        # A process that was already running may be about to exit, after it has logged the reason.
+        self.changes.log_starts = {n: self._backend.log_end(n, recent=n not in restart) for n in names}
         # The caller's readiness check is faster and more thorough than waiting for `start_seconds`.
         handing_over = self._options["keep_serving"] and any(self.changes.joining.values())
         alone = {
@@ -240,5 +241,6 @@ class Run:
         except ServiceManagerError:
             discard(self._backend, self.changes.joining, self._options["timeout"])
             raise
-        found = self._backend.states(self.changes.joining)
-        self.changes.pids = {name: state.pid for name, state in found.items()}
+        if self._options["keep_serving"] or self.changes.joining or not wait:  # the caller checks them later
+            self._load_states(restart)
+            self.changes.pids = {name: self._states[name].pid for name in names}

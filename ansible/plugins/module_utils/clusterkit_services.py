@@ -118,8 +118,11 @@ class Backend(Protocol):
     def stop(self, names: Iterable[str]) -> None:
         """Stop services in descending order of priority, and wait for them to exit."""
 
-    def log_end(self, name: str) -> float:
-        """Return the end position of a service's log: a byte offset (file) or a Unix time (journal)."""
+    def log_end(self, name: str, *, recent: bool = False) -> float:
+        """Return the end position of a service's log: a byte offset (file) or a Unix time (journal).
+
+        With `recent`, return an earlier position, before a traceback that has just been logged.
+        """
 
     def log_since(self, name: str, start: float) -> list[str]:
         """Return a service's log lines after `start`, a position from `log_end`."""

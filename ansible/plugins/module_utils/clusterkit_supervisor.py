@@ -380,10 +380,10 @@ class Supervisor:
         parent = describe(child.parent) if child else None
         return not (child and parent and child.command == parent.command)
 
-    def log_end(self, name: str) -> float:
-        """Return the size of a service's log in bytes."""
+    def log_end(self, name: str, *, recent: bool = False) -> float:
+        """Return the size of a service's log in bytes; with `recent`, 16 kB less."""
         start: int = size(self.installed()[name].log)
-        return start
+        return max(start - 16_000, 0) if recent else start
 
     def log_since(self, name: str, start: float) -> list[str]:
         """Return a service's log lines after the byte offset `start`."""

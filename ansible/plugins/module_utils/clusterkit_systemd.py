@@ -284,9 +284,9 @@ class Systemd:
         for batch in reversed(priority_groups(names, self.installed())):
             systemctl("stop", *map(unit_name, batch))
 
-    def log_end(self, name: str) -> float:  # noqa: ARG002 - the journal has all services
-        """Return the current Unix time, which `log_since` accepts as a position in the journal."""
-        return time.time()
+    def log_end(self, name: str, *, recent: bool = False) -> float:  # noqa: ARG002 - one journal for all
+        """Return the current Unix time as a position in the journal; with `recent`, 30 s earlier."""
+        return time.time() - 30 if recent else time.time()
 
     def log_since(self, name: str, start: float) -> list[str]:
         """Return the lines that a service has logged since the Unix time `start`."""

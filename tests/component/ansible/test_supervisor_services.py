@@ -194,17 +194,26 @@ def test_killed_service_restarts_automatically(supervised: Call, call: Call, hom
     wait_for(lambda: states(call, home)["a"]["pid"] not in {0, pid}, "another process")
 
 
+def wait_for_start(call: Call, home: Path, applied: dict[str, Any]) -> dict[str, Any]:
+    watched = {key: applied[key] for key in ("pids", "log_starts")}
+    return control(call, home, "started", ready_files={"a": f"{home}/ready"}, **watched)
+
+
 def test_ready_file_ends_the_wait_for_a_starting_service(supervised: Call, call: Call, home: Path) -> None:
     command = f"/bin/sh -c 'echo $$ > {home}/ready; exec sleep 900'"
-    supervised([service("a", command, start_seconds=120)], wait=False)
-    (found,) = control(call, home, "started", ready_files={"a": f"{home}/ready"})["services"]
-    assert found["state"] == "STARTING"
+    applied = supervised([service("a", command, start_seconds=120)], wait=False)
+    (started,) = wait_for_start(call, home, applied)["services"]
+    assert started["state"] == "STARTING"
 
 
-def test_ready_file_of_another_process_hides_no_failure(supervised: Call, call: Call, home: Path) -> None:
-    command = f"/bin/sh -c 'echo 1 > {home}/ready; sleep 0.3; exit 3'"
-    supervised([service("a", command, start_seconds=3)], wait=False)
-    assert "a does not stay up" in control(call, home, "started", ready_files={"a": f"{home}/ready"})["msg"]
+def test_ready_file_of_another_process_hides_no_late_failure(
+    supervised: Call, call: Call, home: Path
+) -> None:
+    crash = "exec timeout --foreground 2 sleep 900"
+    command = f"/bin/sh -c 'echo 1 > {home}/ready; echo what is wrong; {crash}'"
+    message = wait_for_start(call, home, supervised([service("a", command)], wait=False))["msg"]
+    assert "a exited during start-up\na: exit status 124" in message
+    assert "  what is wrong" in message
 
 
 def test_shows_log_of_service_that_exits_at_start(supervised: Call) -> None:

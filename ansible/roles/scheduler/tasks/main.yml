@@ -3,3 +3,4 @@
   services:
     wait: false # checked at the end of the rollout
   args: "{{ scheduler_data.service_set }}"
+  register: __scheduler_applied

@@ -5,5 +5,4 @@
     home: "{{ service_home }}"
     set: "{{ service_set | default('') }}"
     state: started
-    ready_files: "{{ service_ready_files | default({}) }}"
     timeout: "{{ service_start_timeout }}"

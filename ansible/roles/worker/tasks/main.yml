@@ -29,7 +29,7 @@
           | selectattr('key', 'equalto', ansible_failed_result.service | default('')) | items2dict }}
         exited: "{{ ansible_failed_result.exited | default([]) }}"
       register: __worker_discarded
-      when: __worker_joining | length > 0
+      when: (__worker_joining or __worker_applied.started | default([])) | length > 0
 
     - name: Report the failed handover
       ansible.builtin.fail:

@@ -144,11 +144,16 @@ def check(cluster: Cluster, deadline: float) -> probes.Probes:
 
 
 def verify(
-    cluster: Cluster, progress: Progress, advice: Callable[[probes.Probes], str], but: Collection[str] = ()
+    cluster: Cluster,
+    progress: Progress,
+    advice: Callable[[probes.Probes], str],
+    but: Collection[str] = (),
+    watch: Callable[[Collection[str]], None] = lambda _: None,
 ) -> probes.Probes:
     """Check that every worker node runs a test task from each of its queues, at the end of a deployment.
 
     ``advice`` returns the next step to show if some nodes did not answer. The queues in ``but`` are skipped.
+    `probes.probe` describes ``watch``.
 
     Raises:
         ClusterUnhealthyError: a worker node did not answer.
@@ -159,7 +164,7 @@ def verify(
     app = session.operator_app(cluster)
     metrics.expect(cluster, app.backend.client)
     result = probes.probe(
-        app, cluster, deadline=PROBE_DEADLINE, report=progress.doing, but=but, accept_busy=True
+        app, cluster, deadline=PROBE_DEADLINE, report=progress.doing, but=but, accept_busy=True, watch=watch
     )
     if not result.complete:
         raise ClusterUnhealthyError(

@@ -69,13 +69,15 @@ def probe(  # noqa: PLR0913 - options by name
     but: Collection[str] = (),
     accept_busy: bool = False,
     nodes: list[tuple[str, WorkerNode]] | None = None,
+    watch: Callable[[Collection[str]], None] = lambda _: None,
 ) -> Probes:
     """Send test tasks to every queue until all its workers have answered, or ``deadline`` seconds pass.
 
     The broker delivers round-robin, so a few tasks are enough to reach every worker. While a worker has not
     answered, its queue gets more test tasks each second. Queues in ``but`` are skipped. If ``accept_busy``
     is true, the function does not wait for workers that are busy with other tasks. ``nodes`` are the workers
-    to wait for; by default, those on the hosts.
+    to wait for; by default, those on the hosts. ``watch`` gets the nodes that have not answered, each
+    second, and may raise an error.
     """
     run = _Run(app, cluster.expected_nodes() if nodes is None else nodes, but)
     expires = time.monotonic() + deadline
@@ -83,6 +85,7 @@ def probe(  # noqa: PLR0913 - options by name
     total = run.remaining()
     while run.remaining() and time.monotonic() < expires:
         if time.monotonic() >= next_round:
+            watch(run.silent_nodes())
             run.send()
             next_round = time.monotonic() + _RESEND_INTERVAL
             report(f"{total - run.remaining()} of {total} answered")
@@ -110,6 +113,9 @@ class _Run:
 
     def remaining(self) -> int:
         return sum(map(len, self._missing.values()))
+
+    def silent_nodes(self) -> set[str]:
+        return {node for nodes in self._missing.values() for node in nodes}
 
     def send(self) -> None:
         paused = pauses.read(self._app.backend.client, self._missing)  # each time: a pause needs no lock

@@ -97,6 +97,12 @@ def restart_broker(cluster: Cluster, node: str = "") -> str:
     return f"run `{cluster.command('broker restart', '--host', hosts[0]) if hosts else up(cluster)}`"
 
 
+def start_advice(cluster: Cluster, probes: Probes) -> str:
+    """Return advice for worker nodes that have just started, and ran no probe. A restart would not help."""
+    name = min(node.partition("@")[0] for nodes in probes.missing.values() for node in nodes)
+    return f"find the cause with `{cluster.command('cluster logs', '--service', f'worker-{name}')}`"
+
+
 def probe_advice(cluster: Cluster, probes: Probes) -> str:
     """Return advice to restart the worker nodes that did not run the health check's test tasks."""
     names = {node.partition("@")[0] for nodes in probes.missing.values() for node in nodes}

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 import yaml
 
 from clusterkit.ops.common import host_keys, resources
-from clusterkit.ops.common.errors import DeployError, PreflightError
+from clusterkit.ops.common.errors import DeployError, PreflightError, ReleaseError
 from clusterkit.ops.common.output import end_of
 from clusterkit.ops.config import routes
 from clusterkit.ops.remote import orphans, stopping
@@ -59,6 +59,8 @@ _TEMPLATE = re.compile(r"\{[{%#]|^#jinja2:")
 _TAIL = 40
 #: What Python raises on a full disk. `tempfile` reports the second when it cannot write to any candidate.
 _DISK_FULL = re.compile(r"No space left on device|No usable temporary directory")
+#: How the service modules report that a service of the app has exited.
+_APP_EXIT = re.compile(r"(worker-.+|scheduler|outbox) (exited during start-up|does not stay up)")
 FREE_SPACE = "free up space on the host; `df -h` and `du -xhd3 / | sort -h | tail` show what uses it"
 
 #: Role -> the hosts on which a run applies it.
@@ -83,6 +85,7 @@ class Task(StrEnum):
     READ_LOGS = "service_read_logs"
     RUN_HOOK = "worker_hook_result"
     RUN_SCRIPT = "fault_result"
+    RUN_WORKERS = "__worker_applied"
     SETTLE_QUEUES = "rabbitmq_settled_queues"
 
 
@@ -97,6 +100,12 @@ class PlaybookError(DeployError):
         super().__init__(message, next_step=next_step)
         self.plays = plays
         self.lost = sorted(set(lost))
+
+
+class AppStartError(PlaybookError):
+    """A worker node, the scheduler or the outbox relay did not start. The message has its log."""
+
+    exit_code = ReleaseError.exit_code
 
 
 class PlaybookInterruptedError(InterruptedByUserError):
@@ -503,6 +512,20 @@ def app_secrets(cluster: Cluster, variables: dict[str, Any]) -> list[str]:
     return [*values, *(cluster.existing or existing.recorded(cluster)).passwords]
 
 
+def app_start_error(outcome: Outcome, secrets: list[str]) -> AppStartError | None:
+    """Return the error for a service of the app that has exited, if any, without the ``secrets``."""
+    results = [failure.result for failure in outcome.failures]
+    if not any(_APP_EXIT.match(str(result.get("msg"))) for result in results):
+        return None
+    lines = (f"{failure.host}: {failure.message}" for failure in deduplicate(outcome.failures))
+    return AppStartError(
+        redacted("\n".join(lines), secrets),
+        outcome.plays,
+        next_step="fix the error above in the app or its settings, then run the command again",
+        lost=(failure.host for failure in outcome.failures if failure.result.get("unreachable")),
+    )
+
+
 def _error(cluster: Cluster, outcome: Outcome, runner: Any, playbook: str, secrets: list[str]) -> Exception:
     if not outcome.failures:
         output = runner.stdout.read().strip().splitlines()[-_TAIL:]
@@ -535,7 +558,7 @@ def _error(cluster: Cluster, outcome: Outcome, runner: Any, playbook: str, secre
             "the app failed to load, so the release was not activated:",
             redacted(str(outcome.failures[0]), secrets),
         )
-    return PlaybookError(
+    return app_start_error(outcome, secrets) or PlaybookError(
         redacted("\n".join(map(str, deduplicate(outcome.failures))), secrets),
         outcome.plays,
         next_step="run the command again to resume;"

@@ -11,7 +11,13 @@ import time
 from collections import deque
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from amqp.exceptions import AccessRefused, NotAllowed, RecoverableConnectionError
+from amqp.exceptions import (
+    AccessRefused,
+    AMQPNotImplementedError,
+    NotAllowed,
+    PreconditionFailed,
+    RecoverableConnectionError,
+)
 from celery import signals
 from celery.concurrency import solo
 from celery.utils.log import get_logger
@@ -72,6 +78,16 @@ _TIMEOUT_WINDOW = 5.0
 _SWEEP_INTERVAL = 10.0
 #: Seconds between attempts to log in, after the broker has refused one.
 _LOGIN_INTERVAL = 1.0
+#: Errors after which Celery reconnects, although no outage causes them. The last two come from bootsteps.
+_LASTING_ERRORS = (
+    PreconditionFailed,
+    AccessRefused,
+    AMQPNotImplementedError,
+    FileNotFoundError,
+    PermissionError,
+)
+#: A node exits after this many of them during its start.
+_START_ATTEMPTS = 3
 #: Celery's bootsteps that clusterkit replaces.
 _REPLACED_STEPS = {
     "Control": "clusterkit.runtime._worker.control:ControlStep",
@@ -98,6 +114,8 @@ class Consumer(Lifecycle):
         ]
 
     on_task_request: Callable[[Any], None]
+    _failed_starts = 0
+    _has_started = False
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -291,6 +309,7 @@ class Consumer(Lifecycle):
 
     def on_ready(self) -> None:
         """Finish start-up: begin to report metrics and dead-lettered tasks, and turn on hang detection."""
+        self._has_started = True
         self.task_consumer.first_prefetch = self.initial_prefetch_count
         if (cluster := self.app.conf.get("clusterkit_cluster_file")) and cluster.existing_broker:
             self.task_consumer.max_consumers = CONSUMERS_PER_CHANNEL
@@ -379,7 +398,15 @@ class Consumer(Lifecycle):
         return [*(self.slots.withdraw() if self.slots else self.boundary.withdraw()), *too_late]
 
     def on_connection_error_after_connected(self, exc: Exception) -> None:
-        """Handle a lost broker connection. First drop the prefetched requests, so that none can start."""
+        """Handle a lost broker connection. First drop the prefetched requests, so that none can start.
+
+        Raise ``exc`` if it keeps the node from starting. The node then exits with a traceback, as Celery
+        does without `broker_channel_error_retry`, and a deployment reports that at once.
+        """
+        if not self._has_started and isinstance(exc, _LASTING_ERRORS):
+            self._failed_starts += 1
+            if self._failed_starts == _START_ATTEMPTS:
+                raise exc
         probes.status.report("disconnected")  # cancelling the tasks runs the app's code, which may block
         self.withdraw()
         self._spare_orphans()

@@ -53,6 +53,8 @@ _SHORTEST_DEADLINE: Final = 10
 _NEVER: Final = timedelta(days=36_500)
 #: Seconds between checks, and log lines, on a host that has missed a deployment.
 _PAUSE_INTERVAL: Final = 60
+#: Seconds between checks whether another scheduler has the lock.
+_LOCK_INTERVAL: Final = 0.5
 
 
 def last_run_in_future(store: Any, now: datetime) -> list[str]:
@@ -232,8 +234,8 @@ def scheduler_of(app: Celery, **options: Any) -> BeatScheduler:
         probes.status.report(probes.READY)
         if cluster:
             schedule_reporter.Reporter(scheduler, *others)
-    if path := os.environ.get("CLUSTERKIT_READY_FILE"):
-        _report_first_tick(scheduler, Path(path))
+        if path := os.environ.get("CLUSTERKIT_READY_FILE"):
+            _report_start(scheduler, Path(path))
     return scheduler
 
 
@@ -266,18 +268,34 @@ def _wait_while_paused(app: Celery, host: str) -> None:
             _log.warning("beat: cannot check whether this host has missed a deployment: %s", error)
 
 
-def _report_first_tick(scheduler: BeatScheduler, path: Path) -> None:
-    """Write this process's ID to `path` after the first tick, to tell a deployment that beat has started."""
-    tick = scheduler.tick
+def _report_start(scheduler: Any, path: Path) -> None:
+    """Write this process's ID to `path`, for the deployment, after the first tick or as a standby."""
+    tick, is_ticking = scheduler.tick, threading.Event()
+
+    def report() -> None:
+        with contextlib.suppress(OSError):  # the deployment then waits for its timeout
+            path.write_text(str(os.getpid()), encoding="ascii")
 
     def first_tick(*args: Any, **options: Any) -> Any:
+        is_ticking.set()
         seconds = tick(*args, **options)
-        scheduler.tick = tick  # type: ignore[method-assign, unused-ignore]
-        with contextlib.suppress(OSError):  # the release then waits for the service's `start_seconds`
-            path.write_text(str(os.getpid()), encoding="ascii")
+        scheduler.tick = tick
+        report()
         return seconds
 
-    scheduler.tick = first_tick  # type: ignore[method-assign, unused-ignore]
+    def watch_lock() -> None:
+        """Report a standby, which RedBeat blocks before the first tick."""
+        is_locked = False
+        while not (is_ticking.wait(_LOCK_INTERVAL) or confirmed_runs.lock_of(scheduler)):
+            if is_locked:  # as of the last round, so the lock's holder is not this process
+                report()
+                return
+            with contextlib.suppress(RedisError):
+                is_locked = get_redis(scheduler.app).exists(scheduler.lock_key)
+
+    scheduler.tick = first_tick
+    if getattr(scheduler, "lock_key", None):
+        threading.Thread(target=watch_lock, name="standby", daemon=True).start()
 
 
 def _create(app: Celery, name: str, **options: Any) -> BeatScheduler:

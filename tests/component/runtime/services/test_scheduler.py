@@ -21,6 +21,7 @@ from celery import Celery
 from celery.apps.beat import Beat
 from celery.beat import Service
 from celery.schedules import BaseSchedule, crontab, schedstate, schedule
+from harness import eventually
 from redbeat import RedBeatScheduler, RedBeatSchedulerEntry
 from redbeat.schedulers import acquire_distributed_beat_lock, get_redis
 from resultstore import program
@@ -443,6 +444,9 @@ def test_reports_readiness_only_after_a_successful_tick(
     scheduler.lock.acquire()
     scheduler.tick()
     assert ready.read_text() == str(os.getpid())
+    ready.unlink()
+    scheduler_of(app, max_interval=300)
+    eventually(ready.exists, what="a standby, which never ticks, reports too")
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")

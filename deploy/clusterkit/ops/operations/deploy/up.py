@@ -13,13 +13,14 @@ from clusterkit.ops.build import bundle
 from clusterkit.ops.config import addresses, routes, urls
 from clusterkit.ops.config.host_requirements import refuse_mixed_stores
 from clusterkit.ops.health import checks, problems
+from clusterkit.ops.health.crashes import CrashWatch
 from clusterkit.ops.health.models import Hosts
 from clusterkit.ops.health.preflight.report import Report
 from clusterkit.ops.operations.deploy import baseline, existing_servers, membership, prepare
 from clusterkit.ops.operations.deploy.baseline import Baseline
 from clusterkit.ops.operations.release import rollout
 from clusterkit.ops.operations.release.rollout import APP_ROLES, Rollout
-from clusterkit.ops.remote import session
+from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state.clone import Clone
 from clusterkit.ops.state.credentials import app_environment, secrets
 from clusterkit.ops.state.lock import locked_progress
@@ -269,8 +270,11 @@ class Deployment:
         _tidy_up(self.cluster)
 
     def verify(self) -> Probes:
-        """Send a probe task through each queue of each worker node, and return the answers."""
-        return checks.verify(self.cluster, self.progress, partial(problems.probe_advice, self.cluster))
+        """Send a probe task through each queue of each worker node, and fail at once if a node exits."""
+        cluster, step = self.cluster, self.rollout
+        watch = CrashWatch(cluster, step.outcome, playbook.app_secrets(cluster, self.ready.variables))
+        advice = problems.start_advice if step.is_cold else problems.probe_advice
+        return checks.verify(cluster, self.progress, partial(advice, cluster), watch=watch)
 
     def finish(self, probes: Probes) -> Deployed:
         """Save the state that the next deployment compares against, and return the result."""

@@ -64,7 +64,7 @@ class Drain:
     def start(self) -> None:
         """Requeue the tasks that have not started, and monitor the connection while the others run."""
         consumer = self._consumer
-        if consumer.connection:
+        if consumer.connection and consumer.task_consumer:  # the latter is None if a bootstep has failed
             self._requeue_and_monitor()
         if consumer.hub and not delegate_timers(consumer.pool):
             self._timer_thread = threading.Thread(target=self._fire_timers, name="drain", daemon=True)
