@@ -55,7 +55,7 @@
         tasks_from: restart
       when: __valkey_pending | default([]) | length > 0
 
-- name: Broker cluster
+- name: Broker ready
   hosts: "{{ cluster_plays.rabbitmq | default('brokers') }}"
   gather_facts: false
   any_errors_fatal: true

@@ -97,11 +97,11 @@ def test_second_up_reports_no_change_and_leaves_another_virtual_host_alone(
 ) -> None:
     before = tenant()
     assert all(before.values())
-    again = cluster.make("cluster-up")
+    again = cluster.make("cluster-up", "VERBOSE=1")
     assert "no change" in again.stdout
     assert "changed:" not in again.stderr
     assert "Preflight" not in again.stderr, "the baseline makes the preflight checks unnecessary"
-    every_step = cluster.make("cluster-up", "FULL=1")
+    every_step = cluster.make("cluster-up", "FULL=1", "VERBOSE=1")
     assert tenant() == before
     assert cluster.broker().get("overview")["cluster_name"] == cluster.name
     assert "no change" in every_step.stdout

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 
 import pytest
@@ -19,10 +20,20 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     cluster = new_cluster(f"smoke{PORT_BASE}", tmp_path_factory.mktemp("clusters"), worker_nodes=nodes)
     cluster.remove_leftovers()
     try:
-        cluster.make("cluster-up")
+        done = cluster.make("cluster-up")
+        cluster.directory.with_name("printed").write_text(done.stderr + done.stdout)
         yield cluster
     finally:
         cluster.remove_leftovers()
+
+
+def test_the_first_up_is_brief_and_logs_each_step(cluster: LocalCluster) -> None:
+    printed = cluster.directory.with_name("printed").read_text()
+    only_if_slow = re.compile(r"s\] (  waiting |App release|Packages|Start-up check|Footprint|Probe tasks)")
+    lines = [line for line in printed.splitlines() if not only_if_slow.search(line)]
+    assert len(lines) <= 30, printed
+    assert "] Worker nodes" in printed
+    assert "changed localhost: Run the worker nodes" in (cluster.home / "ansible/deployment.log").read_text()
 
 
 def test_the_cluster_is_healthy_with_a_node_of_each_pool(cluster: LocalCluster) -> None:

@@ -56,6 +56,7 @@ from clusterkit.ops.cli.options import (
     Json,
     Revoke,
     SkipUnreachable,
+    Verbose,
     Watch,
     Yes,
     command_group,
@@ -177,6 +178,7 @@ def up(
     force: Force = False,
     skip_unreachable: SkipUnreachable = False,
     allow_stopped: AllowStopped = False,
+    verbose: Verbose = False,
     show_times: Annotated[bool, typer.Option("--times", help="Show the duration of each step.")] = False,
     as_json: Json = False,
 ) -> None:
@@ -184,6 +186,7 @@ def up(
 
     Running the command again applies only what changed, and starts stopped services. Worker hosts switch as
     in `cluster release`, a canary first. If nothing changed, the command finishes within seconds.
+    The steps of the last deployment are in .cluster/NAME/ansible/deployment.log.
 
     \b
     Examples:
@@ -207,6 +210,7 @@ def up(
         force=force,
         skip_unreachable=skip_unreachable,
         allow_stopped=allow_stopped,
+        verbose=verbose,
     )
     done = up.up(loaded, stderr, options)
     if as_json:

@@ -65,6 +65,7 @@ ClusterName = Annotated[str, _cluster("CLUSTER")]
 #: For commands that have their own default cluster and ignore $CLUSTER.
 OwnClusterName = Annotated[str, _cluster(None)]
 Watch = Annotated[bool, typer.Option("--watch", "-w", help="Refresh every 3 s until Ctrl-C.")]
+Verbose = Annotated[bool, typer.Option("--verbose", help="Show every step.")]
 Json = Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")]
 Finish = Annotated[
     bool, typer.Option("--finish", help="Retire the old secrets, unless a client still uses them.")

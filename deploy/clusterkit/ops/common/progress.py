@@ -1,6 +1,7 @@
 """Progress output for long-running commands.
 
 On a terminal, a table of phases is redrawn in place. In a file or pipe, each step prints one plain line.
+A deployment is brief by default: it shows only the phases that change something, fail or take a while.
 A background thread redraws the table or reports slow steps, so shared state is guarded by a lock.
 """
 
@@ -10,7 +11,7 @@ import contextlib
 import threading
 import time
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Self
+from typing import IO, TYPE_CHECKING, Literal, Self
 
 from rich import progress as bars
 from rich.console import Console
@@ -30,6 +31,11 @@ if TYPE_CHECKING:
 REFRESHES_PER_SECOND = 8
 #: Seconds between checks for slow steps.
 _POLL_INTERVAL = 1.0
+#: Seconds after which brief output shows a phase that has changed nothing, and a slow step without a hint.
+_SLOW_PHASE, _SLOW_STEP = 3.0, 30.0
+
+#: "verbose" prints each step even on a terminal.
+Detail = Literal["brief", "normal", "verbose"]
 
 
 @dataclass
@@ -40,22 +46,29 @@ class _Phase:
     failed: bool = False
     changes: int = 0
     doing: str = ""
+    is_shown: bool = False
+    """Whether brief output includes the phase."""
 
 
 class Progress:
     """A context manager that displays the progress of ``phases``, given in the order they run.
 
     ``changed`` is the word printed next to a step that changed something; other steps are labelled "ok".
+    ``log`` gets a line for every step, whatever the ``detail``.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - options by name
         self,
         title: str,
         phases: Sequence[str],
         console: Console,
         clock: Callable[[], float] = time.monotonic,
         changed: str = "changed",
+        *,
+        detail: Detail = "normal",
+        log: IO[bytes] | None = None,
     ) -> None:
+        self._is_brief, self._log = detail == "brief", log
         self._changed = changed
         self._clock = clock
         self._lock = threading.RLock()
@@ -71,14 +84,14 @@ class Progress:
         self._current: _Phase | None = None
         self._spinner = Spinner("dots")
         self._live: Live | None = None
-        if console.is_terminal:
+        if console.is_terminal and detail != "verbose":
             self._live = Live(self, console=console, refresh_per_second=REFRESHES_PER_SECOND, transient=False)
 
     def __enter__(self) -> Self:
+        self._record(self._title, is_important=True)
         if self._live:
             self._live.start()
         else:
-            self._print(self._title)
             self._reporter.start()
         return self
 
@@ -118,8 +131,7 @@ class Progress:
             phase.started, phase.finished = phase.started or self._clock(), None
             self._current = phase
             self._reset_idle_timer()
-            if not self._live:
-                self._print(name)
+            self._record(name)
 
     def doing(self, what: str) -> None:
         """Show `what` as the current phase's activity in the progress table, without printing a line."""
@@ -131,9 +143,9 @@ class Progress:
         with self._lock:
             if self._current and changed:
                 self._current.changes += 1
+                self._reveal_phase()
             self._reset_idle_timer()
-            if not self._live:
-                self._print(f"  {self._changed if changed else 'ok':7} {what}")
+            self._record(f"  {self._changed if changed else 'ok':7} {what}")
 
     def notify(self, *remarks: str) -> None:
         """Print notices that stay visible after the command finishes."""
@@ -166,11 +178,23 @@ class Progress:
     def report_slow_steps(self) -> None:
         """Print a "waiting" line for each slow step, unless the step was reported recently."""
         with self._lock:
+            self._reveal_phase()
             for wait in self._waits.pop_due(self._clock()):
-                self._print(f"  waiting {wait}{f': {wait.hint}' if wait.hint else ''}")
+                line = f"  waiting {wait}{f': {wait.hint}' if wait.hint else ''}"
+                self._record(line, is_important=bool(wait.hint) or wait.seconds >= _SLOW_STEP)
             if self._current and not self._waits:
                 for wait in self._idle_timer.pop_due(self._clock()):
-                    self._print(f"  waiting {self._current.doing or wait.task} ({wait.seconds:.0f} s)")
+                    line = f"  waiting {self._current.doing or wait.task} ({wait.seconds:.0f} s)"
+                    self._record(line, is_important=wait.seconds >= _SLOW_STEP)
+
+    def _reveal_phase(self) -> None:
+        """Add the current phase to brief output, once it has changed something, failed or taken a while."""
+        phase = self._current
+        if not self._is_brief or phase is None or phase.started is None or phase.is_shown:
+            return
+        if phase.changes or phase.failed or self._clock() - phase.started >= _SLOW_PHASE:
+            phase.is_shown = True
+            self._print(f"[{phase.started - self._started:6.1f} s] {phase.name}")
 
     def _reset_idle_timer(self) -> None:
         self._idle_timer.clear()
@@ -185,9 +209,19 @@ class Progress:
         if self._current and self._current.finished is None:
             self._current.finished = self._clock()
             self._current.failed = failed
+            self._reveal_phase()
+
+    def _record(self, text: str, *, is_important: bool = False) -> None:
+        line = f"[{self.seconds:6.1f} s] {text}"
+        if self._log:
+            with contextlib.suppress(OSError):  # a full disk must not interrupt a rollout
+                self._log.write(f"{line}\n".encode(errors="replace"))
+        if is_important or not self._is_brief:
+            self._print(line)
 
     def _print(self, line: str) -> None:
-        self._console.print(f"[{self.seconds:6.1f} s] {line}", markup=False, highlight=False, soft_wrap=True)
+        if not self._live:
+            self._console.print(line, markup=False, highlight=False, soft_wrap=True)
 
     def __rich__(self) -> RenderableType:
         with self._lock:
@@ -201,6 +235,9 @@ class Progress:
         table.title = f"[bold]{self._title}[/]  {self.seconds:.0f} s"
         table.title_justify = "left"
         for phase in self._phases:
+            is_running = phase is self._current and phase.finished is None
+            if self._is_brief and not (phase.is_shown or is_running):
+                continue
             table.add_row(*self._row(phase, now))
             if phase is self._current:
                 for wait in self._waits.slow(now):

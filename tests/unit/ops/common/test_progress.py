@@ -56,6 +56,21 @@ def test_a_terminal_shows_every_phase_with_its_state() -> None:
         assert words in shown
 
 
+@pytest.mark.parametrize("terminal", [True, False])
+def test_brief_output_omits_phases_that_do_nothing(terminal: bool) -> None:
+    output, log, clock = io.StringIO(), io.BytesIO(), Clock()
+    console = Console(file=output, force_terminal=terminal, width=100)
+    names = ["Changing", "Idle", "Slow", "Unused"]
+    with Progress("title", names, console, clock, detail="brief", log=log) as progress:
+        for name in names[:3]:
+            progress.start(name)
+            progress.done("a step", changed=name == "Changing")
+        clock.now = 5
+    shown = output.getvalue().rpartition("title")[2]
+    assert [name for name in (*names, "a step") if name in shown] == ["Changing", "Slow"]
+    assert log.getvalue().count(b"a step") == 3
+
+
 def test_marks_failed_phase() -> None:
     assert "✘" in printed(terminal=True, fail=True)
 

@@ -15,6 +15,7 @@ from clusterkit.ops.cli.options import (
     Force,
     Json,
     SkipUnreachable,
+    Verbose,
     load_deployed,
 )
 from clusterkit.ops.cli.waiting import locking
@@ -48,6 +49,7 @@ def release(
     force: Force = False,
     skip_unreachable: SkipUnreachable = False,
     allow_stopped: AllowStopped = False,
+    verbose: Verbose = False,
     as_json: Json = False,
 ) -> None:
     """Build the app and roll it out, starting with a canary host.
@@ -66,7 +68,9 @@ def release(
     from clusterkit.ops.operations.release import rollout
 
     loaded = load_deployed(cluster)
-    options = rollout.RolloutOptions(canary, serial, allow_missing, force, skip_unreachable, allow_stopped)
+    options = rollout.RolloutOptions(
+        canary, serial, allow_missing, force, skip_unreachable, allow_stopped, verbose
+    )
     rolled = rollout.release(loaded, stderr, source=source, options=options)
     _show(rolled, as_json=as_json)
 
@@ -82,6 +86,7 @@ def rollback(
     allow_missing: AllowMissing = False,
     force: Force = False,
     skip_unreachable: SkipUnreachable = False,
+    verbose: Verbose = False,
     as_json: Json = False,
 ) -> None:
     """Roll back to the previous release, or to a given one.
@@ -96,7 +101,7 @@ def rollback(
     from clusterkit.ops.operations.release import rollout
 
     loaded = load_deployed(cluster)
-    options = rollout.RolloutOptions(canary, serial, allow_missing, force, skip_unreachable)
+    options = rollout.RolloutOptions(canary, serial, allow_missing, force, skip_unreachable, verbose=verbose)
     rolled = rollout.rollback(loaded, stderr, release_id=release_id, options=options)
     _show(rolled, as_json=as_json)
 

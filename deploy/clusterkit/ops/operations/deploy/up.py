@@ -23,7 +23,6 @@ from clusterkit.ops.operations.release.rollout import APP_ROLES, Rollout
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state.clone import Clone
 from clusterkit.ops.state.credentials import app_environment, secrets
-from clusterkit.ops.state.lock import locked_progress
 from clusterkit.ops.state.records import deployed, drain_marks, releases, scale_marks
 from clusterkit.ops.state.sharing import shared
 
@@ -88,6 +87,7 @@ class Options:
     force: bool = False
     skip_unreachable: bool = False
     allow_stopped: bool = False
+    verbose: bool = False
 
 
 _DEFAULTS: Final = Options()
@@ -170,10 +170,10 @@ class Deployment:
     def locked(self) -> Iterator[None]:
         """Hold the cluster lock and show progress. Refuse an outdated clone, and skip hosts if asked to."""
         cluster, options = self.cluster, self._options
-        with (
-            locked_progress(cluster, "up", rollout.phases(cluster, "up"), self._console) as self.progress,
-            membership.offering_to_skip(cluster, "up"),
-        ):
+        phases = rollout.phases(cluster, "up")
+        with rollout.deploying(
+            cluster, "up", phases, self._console, verbose=options.verbose
+        ) as self.progress:
             self._clone = Clone(cluster, force=options.force)
             self._clone.check_inventory()
             self.cluster = membership.skip(cluster, self.progress, unreachable=options.skip_unreachable)

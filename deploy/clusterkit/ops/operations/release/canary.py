@@ -122,6 +122,10 @@ class Watch:
         successes = self._seen.successes()
         return f"the canary check passed: {successes.total()} runs of {len(successes)} task names succeeded"
 
+    def was_idle(self) -> bool:
+        """Return whether every node was compared, and there was no run or failure to report."""
+        return not (self._unjudged or self._seen.successes().total() or self._seen.has_failures())
+
     def remarks(self) -> list[str]:
         """Return notes about what was not seen, and then one about the failures of both sides."""
         unseen = set() if self.regression else set(self._releases.tasks) - self._seen.successes().keys()

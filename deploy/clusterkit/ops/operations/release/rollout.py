@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 from rich.markup import escape
 
 from clusterkit.ops.common.errors import DeployError, ReleaseError
+from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import addresses, app_report, app_settings, topology
 from clusterkit.ops.health import checks
 from clusterkit.ops.inventory.hooks import Hooks
@@ -32,7 +33,7 @@ from clusterkit.ops.remote import handover_server, playbook, session
 from clusterkit.ops.remote.handover_server import Checks
 from clusterkit.ops.state.clone import Clone
 from clusterkit.ops.state.credentials import app_environment
-from clusterkit.ops.state.lock import add_to_audit, locked_progress
+from clusterkit.ops.state.lock import add_to_audit, cluster_lock
 from clusterkit.ops.state.records import deployed, releases
 from clusterkit.ops.state.sharing import snapshot
 from clusterkit.runtime._checks import review
@@ -46,7 +47,6 @@ if TYPE_CHECKING:
     from celery import Celery
     from rich.console import Console
 
-    from clusterkit.ops.common.progress import Progress
     from clusterkit.ops.health.models import NodeStatus
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.operations.deploy.prepare import Prepared
@@ -82,6 +82,7 @@ class RolloutOptions:
     force: bool = False
     skip_unreachable: bool = False
     allow_stopped: bool = False
+    verbose: bool = False
 
 
 DEFAULT_OPTIONS: Final = RolloutOptions()
@@ -232,10 +233,8 @@ def _roll(  # noqa: PLR0913 - options by name
 ) -> RolloutResult:
     environment = app_environment.load(cluster)
     cluster = addresses.resolved(cluster)
-    with (
-        locked_progress(cluster, how, phases(cluster, "install", "rollout"), console) as progress,
-        membership.offering_to_skip(cluster, how),
-    ):
+    names = phases(cluster, "install", "rollout")
+    with deploying(cluster, how, names, console, verbose=options.verbose) as progress:
         clone = Clone(cluster, force=options.force)
         clone.check_inventory()
         cluster = membership.skip(cluster, progress, unreachable=options.skip_unreachable, servers=False)
@@ -273,6 +272,23 @@ def _roll(  # noqa: PLR0913 - options by name
         return RolloutResult(
             ready.built.id, before.id if before else "", order, progress.seconds, nodes, *judged
         )
+
+
+@contextlib.contextmanager
+def deploying(
+    cluster: Cluster, how: releases.How, names: list[str], console: Console, *, verbose: bool
+) -> Iterator[Progress]:
+    """Hold the cluster lock, and yield the progress display of the phases ``names``, which keeps a log."""
+    path, title = cluster.state_dir / "ansible" / "deployment.log", f"cluster {cluster.name}: {how}"
+    with cluster_lock(cluster):
+        path.parent.mkdir(mode=0o700, exist_ok=True)
+        path.touch(0o600)
+        with (
+            path.open("wb", buffering=0) as log,
+            Progress(title, names, console, detail="verbose" if verbose else "brief", log=log) as progress,
+            membership.offering_to_skip(cluster, how),
+        ):
+            yield progress
 
 
 def phases(cluster: Cluster, *playbooks: str) -> list[str]:
@@ -495,8 +511,7 @@ class Rollout:
         if watch:
             self.verdict, self.missing_evidence = watch.verdict, watch.lacks()
             record.judge(watch.verdict)
-            *remarks, failures = watch.remarks()
-            self.progress.notify(watch.summary(), *remarks, f"{failures}; {self._repair}")
+            self._show_verdict(watch)
         elif self._is_new_code(release_id) and not cluster.servers_only:
             self.missing_evidence = self._why_not_compared
         add_to_audit(release=release_id)
@@ -508,6 +523,13 @@ class Rollout:
         else:
             record.discard_unfinished()
             record.update_tasks(self.tasks, self.signatures, self._findings)
+
+    def _show_verdict(self, watch: Watch) -> None:
+        if watch.was_idle():  # the command's last line says that evidence is missing
+            self.progress.done(watch.summary())
+        else:
+            *remarks, failures = watch.remarks()
+            self.progress.notify(watch.summary(), *remarks, f"{failures}; {self._repair}")
 
     def _recover(  # noqa: PLR0913 - the state of the rollout
         self,
