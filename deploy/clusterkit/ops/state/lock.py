@@ -15,6 +15,7 @@ import fcntl
 import itertools
 import json
 import os
+import shutil
 import sys
 import time
 from contextvars import ContextVar
@@ -67,7 +68,7 @@ def waiting(*, enabled: bool) -> Iterator[None]:
 
 @contextlib.contextmanager
 def cluster_lock(
-    cluster: Cluster, *, state_only: bool = False, local_only: bool = False
+    cluster: Cluster, *, state_only: bool = False, local_only: bool = False, erase: bool = False
 ) -> Iterator[AuditEntry]:
     """Hold the cluster's lock during the block, and append the command to the audit log afterwards.
 
@@ -75,7 +76,8 @@ def cluster_lock(
 
     ``state_only`` skips the checks that the cluster's data directory and encrypted secrets belong to this
     copy of the project. ``local_only`` takes the lock only on this machine, not on the cluster's hosts; use
-    it for a step that changes only local files.
+    it for a step that changes only local files. With ``erase``, a successful block ends with `erase_state`,
+    before another command can take the lock.
 
     Raises:
         LockedError: another command holds the lock.
@@ -86,12 +88,16 @@ def cluster_lock(
     held = _entry.get()
     if held:
         yield held
+        if erase:
+            erase_state(cluster)
         return
     with contextlib.ExitStack() as stack:
         refusal = ""
         while True:
             try:
-                entry = stack.enter_context(_locked(cluster, state_only=state_only, local_only=local_only))
+                entry = stack.enter_context(
+                    _locked(cluster, state_only=state_only, local_only=local_only, erase=erase)
+                )
                 break
             except LockedError as error:
                 if not _waits.get():
@@ -122,7 +128,7 @@ def locked_progress(cluster: Cluster, action: str, phases: list[str], console: C
 
 
 @contextlib.contextmanager
-def _locked(cluster: Cluster, *, state_only: bool, local_only: bool) -> Iterator[AuditEntry]:
+def _locked(cluster: Cluster, *, state_only: bool, local_only: bool, erase: bool) -> Iterator[AuditEntry]:
     cluster.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     with (cluster.state_dir / _FILE).open("a+", encoding="utf-8") as file, contextlib.ExitStack() as stack:
         _acquire(cluster, file)
@@ -144,6 +150,25 @@ def _locked(cluster: Cluster, *, state_only: bool, local_only: bool) -> Iterator
         _write(file, json.dumps(entry.to_json()))
         stack.callback(_descriptors.reset, _descriptors.set((file.fileno(),)))
         yield entry
+        if erase:
+            stack.close()  # releasing the hosts' lock needs the state
+            erase_state(cluster)
+
+
+def erase_state(cluster: Cluster) -> None:
+    """Delete the cluster's files on this machine. The lock file goes last, because that frees the lock."""
+    state = cluster.state_dir
+    # The playbook removes the home on hosts, but here Ansible was working in it.
+    if not cluster.on_hosts and cluster.home.resolve() != state.resolve():
+        shutil.rmtree(cluster.home, ignore_errors=True)
+    keystore.path_of(cluster).unlink(missing_ok=True)  # before its password
+    for path in sorted(state.glob("*"), key=lambda path: path.name == _FILE):
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path, ignore_errors=True)
+        else:
+            path.unlink(missing_ok=True)
+    with contextlib.suppress(OSError):  # the next command may have started
+        state.rmdir()
 
 
 def _acquire(cluster: Cluster, file: IO[str]) -> None:
@@ -165,6 +190,8 @@ def _acquire(cluster: Cluster, file: IO[str]) -> None:
                 )
             time.sleep(_POLL_INTERVAL)
         else:
+            if not os.fstat(file.fileno()).st_nlink:  # `erase_state` has deleted it since it was opened
+                raise _locked_error(cluster, None)
             return
 
 

@@ -5,7 +5,9 @@ No host is contacted: `playbook_references` follows every variable that a task r
 
 from __future__ import annotations
 
+import contextvars
 import re
+import shutil
 import tarfile
 from typing import TYPE_CHECKING, Any
 
@@ -25,7 +27,7 @@ from clusterkit.ops.operations.deploy import down, extra_vars, prepare, restart
 from clusterkit.ops.operations.deploy.credentials import Credentials
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.remote.playbook import Outcome, Task
-from clusterkit.ops.state import audit
+from clusterkit.ops.state import audit, lock
 from clusterkit.ops.state.credentials import app_environment, pki, variable_changes
 from clusterkit.ops.state.records.releases import Record
 from clusterkit.runtime.contract.cluster_file import ClusterFile
@@ -271,6 +273,28 @@ def test_destroy_leaves_only_the_audit_log(private: Cluster, handed: Handed) -> 
     assert not private.state_dir.exists()
     assert not private.home.exists()
     assert [entry.outcome for entry in audit.entries(private, 9)] == ["ok"]
+
+
+def test_destroy_locks_out_other_commands_until_the_files_are_gone(
+    private: Cluster, handed: Handed, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def another_command() -> None:
+        with pytest.raises(lock.LockedError), lock.cluster_lock(private):
+            pass
+
+    def remove_slowly(path: Any, **options: Any) -> None:
+        remove(path, **options)
+        contextvars.Context().run(another_command)
+        removed.append(path)
+
+    remove, removed = shutil.rmtree, list[Any]()
+    Credentials.load(private)
+    (private.state_dir / "releases").mkdir(exist_ok=True)
+    with monkeypatch.context() as patch:
+        patch.setattr(shutil, "rmtree", remove_slowly)
+        down.destroy(private, QUIET)
+    assert removed
+    assert not private.state_dir.exists()
 
 
 def test_rewriting_the_operator_file_keeps_the_task_names(cluster: Cluster) -> None:

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import shutil
 from typing import TYPE_CHECKING
 
 from clusterkit.ops.operations.access import apps
 from clusterkit.ops.operations.deploy import existing_servers
 from clusterkit.ops.remote import playbook, session
-from clusterkit.ops.state.credentials import keystore
-from clusterkit.ops.state.lock import cluster_lock, locked_progress
+from clusterkit.ops.state.lock import cluster_lock, erase_state, locked_progress
 from clusterkit.ops.state.sharing import shared
 from clusterkit.runtime.errors import ClusterkitError
 
@@ -35,15 +33,13 @@ def destroy(
         PreflightError: further apps may have tasks on the servers, and ``with_apps`` is false.
     """
     if cluster.on_hosts or cluster.state_dir.exists() or cluster.home.exists():
-        with cluster_lock(cluster):
+        with cluster_lock(cluster, erase=True):
             if not with_apps:
                 apps.refuse_destroy(cluster)
             _run(cluster, "destroy", console, cleans_servers=not keep_servers)
             shared.clear(cluster)
-    if not cluster.on_hosts:  # the playbook removes the home on hosts, but here Ansible was working in it
-        shutil.rmtree(cluster.home, ignore_errors=True)
-    keystore.path_of(cluster).unlink(missing_ok=True)  # before its password
-    shutil.rmtree(cluster.state_dir, ignore_errors=True)
+    else:
+        erase_state(cluster)
 
 
 def _run(cluster: Cluster, name: str, console: Console, *, cleans_servers: bool = False) -> None:
