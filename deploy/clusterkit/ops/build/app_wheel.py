@@ -70,11 +70,17 @@ class App:
 
 
 def make(
-    source: AppSource, name: str, target: Path, python: Callable[[Path], str] = lambda _: sys.executable
+    source: AppSource,
+    name: str,
+    target: Path,
+    python: Callable[[Path], str] = lambda _: sys.executable,
+    *,
+    has_groups: bool = False,
 ) -> App:
     """Build the app's wheel in ``target``, or raise `ReleaseError`. ``name`` is the app's import path.
 
     ``python`` is called with the project's folder, and returns the interpreter for the build.
+    ``has_groups`` says that the inventory selects dependency groups, so the app needs no other list.
     """
     if source.kind == "wheel":
         return App(Path(source.location), source.extras, packages=source.requirements)
@@ -94,7 +100,7 @@ def make(
         if (folder / MANAGE).is_file():  # for hooks; it is never part of a package
             _add(wheel, MANAGE, (folder / MANAGE).read_bytes())
     else:
-        requirements = plain_folder.requirements(folder, optional=bool(source.requirements))
+        requirements = plain_folder.requirements(folder, optional=has_groups or bool(source.requirements))
         _check_extras(source.extras, requirements)
         wheel = plain_folder.wheel(folder, re.split("[.:]", name)[0], target / "wheel")
         remarks = _remarks(plain_folder.left_out(folder), _IGNORED)

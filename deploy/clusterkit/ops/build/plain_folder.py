@@ -74,6 +74,10 @@ def requirements(folder: Path, *, optional: bool = False) -> Path | None:
 
 
 def _advice(folder: Path) -> str:
+    if groups := pyproject(folder).get("dependency-groups"):
+        return (
+            f"set `dependency_groups` in the inventory to the groups that the app needs: {', '.join(groups)}"
+        )
     inside = [
         place.name for place in _folders(folder) if is_package(place) or (place / "requirements.txt").exists()
     ]

@@ -95,7 +95,9 @@ def build_app(
             report(f"building the app with Python {target.full_version} from conda-forge")
         return target.builder()
 
-    app = app_wheel.make(cluster.app, cluster.celery_app, work, builder)
+    app = app_wheel.make(
+        cluster.app, cluster.celery_app, work, builder, has_groups=bool(cluster.dependency_groups)
+    )
     metadata = email.message_from_string(wheels.metadata(app.wheel))
     wanted = limits(app.folder, metadata.get("Requires-Python", ""))
     # Only the first build reveals extension modules, and the limits in a setup.py.

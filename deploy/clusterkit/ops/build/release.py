@@ -77,7 +77,7 @@ def build(cluster: Cluster, targets: Collection[Target], report: Report = lambda
     Raises:
         ReleaseError: the app cannot be found or built, or its dependencies are unavailable.
     """
-    _check_source(cluster.app)
+    _check_source(cluster)
     lock = resources.KIT / "requirements" / ("traces.txt" if cluster.traces else "worker.txt")
     builds = cluster.state_dir / "builds"
     builds.mkdir(parents=True, exist_ok=True)
@@ -305,7 +305,8 @@ def _contents(app: App) -> list[str]:
     return [_wheel_digest(app.wheel), app.extras, *app.packages, *map(_file_digest, app.dependency_files)]
 
 
-def _check_source(source: AppSource) -> None:
+def _check_source(cluster: Cluster) -> None:
+    source = cluster.app
     path = Path(source.location)
     if source.kind in {"git", "index"}:
         return
@@ -328,7 +329,7 @@ def _check_source(source: AppSource) -> None:
                 next_step="restore the wheel's original file name: name-version-python-abi-platform.whl",
             ) from None
     elif not plain_folder.is_package(path):
-        plain_folder.requirements(path, optional=bool(source.requirements))
+        plain_folder.requirements(path, optional=bool(source.requirements or cluster.dependency_groups))
 
 
 def _check_compatible(wheel: Path, targets: Collection[Target]) -> None:

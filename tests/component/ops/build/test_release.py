@@ -270,6 +270,16 @@ def test_installs_groups_and_extras_and_leaves_out_excluded_packages(tmp_path: P
     assert not release.is_outdated(changed, after.id)
 
 
+def test_dependency_groups_alone_are_enough(tmp_path: Path) -> None:
+    settings = _unpackaged(tmp_path, exclude_packages=())
+    (tmp_path / "plain" / "pyproject.toml").write_text('[dependency-groups]\nmain = ["dnspython"]\n')
+    with pytest.raises(ReleaseError) as refused:
+        release.build(settings, [OWN])
+    assert "set `dependency_groups`" in refused.value.next_step
+    settings.dependency_groups = ("main",)
+    assert "dnspython" in wheelhouse.versions(release.build(settings, [OWN]).archives[OWN])
+
+
 def test_a_changed_group_of_a_package_makes_a_new_release(tmp_path: Path, project: Path) -> None:
     settings, text = cluster(tmp_path, "plain", "prefork"), (project / "pyproject.toml").read_text()
     settings.dependency_groups = ("dev",)
