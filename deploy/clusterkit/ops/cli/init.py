@@ -25,6 +25,9 @@ def init(
     app: Annotated[
         str, typer.Option("--app", "-A", help="The app, as for celery -A. Default: search the code.")
     ] = "",
+    package: Annotated[
+        str, typer.Option(metavar="NAME==VERSION", help="Install the app from PyPI. Needs --app.")
+    ] = "",
     github: Annotated[bool, typer.Option("--github", help="Also write a GitHub Actions workflow.")] = False,
     existing_servers: Annotated[
         str, typer.Option(metavar="CLUSTER", help="Use your RabbitMQ and Valkey for `local` or `production`.")
@@ -39,13 +42,14 @@ def init(
     Examples:
       clusterkit init
       clusterkit init ../shop --app shop.worker:app
+      clusterkit init --package pretix==2026.8.0 --app pretix.celery_app
       clusterkit init --github
       clusterkit init --existing-servers production
     """
     from clusterkit.ops.init import scaffold
 
     root = directory.resolve()
-    done = scaffold.init(root, app, github=github, existing=existing_servers)
+    done = scaffold.init(root, app, github=github, existing=existing_servers, package=package)
     files = {os.path.relpath(path, root): action for path, action in done.files.items()}
     found: dict[str, str | list[str]] = {}
     if detected := done.found:
@@ -58,8 +62,9 @@ def init(
     if as_json:
         print_json({**found, "files": files, "warnings": done.warnings})
         return
+    no_queues = "found when the app is imported" if package else "only the default queue"
     for label, value in found.items():
-        text = value if isinstance(value, str) else ", ".join(value) or "only the default queue"
+        text = value if isinstance(value, str) else ", ".join(value) or no_queues
         print_line(f"{label:10}{text}")
     for name, action in files.items():
         print_line(f"{action:10}{name}")

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final
 from pydantic import TypeAdapter, ValidationError
 
 from clusterkit.ops.build import plain_folder, project, python_version
+from clusterkit.ops.inventory.model.app import checked_source, locations
 from clusterkit.ops.inventory.model.fields import PYTHONS, AppName, queue_name
 from clusterkit.ops.inventory.paths import PROJECT_FILES
 from clusterkit.runtime.errors import BadInputError
@@ -86,6 +87,24 @@ def detect(root: Path, app: str = "") -> Detected:
     return Detected(app, folder, queues, sent_to, *_python(folder, root))
 
 
+def of_package(root: Path, app: str, package: str) -> Detected:
+    """Describe the Celery app ``app`` in ``package``, a requirement. A deployment finds its queues.
+
+    Raises:
+        BadInputError: ``app`` is missing or invalid, or ``package`` is not a requirement with a version.
+    """
+    example = 'name both, as in --package "shop[worker]==1.2" --app shop.celery'
+    try:
+        paths = locations(checked_source(package))
+    except ValueError as error:
+        raise BadInputError(f"--package: {error}", next_step=example) from None
+    if paths:
+        raise BadInputError(f"--package {package} is not a package name with a version", next_step=example)
+    if not app:
+        raise BadInputError("--package needs --app, the name that you use with celery -A", next_step=example)
+    return Detected(*_named_app(app, [], root), (), (), *_python(root, root))
+
+
 def _is_skipped(file: Path, root: Path) -> bool:
     """Return whether ``file``, relative to ``root``, belongs to tests, documentation or examples."""
 
@@ -132,7 +151,8 @@ def _only_app(modules: Modules, root: Path) -> tuple[str, Path]:
     names = ", ".join(f"{name} ({path.relative_to(root)})" for (path, _), (name, _) in found.items())
     raise BadInputError(
         f"found several Celery apps: {names}" if found else f"found no Celery app in {root}",
-        next_step="pass the name that you use with celery -A, as in --app mycompany.worker:app",
+        next_step="pass the name that you use with celery -A, as in --app mycompany.worker:app;"
+        " for an app from PyPI, add --package NAME==VERSION",
     )
 
 

@@ -19,7 +19,7 @@ import yaml
 from clusterkit.ops.build import app_wheel, plain_folder
 from clusterkit.ops.build.tools import run
 from clusterkit.ops.common.errors import ReleaseError
-from clusterkit.ops.init.detect import Detected, detect
+from clusterkit.ops.init.detect import Detected, detect, of_package
 from clusterkit.ops.inventory import loader, project_root, schema
 from clusterkit.ops.inventory.model import PORT_OFFSETS
 from clusterkit.ops.inventory.model.existing import GUIDE
@@ -49,11 +49,14 @@ class Initialized:
     warnings: list[str] = field(default_factory=list)
 
 
-def init(root: Path, app: str = "", *, github: bool = False, existing: str = "") -> Initialized:
+def init(
+    root: Path, app: str = "", *, github: bool = False, existing: str = "", package: str = ""
+) -> Initialized:
     """Create the missing inventories, schemas and `.gitignore` lines in the app's repository ``root``.
 
     ``app`` is the Celery app's name, which is detected if empty. ``github`` adds a GitHub Actions workflow.
-    ``existing`` names the cluster that gets `broker_url` and `result_url`.
+    ``existing`` names the cluster that gets `broker_url` and `result_url`. ``package`` is the requirement
+    of an app from a package index, such as `name==1.2`.
     Inventories are written only if the project has none.
 
     Raises:
@@ -71,14 +74,16 @@ def init(root: Path, app: str = "", *, github: bool = False, existing: str = "")
             next_step=f"name {' or '.join(_CLUSTERS)}; for an inventory that you already have, see {GUIDE}",
         )
     try:
-        done = Initialized(None if loader.clusters(root) else detect(root, app))
-        new = _inventories(root, done.found, existing) if done.found else {}
+        done = Initialized(None)
+        if not loader.clusters(root):
+            done.found = of_package(root, app, package) if package else detect(root, app)
+        new = _inventories(root, done.found, existing, package) if done.found else {}
         new |= schema.documents(root / CLUSTERS) | (_workflow(root) if github else {})
         additions = {root / ".gitignore": _ignore_lines(root / ".gitignore")}
-        if done.found:
-            additions |= _packaging(root, done.found, done.warnings)
-        else:
+        if not done.found:
             done.warnings.append(f"{CLUSTERS} already has inventories, which were left unchanged")
+        elif not package:
+            additions |= _packaging(root, done.found, done.warnings)
         done.files |= {path: _create(path, text) for path, text in new.items()}
         done.files |= {path: _append(path, text) for path, text in additions.items()}
     except OSError as error:
@@ -118,8 +123,8 @@ def _render(template: str, **values: Any) -> str:
     return environment.get_template(f"{template}.yml.j2").render(values)
 
 
-def _inventories(root: Path, found: Detected, existing: str) -> dict[Path, str]:
-    source = os.path.relpath(found.folder, root / CLUSTERS / "local")
+def _inventories(root: Path, found: Detected, existing: str, package: str) -> dict[Path, str]:
+    source = [package] if package else os.path.relpath(found.folder, root / CLUSTERS / "local")
     files = {root / SHARED_SETTINGS: _render("shared", found=found, source=source, version=__version__)}
     for name in _CLUSTERS:
         folder = root / CLUSTERS / name

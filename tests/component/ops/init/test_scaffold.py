@@ -55,6 +55,16 @@ def test_inventories_load_after_the_project_has_moved(shop: Path, name: str) -> 
     assert cluster.derivation.listed == (() if name == "lab" else ("urgent",))
 
 
+def test_an_app_from_an_index_needs_no_code(tmp_path: Path) -> None:
+    for name, package in (("", "shop==1.2"), ("shop.celery", "shop"), ("shop.celery", "shop==?")):
+        with pytest.raises(BadInputError, match="--package"):
+            scaffold.init(tmp_path, name, package=package)
+    assert not contents(tmp_path)
+    assert scaffold.init(tmp_path, "shop.celery", package="shop[a,b]>=1.2,<2").warnings == []
+    source = loader.load("local", tmp_path).app
+    assert (source.kind, source.requirements) == ("index", ("shop[a,b]>=1.2,<2",))
+
+
 def test_files_and_their_commented_examples_match_the_schemas_that_they_name(shop: Path) -> None:
     scaffold.init(shop)
     files = list(shop.rglob("*.yml"))
