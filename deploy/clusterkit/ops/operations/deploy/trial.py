@@ -123,7 +123,7 @@ def _producer(app: App, producer: Producer, tasks: dict[str, str | None]) -> Ser
     folder = cluster.home / name
     folder.mkdir()
     file = cluster_files.cluster_file(cluster, app.secrets, producer.user, tasks)
-    texts = plain_celery.texts(producer, file, str(folder))
+    texts = plain_celery.texts(producer, file, str(folder), cluster.environment)
     producers.write_texts(folder, texts)
     own = app.environment.of(name)
     exported = dict(line.split("=", 1) for line in texts["celery.env"].splitlines())
