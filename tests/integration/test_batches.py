@@ -187,6 +187,21 @@ def test_the_only_consumer_runs_tasks_in_order(workers: BatchWorkers) -> None:
     assert not any(run["redelivered"] for run in runs)
 
 
+def test_a_priority_overtakes_on_the_only_consumer_after_short_tasks(
+    workers: BatchWorkers, app: Celery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(ENVIRONMENT, WAIT_VARIABLE, "1")  # tasks count as short on a busy machine too
+    workers.send(WARM)
+    node = workers.start()
+    workers.wait_for(*range(WARM))
+    eventually(lambda: "prefetching 1 " in workers.log(node), what="the prefetch is lowered")
+    eventually(lambda: workers.inspect(node, "stats")["prefetch_count"] == 1, what="the prefetch is 1")
+    workers.send(50, {0: "block"})
+    app.send_task("step", [WARM], queue=QUEUE, ignore_result=True, priority=9)
+    workers.release(0)
+    assert WARM in [run["number"] for run in workers.wait_for(WARM)][WARM : WARM + 3]
+
+
 def test_a_node_that_joins_later_gets_the_prefetched_tasks_as_first_deliveries(workers: BatchWorkers) -> None:
     workers.send(WARM + 100, {WARM: "block"})
     workers.start()

@@ -184,7 +184,7 @@ def stays_within_the_limits(app: App, broker: provider.Broker) -> None:
             consumer["queue"]["name"] == "e" and consumer["prefetch_count"] > 8 for consumer in consumers
         )
 
-    eventually(prefetch_has_grown, what="the node prefetches more", cluster=app, every=2)
+    eventually(prefetch_has_grown, what="the node prefetches more", cluster=app, every=0.3)  # never idle
     policy = broker.api.request("GET", f"queues/{app.name}/default")["effective_policy_definition"]
     assert policy["consumer-timeout"] > provider.AMAZON["consumer_timeout"]
 

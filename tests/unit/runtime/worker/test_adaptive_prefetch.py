@@ -27,7 +27,9 @@ class Node(SimpleNamespace):
         self.timer = SimpleNamespace(call_repeatedly=lambda *_: None)
         self.connection, self.task_consumer = None, SimpleNamespace(queues=[SimpleNamespace(name="cpu")])
         self.task_consumer.consumers_of = lambda *_: 1
-        self.unparsed = self.parse_waiting = list
+        self.task_consumer.suspended = set()
+        self.held: list[Any] = []
+        self.unparsed, self.parse_waiting = self.held.copy, list
         self.queried: list[str] = []
         self.depths = SimpleNamespace(query=self.queried.extend, listeners=[])
         self.requeue_log = SimpleNamespace(record=lambda _: None)
@@ -113,10 +115,36 @@ def test_lowers_the_prefetch_when_tasks_get_longer() -> None:
     assert node.second(20, 0.05) == 1
 
 
-def test_the_prefetch_shrinks_only_when_the_queue_has_another_consumer() -> None:
+def test_the_prefetch_of_a_busy_node_shrinks_only_when_the_queue_has_another_consumer() -> None:
     node = Node(60)
     assert node.second(20, 0.05, consumers=1) == 60
     assert node.second(20, 0.05, consumers=2) == 1
+
+
+@pytest.mark.parametrize(
+    ("ready", "held", "finished", "multiplier"),
+    [
+        pytest.param(0, 1, 0, 1, id="idle"),
+        pytest.param(5, 0, 0, 60, id="one queue has a backlog"),
+        pytest.param(0, 2, 0, 60, id="tasks have arrived since the query"),
+        pytest.param(0, 0, 1, 60, id="a task has run since the query"),
+    ],
+)
+def test_the_only_consumer_resets_its_prefetch_only_while_no_message_is_on_its_way(
+    ready: int, held: int, finished: int, multiplier: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("clusterkit.runtime._worker.settle.requeue.reserved_requests", set())
+    node = Node(60)
+    node.task_consumer.queues += [SimpleNamespace(name="io"), SimpleNamespace(name="paused")]
+    node.task_consumer.suspended = {"paused"}
+    node.prefetch.review()
+    for queue in node.queried:
+        node.depths.listeners[0](queue, {"cpu": 0, "io": ready, "paused": 9}[queue], 1)
+    node.held += [SimpleNamespace(consumer_tag="1")] * held
+    node.prefetch.sample.add(finished, 0.001)
+    for call in node.soon:
+        call()
+    assert node.prefetch_multiplier == multiplier
 
 
 def test_requeues_tasks_behind_long_ones_and_lowers_the_prefetch() -> None:

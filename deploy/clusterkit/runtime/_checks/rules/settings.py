@@ -187,14 +187,14 @@ def _mapped(cluster: Cluster, own: dict[str, Any], name: str, value: str) -> tup
 
 @rule(
     "warning",
-    "after a burst of short tasks, these nodes prefetch hundreds of tasks, which no priority overtakes",
+    "during a burst of short tasks, these nodes prefetch hundreds of tasks, which no priority overtakes",
     fix="set `prefetch_multiplier: 4`, Celery's default, for these nodes; short tasks then run more slowly",
 )
 def priorities_and_prefetch(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
     """Only the broker orders tasks by priority, and a node runs those that it has prefetched as they came.
 
     A prefork node with `prefetch_multiplier: 1` raises it to as much as 240 while tasks are short. If it is
-    its queue's only consumer, it keeps that value until a task has waited for a minute.
+    its queue's only consumer, it keeps that value until it is idle for a second or two.
     """
     if not cluster.stock and (cluster.priority_order == "redis" or manifest.get("urgent")):
         for node in cluster.worker_nodes:

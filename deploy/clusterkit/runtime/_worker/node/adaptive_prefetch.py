@@ -3,6 +3,7 @@
 With too little prefetch, a process spends more time waiting for the broker than running short tasks. With too
 much, tasks wait behind a long task while other workers are idle. The worker reviews its prefetch count every
 second. Tasks that still get stuck behind a long task are requeued if their queue has another consumer.
+An idle worker returns to the smallest count, so that the broker orders the next tasks by their priority.
 """
 
 from __future__ import annotations
@@ -17,7 +18,12 @@ from celery.utils.log import get_logger
 
 from clusterkit.runtime._config import profiles
 from clusterkit.runtime._worker.node import resize
-from clusterkit.runtime._worker.settle.requeue import may_requeue, own_consumers, requeue_waiting
+from clusterkit.runtime._worker.settle.requeue import (
+    may_requeue,
+    own_consumers,
+    requeue_waiting,
+    unacknowledged_by_tag,
+)
 from clusterkit.runtime.contract.queues import named
 
 if TYPE_CHECKING:
@@ -77,6 +83,8 @@ class AdaptivePrefetch:
         self._next_query = 0.0
         #: The multiplier to change to when the broker reports another consumer.
         self._smaller: int | None = None
+        #: The queues that the broker has yet to report as empty before an idle worker resets its multiplier.
+        self._maybe_empty: set[str] = set()
         consumer.depths.listeners.append(self._on_queue_depth)
         consumer.timer.call_repeatedly(resize.INTERVAL, self.review)
 
@@ -85,6 +93,11 @@ class AdaptivePrefetch:
         tasks, seconds = self.sample.tasks, self.sample.seconds
         self.sample.clear()
         before, self._waiting_before = self._waiting_before, len(self._consumer.waiting)
+        self._maybe_empty = set()
+        if not tasks and self._may_reset():
+            task_consumer = self._consumer.task_consumer
+            self._maybe_empty = {queue.name for queue in task_consumer.queues} - task_consumer.suspended
+            self._consumer.depths.query(self._maybe_empty)
         if tasks >= self._min_sample():
             self._adapt(seconds / tasks)
             return
@@ -93,6 +106,18 @@ class AdaptivePrefetch:
         self.sample.full_at = self._min_sample() if slots.value == slots.initial_value else math.inf
         if tasks < min(before, self._waiting_before):  # most tasks are waiting for seconds
             self._consumer.call_soon(self.requeue_excess)
+
+    def _may_reset(self) -> bool:
+        """Return whether the multiplier is raised although a process is idle and no task has just run."""
+        consumer = self._consumer
+        if consumer.prefetch_multiplier == 1 or self.sample.tasks or not self._is_consuming():
+            return False
+        return bool(unacknowledged_by_tag(consumer).total() < consumer.controller.concurrency)
+
+    def _reset(self) -> None:
+        if self._may_reset():
+            self._set_multiplier(1)
+            resize.update_prefetch(self._consumer)  # now, while no message is on its way to this worker
 
     def _min_sample(self) -> int:
         return int(_MIN_SAMPLE * self._consumer.controller.concurrency)
@@ -146,7 +171,11 @@ class AdaptivePrefetch:
         minimum = consumer.controller.concurrency * len(consumer.task_consumer.queues)
         return requests if len(requests) > minimum else []
 
-    def _on_queue_depth(self, queue: str, _ready: int, consumers: int) -> None:
+    def _on_queue_depth(self, queue: str, ready: int, consumers: int) -> None:
+        if queue in self._maybe_empty and not ready:
+            self._maybe_empty.remove(queue)
+            if not self._maybe_empty:
+                self._consumer.call_soon(self._reset)
         requeue = queue in self._queried and self._consumer.waiting
         if (requeue or self._smaller) and consumers > own_consumers(self._consumer, queue):
             if self._smaller:
