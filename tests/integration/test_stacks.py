@@ -24,7 +24,6 @@ import psutil
 import pytest
 from celery import Celery
 from harness import WAIT_TIMEOUT, eventually, suspended
-from labcluster import MEASUREMENTS
 from livecluster import LiveCluster
 from rich.console import Console
 from typer.testing import CliRunner
@@ -48,7 +47,7 @@ LIVE = {
 LIVE_SERVICES = ()
 #: Pool -> its tasks that stay on one line.
 TASKS = {
-    "prefork": ("deadlock", "wait_in_c", "hold_gil", "async_deadlock", "async_hold_gil"),
+    "prefork": ("deadlock", "wait_in_c", "async_deadlock"),
     "threads": ("deadlock", "wait_in_c"),
     "gevent": ("deadlock",),
     "eventlet": ("deadlock",),
@@ -64,8 +63,10 @@ LIMITED = {
 
 
 def marker(task: str) -> str:
-    """Return the comment on the line where ``task`` stays."""
-    return "# poll" if task.endswith(("_in_c", "_gil")) else f"# {task}"
+    """Return the comment on the line where ``task`` stays, or what replaces an unreadable stack."""
+    if task == "hold_gil":
+        return "  unknown"
+    return "# poll" if task == "wait_in_c" else f"# {task}"
 
 
 @dataclass
@@ -173,10 +174,9 @@ def test_finds_the_line_of_a_stuck_or_busy_task_without_disturbing_it(node: Node
         for _ in range(3):
             found = node.stack(task_id[:13], marker(task))
         assert (found["id"], found["name"], found["node"]) == (task_id, task, node.name)
-        assert bool(found["notes"]) == task.endswith("_gil")
+        assert not found["notes"]
         assert "s3cret" not in json.dumps(found)
-        if task != "async_hold_gil":  # its dump starts with the event loop
-            assert found["stack"][0]["name"] == task
+        assert found["stack"][0]["name"] == task
         node.finish(task_id)
     task = "async_spin" if node.pool == "asyncio" else "spin"
     busiest = node.stack(task_id := node.start(task), marker(task), seconds=1)["busiest"][0]
@@ -287,10 +287,17 @@ def test_the_logs_of_a_task_end_with_its_recorded_state(node: Node, cluster: Liv
 
 @on("prefork")
 def test_says_what_it_cannot_see(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    node.stack(task_id := node.start("hold_gil"), "# poll")
+    task_id = node.start("hold_gil")
+
+    def names_the_gil() -> bool:
+        try:
+            node.command("stack", task_id)
+        except ClusterkitError as error:  # at first, the node may not know that the task has started
+            return isinstance(error, ClusterUnreachableError) and "C code may hold the GIL" in str(error)
+        return False
+
+    eventually(names_the_gil, what="the command says why it has no stack")
     main_process = psutil.Process(node.workers.nodes[node.name].pid)
-    with suspended(main_process.children()), pytest.raises(ClusterUnreachableError, match="read safely"):
-        node.command("stack", task_id)
     monkeypatch.setattr(running, "TIMEOUT", 0.5)
     with suspended([main_process]):
         assert "some may be running" in node.command("list")
@@ -333,18 +340,17 @@ def test_no_task_fails_during_1_000_calls(node: Node) -> None:
     """Each of five pools gets 200 calls, while short tasks pass through its other slots."""
     plan: dict[tuple[Any, ...], int] = {("async_spin" if node.pool == "asyncio" else "spin",): 8}
     if node.pool == "prefork":
-        plan |= {("churn", 0): 10, ("churn", 4): 10, ("hold_gil",): 5, ("async_hold_gil",): 5}
-    rest = [task for task in TASKS[node.pool] if not task.endswith("_gil")]
+        plan |= {("churn", 0): 15, ("churn", 4): 15}
+    rest = TASKS[node.pool]
     plan |= {(task,): (200 - sum(plan.values())) // len(rest) for task in rest}
-    results, dumps, earlier = [], 0, len(node.workers.log(node.name))
+    results, earlier = [], len(node.workers.log(node.name))
     for call, count in plan.items():
         node.stack(task_id := node.start(*call))
         for _ in range(count):
             results.append(node.app.send_task("short", queue=QUEUE))
-            dumps += running.stack(node.operator, node.store, task_id)["profile"]["holds_gil"]
+            assert running.stack(node.operator, node.store, task_id)["stack"]
         node.finish(task_id)
     assert [result.get(timeout=WAIT_TIMEOUT) for result in results] == ["done"] * 200
     runs = node.runs()
     assert {runs[result.id] for result in results} == {1}
     assert not re.search("ERROR|CRITICAL|Traceback", node.workers.log(node.name)[earlier:])
-    MEASUREMENTS.append(f"{node.pool}: 200 stacks, of which faulthandler dumped {dumps}; no task failed")

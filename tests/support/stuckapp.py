@@ -71,11 +71,6 @@ def hold_gil(task: Any) -> str:
     return poll(task, ctypes.PyDLL(None))
 
 
-@app.task(bind=True, name="async_hold_gil")  # type: ignore[untyped-decorator]
-async def async_hold_gil(task: Any) -> str:
-    return poll(task, ctypes.PyDLL(None))
-
-
 @app.task(bind=True, name="async_deadlock")  # type: ignore[untyped-decorator]
 async def async_deadlock(task: Any, secret: str = "") -> str:
     gate = begin(task)

@@ -32,10 +32,6 @@ _BLOCKED: Final = {
     **dict.fromkeys(("gevent", "eventlet"), ", or a task does not yield"),
     **dict.fromkeys(("threads", "asyncio", "solo"), ", or C code holds the GIL"),
 }
-_NOTES: Final = {
-    "holds_gil": "C code held the GIL, so no other thread of this process could run.",
-    "has_ended": "The task ended during the sampling.",
-}
 
 
 def read(app: Celery, store: Any, prefix: str = "") -> Json:
@@ -90,7 +86,7 @@ def stack(app: Celery, store: Any, task_id: str, seconds: float = 0) -> Json:
             f"worker node {task['node']} has no stack of task {task_id}: {profile.get('error', 'no reply')}",
             next_step="check clusterkit task list, and try again",
         )
-    notes = [note for flag, note in _NOTES.items() if profile.get(flag)]
+    notes = ["The task ended during the sampling."] if profile.get("has_ended") else []
     notes += (
         f"Another run has the same ID: {run['name']} has run for {run['seconds']:,.0f} s on {run['node']}."
         for run in runs[1:]

@@ -503,7 +503,7 @@ class Request(KeptRequest):
         was_waiting = may_requeue and server_waits.was_waiting(self.id, self.time_start or 0, timeout)
         if not soft:
             probe = pool_probes.probes.get(self.worker_pid)
-            lines = probe.read(self.id, is_doomed=True) if probe else self.stack_at_limit
+            lines = probe.read(self.id) if probe else self.stack_at_limit
             stack = stack_text([stacks.described(line) for line in lines]) or "  unknown"
             self._explain(f"Stack at the hard time limit (most recent call last):\n{stack}")
         if not (was_waiting or (may_requeue and state.should_terminate)):

@@ -103,7 +103,6 @@ class Profile(_Reply, total=False):
     stacks: list[tuple[list[int], float]]  # indexes of `frames`, with their seconds; the most frequent first
     samples: int
     seconds: float  # of all samples, including rare stacks that `stacks` omits
-    holds_gil: bool
     has_ended: bool
 
 

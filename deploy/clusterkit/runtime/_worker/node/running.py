@@ -101,10 +101,10 @@ class _Sampler:
     def __init__(self, request: Any, pool: Any, seconds: float) -> None:
         self.profile: Profile = {"error": "the sampler failed; see the node's log"}
         self.expires = time.monotonic() + seconds + LONGEST_PROFILE
-        self._probe = pool_probes.probes.get(request.worker_pid) if pool.uses_semaphore else None
+        probe = pool_probes.probes.get(request.worker_pid) if pool.uses_semaphore else None
         greenlet = green_pools.greenlet_of(pool, request.worker_pid) if pool.is_green else None
         reader = stacks.Reader(request.id, greenlet, request.request_dict)
-        read = functools.partial(self._probe.read, request.id) if self._probe else reader.read
+        read = functools.partial(probe.read, request.id) if probe else reader.read
         self.busy = stacks.new_lock()
         self.busy.acquire()
         stacks.start_thread(self._run, request, read, seconds, stacks.native(time, "sleep"))
@@ -112,23 +112,22 @@ class _Sampler:
     def _run(self, request: Any, read: Any, seconds: float, sleep: Any) -> None:
         weights: dict[tuple[stacks.Line, ...], float] = defaultdict(float)
         started = last = time.monotonic()
-        samples, was_dumped = 0, False
+        samples = 0
         try:
             while is_running := request in active_requests:
                 lines, now = read(), time.monotonic()
                 if lines:  # weighted by time, because a sample can wait for the GIL
                     weights[tuple(lines)] += now - last
                     samples += 1
-                    was_dumped |= bool(self._probe and self._probe.was_dumped)
                 last = now
                 if now - started >= (seconds if samples else seconds + _TIMEOUT):
                     break
                 sleep(_INTERVAL)
             if samples:
                 self.profile = _profile(weights, samples)
-                self.profile.update({"holds_gil": was_dumped, "has_ended": not is_running})
+                self.profile["has_ended"] = not is_running
             elif is_running:
-                self.profile = {"error": "its process does not answer, and cannot be read safely"}
+                self.profile = {"error": "its process does not answer; C code may hold the GIL"}
             else:
                 self.profile = {"error": "the task has just finished"}
         finally:
