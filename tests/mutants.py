@@ -38,7 +38,8 @@ TARGETS = {
     "runtime/_worker/settle/deferral": "defer seconds_left",
     "runtime/_worker/settle/requeue": "requeue",
     "runtime/_worker/lifecycle": "defer_ack _abandon _requeue _dead_letter acknowledge"
-    " _wrap_tracer maybe_expire _keep_progress_from_expiring revoked",
+    " maybe_expire _keep_progress_from_expiring revoked",
+    "runtime/_worker/wrappers": "_contain_errors _skip_revoked _skip_duplicates",
     "runtime/_worker/execute/error_boundary": "should_requeue abandon",
     "runtime/_compat/worker/request": "send_ack send_reject _success_was_stored maybe_expire",
     "runtime/_compat/amqp/wire": "track add flush _frames _settled_up_to _pop_done",
@@ -53,7 +54,7 @@ TARGETS = {
     "runtime/_worker/receive/duplicates": "skip _finish_from_store",
     "runtime/_worker/execute/revokes": "is_revoked is_outcome",
     "runtime/_worker/admit/keys": "ask",
-    "runtime/_worker/admit/unique": "wrap_body wrap_tracer",
+    "runtime/_worker/admit/unique": "reuse_result share_result",
     "runtime/_store/revokes": "has",
     "runtime/_store/settled": "has_succeeded",
     "runtime/contract/publish_ids": "succeeded",

@@ -24,8 +24,8 @@ from clusterkit.runtime._publish import producer
 from clusterkit.runtime._queues import messages, replay
 from clusterkit.runtime._queues.dead_message import DeadLetter
 from clusterkit.runtime._store import checkpoints
+from clusterkit.runtime._worker import wrappers
 from clusterkit.runtime._worker.execute import coroutines
-from clusterkit.runtime._worker.lifecycle import Lifecycle
 from clusterkit.runtime._worker.settle.failures import HardTimeLimit
 from clusterkit.runtime.contract import failure_record
 from clusterkit.runtime.contract.headers import CHECKPOINT, FAILURE
@@ -82,7 +82,7 @@ class Job:
         coroutines.prepare(app)
         for task in self._tasks:
             task.__trace__ = build_tracer(task.name, task, app=app)
-        Lifecycle.wrap_tracers(app, "unit@localhost", in_pool_process=True)
+        wrappers.install(app, "unit@localhost", in_pool_process=True)
 
     def run(self, function: Callable[..., Any], *args: Any, is_async: bool = False, **options: Any) -> str:
         """Send a task that calls ``function``, deliver all its messages, and return its final state."""

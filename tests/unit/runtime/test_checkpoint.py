@@ -27,8 +27,8 @@ from clusterkit.runtime._config import stops, task_keys
 from clusterkit.runtime._publish import producer
 from clusterkit.runtime._store import backend, checkpoints
 from clusterkit.runtime._util.backoff import Backoff
+from clusterkit.runtime._worker import wrappers
 from clusterkit.runtime._worker.admit import unique
-from clusterkit.runtime._worker.lifecycle import Lifecycle
 from clusterkit.runtime.checkpoint import CheckpointError
 from clusterkit.runtime.contract.headers import COPY_RESULT, SENT
 from clusterkit.runtime.testing import TaskQueue, _queue
@@ -218,10 +218,10 @@ class Runs:
     def run(self, function: Callable[[], Any], headers: Any = None, **options: Any) -> Any:
         """Return the function's result or exception."""
         task = task_of(self.app, function, **{"acks_late": True, **options})
-        task.run = Lifecycle._wrap_body(task, task.run)
+        task.run = wrappers._run_attempt(task, task.run)
         request = {"id": self.id, "delivery_info": {"routing_key": "default"}, SENT: 1.0, **(headers or {})}
         request = {name: value for name, value in request.items() if value is not None}
-        outcome = unique.wrap_tracer(task, build_tracer(task.name, task, app=self.app))(
+        outcome = unique.share_result(task, build_tracer(task.name, task, app=self.app))(
             self.id, (), {}, request
         )
         return outcome.info.retval if outcome.info else outcome.retval

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
-    from types import FrameType
+    from types import CodeType, FrameType
 
     from clusterkit.runtime.contract.replies import Frame
 
@@ -25,8 +25,18 @@ Line = tuple[str, int, str]
 #: The innermost frames kept of a stack, as in `faulthandler`, and the characters compared of a task's id.
 DEPTH, LONGEST_ID = 100, 250
 _LONGEST_SOURCE: Final = 200
-#: The file of the functions that call a task's tracer (`trace`) and its body (`call`).
-_LIFECYCLE: Final = "/_worker/lifecycle.py"
+#: The code of the functions that have `marks_task`.
+_markers: Final[set[CodeType]] = set()
+
+
+def marks_task(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Declare that a call of ``function`` is the run of a task, and return ``function`` unchanged.
+
+    `Reader` identifies the run by the parameters ``uuid`` and ``request``. A task's stack starts after the
+    last call in the module of ``function``.
+    """
+    _markers.add(function.__code__)
+    return function
 
 
 def native(module: Any, name: str) -> Any:
@@ -95,7 +105,8 @@ def of_error(error: BaseException) -> list[Line]:
 
 def trimmed(lines: list[Line]) -> list[Line]:
     """Return at most `DEPTH` innermost ``lines``, without the worker's calls that lead to the task."""
-    last = max((at for at, (file, _, _) in enumerate(lines[:-1]) if file.endswith(_LIFECYCLE)), default=-1)
+    wrappers = {code.co_filename for code in _markers}
+    last = max((at for at, (file, _, _) in enumerate(lines[:-1]) if file in wrappers), default=-1)
     own = lines[last + 1 :]
     if len(own) > 1 and own[0][2] == "__protected_call__":  # Celery's `Task.__call__`
         del own[0]
@@ -139,7 +150,7 @@ class Reader:
         return []
 
     def _is_tracer(self, frame: FrameType) -> bool:
-        if frame.f_code.co_name != "trace" or not frame.f_code.co_filename.endswith(_LIFECYCLE):
+        if frame.f_code not in _markers:
             return False
         if self._request is not None:
             return frame.f_locals.get("request") is self._request

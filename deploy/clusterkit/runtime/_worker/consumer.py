@@ -39,6 +39,7 @@ from clusterkit.runtime._store import backend, rejections
 from clusterkit.runtime._util import probes, safeguards
 from clusterkit.runtime._util.watchdog import INTERVAL as WATCHDOG_INTERVAL
 from clusterkit.runtime._util.watchdog import watchdog
+from clusterkit.runtime._worker import wrappers
 from clusterkit.runtime._worker.admit.keys import Keys
 from clusterkit.runtime._worker.admit.pause import Pauses
 from clusterkit.runtime._worker.admit.rates import Rates
@@ -213,6 +214,7 @@ class Consumer(Lifecycle):
         except ImportError as error:
             safeguards.report("tracing", f"{error}; deploy a new release, because `traces` was set later")
         else:
+            wrappers.span_wrapper = tracing.traced
             tracing.attach(cluster.traces, self.pool)
 
     def _sweep_timers(self) -> None:

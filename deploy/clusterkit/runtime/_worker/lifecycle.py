@@ -12,45 +12,35 @@ This code runs for every message, so for speed it checks for rare cases before i
 
 from __future__ import annotations
 
-import contextlib
 import functools
-import sys
 import time
 from datetime import datetime
-from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import TYPE_CHECKING, Any, Final
-from zlib import crc32
 
 from billiard.exceptions import Terminated, WorkerLostError
-from celery import bootsteps, current_app, signals
-from celery.app.task import Context
-from celery.app.trace import trace_ok_t
+from celery import bootsteps, signals
 from celery.concurrency import solo
-from celery.exceptions import Ignore, NotRegistered, Reject, Retry, SoftTimeLimitExceeded, TimeLimitExceeded
+from celery.exceptions import Ignore, NotRegistered, Retry, TimeLimitExceeded
 from celery.utils.log import get_logger
 from celery.utils.serialization import get_pickled_exception
 from celery.utils.time import maybe_make_aware
 from celery.worker import state
 from kombu.utils.encoding import safe_repr
-from redis.exceptions import RedisError
 
 from clusterkit.runtime._compat.app import apps
 from clusterkit.runtime._compat.internals import exception_of
 from clusterkit.runtime._compat.monitoring.events import FLUSH_DELAY
 from clusterkit.runtime._compat.results.ignored_results import Handover
-from clusterkit.runtime._compat.worker import task_log, tracer
+from clusterkit.runtime._compat.worker import task_log
 from clusterkit.runtime._compat.worker.consumer import BaseConsumer
 from clusterkit.runtime._compat.worker.request import clear_expiry, decoded_body, was_cancelled, was_revoked
-from clusterkit.runtime._config import task_keys
 from clusterkit.runtime._profiling import pool_probes, stacks
-from clusterkit.runtime._store import checkpoints, history, rejections, transactions
-from clusterkit.runtime._store.steps import Interrupted
+from clusterkit.runtime._store import checkpoints, history, rejections
 from clusterkit.runtime._util import server_waits
-from clusterkit.runtime._worker.admit import unique
+from clusterkit.runtime._worker import wrappers
 from clusterkit.runtime._worker.execute import revokes
-from clusterkit.runtime._worker.node import costs
-from clusterkit.runtime._worker.receive import duplicates, redelivery, validation
-from clusterkit.runtime._worker.settle import chord_bodies, deferral, failures, interruptions, requeue
+from clusterkit.runtime._worker.receive import redelivery, validation
+from clusterkit.runtime._worker.settle import deferral, failures, interruptions, requeue
 from clusterkit.runtime._worker.settle.failed_tasks import KeptRequest
 from clusterkit.runtime.contract import custom_properties, priority_order, size_limits
 from clusterkit.runtime.contract.counters import counters, sender_of
@@ -63,7 +53,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from billiard.einfo import ExceptionInfo
-    from celery import Celery
     from kombu import Message
 
     from clusterkit.runtime._compat.amqp import wire
@@ -76,8 +65,6 @@ if TYPE_CHECKING:
 
 logger = get_logger(__name__)
 
-#: The types returned by a call that has not run the function's body.
-_LAZY: Final = frozenset({CoroutineType, GeneratorType, AsyncGeneratorType})
 #: Task event -> the state in the task's history.
 _STATES: Final = {
     "task-started": "STARTED",
@@ -225,7 +212,7 @@ class Lifecycle(BaseConsumer):
                 return self.admission.submit(request)
         return self._dispatch(request)
 
-    # 4. Execute. `batches`, `slots` or `error_boundary` runs the task's tracer in a slot of the pool.
+    # 4. Execute. `batches`, `slots` or `error_boundary` runs the task in the pool, inside its `wrappers`.
 
     def update_strategies(self) -> None:
         """Build each task's message handler and tracer. Celery calls this after every connect."""
@@ -234,112 +221,7 @@ class Lifecycle(BaseConsumer):
             if isinstance(self.pool, solo.TaskPool):
                 task.track_started = True  # a busy solo worker cannot report a running task to a revoker
         super().update_strategies()
-        self.wrap_tracers(self.app, self.hostname, in_pool_process=False)
-
-    @classmethod
-    def wrap_tracers(cls, app: Celery, hostname: str, *, in_pool_process: bool) -> None:
-        """Add error, revoke and duplicate handling to the function that executes each task of ``app``."""
-        transactions.track_sessions()
-        for task in app.tasks.values():
-            if task.__trace__ is not None:
-                tracer.replace(
-                    task,
-                    hostname,
-                    whole=functools.partial(cls._wrap_tracer, task),
-                    body=unique.wrap_body(task, functools.partial(cls._wrap_body, task)),
-                    handlers=failures.log_errors,
-                    in_pool_process=in_pool_process,
-                )
-
-    @staticmethod
-    def _wrap_tracer(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
-        """Wrap ``run``, Celery's function that executes ``task``, with checks and error handling.
-
-        The wrapper skips revoked tasks and duplicate deliveries, and requeues the task if the result store
-        fails. It also keeps errors such as `MemoryError` from crashing the worker.
-        """
-        run = unique.wrap_tracer(task, run)
-        if failures.instrument:
-            run = failures.instrument(task, run)
-        run = costs.meter.wrap(task, run)
-        marks = revokes.marks
-
-        def trace(uuid: str, args: Any, kwargs: Any, request: Any = None) -> Any:
-            fields = request or {}
-            try:
-                server_waits.running.set(uuid)
-                marked = marks[crc32(uuid.encode()) % revokes.MARKS] or not marks[revokes.COMPLETE]
-                suspect = marked or fields.get("eta") or fields.get("stamps")
-                if suspect and revokes.is_revoked(task.app, uuid, fields):
-                    return revokes.outcome()
-                if (fields.get("delivery_info") or {}).get("redelivered"):
-                    redelivery.clear_flag_if_unstarted(task.app, fields)
-                    if duplicates.skip(task, uuid, fields):
-                        return trace_ok_t(None, None, None, None)  # as Celery reports a duplicate
-                outcome = run(uuid, args, kwargs, request)
-            except (RedisError, SoftTimeLimitExceeded) as error:
-                # Not the task's own error, which the tracer stores. Celery would acknowledge the message.
-                logger.exception("Task %s[%s] is requeued: the result store failed", task.name, uuid)
-                raise Reject(repr(error), requeue=True) from error
-            except BaseException as error:
-                is_ordinary = isinstance(error, Exception) and not isinstance(error, MemoryError)
-                if is_ordinary or failures.is_termination(error):
-                    raise
-                return failures.outcome_after(error, task, Context(fields, id=uuid, args=args, kwargs=kwargs))
-            if outcome.info:
-                return failures.without_memory_error(outcome)
-            duplicates.recent_successes.append((uuid, fields.get(SENT)))
-            return outcome
-
-        return trace
-
-    @staticmethod
-    def _wrap_body(task: Any, body: Callable[..., Any]) -> Callable[..., Any]:  # noqa: C901
-        """Wrap ``body``, which is the function of ``task`` or its ``before_start`` handler."""
-        is_handler = body == task.before_start
-
-        def call(*args: Any, **kwargs: Any) -> Any:  # noqa: C901 - inline, for speed
-            attempt, request = checkpoints.Attempt(), task.request
-            attempt.started, attempt.outer_error = time.monotonic(), sys.exception()
-            headers, delivery = request.headers or (), request.delivery_info or {}
-            has_run = ORIGIN in headers or CHECKPOINT in headers or delivery.get("redelivered")
-            checkpoints.attempt.set(attempt)
-            transactions.sessions.set(None)
-            try:
-                if has_run and not is_handler:
-                    checkpoints.resume(task, attempt)
-                if task.name == "celery.chord_unlock" and not is_handler:
-                    args = (args[0], chord_bodies.guarded(task, args[1]), *args[2:])
-                result = body(*args, **kwargs)
-            except BaseException as error:
-                if has_run and is_handler and isinstance(error, Ignore):  # a guard may end a resumed task
-                    with contextlib.suppress(Interrupted):  # the run keeps it
-                        checkpoints.resume(task, attempt)
-                if attempt.run:
-                    interruptions.conclude(attempt.run, error)
-                if isinstance(error, Exception) or failures.is_termination(error):
-                    raise
-                raise failures.TaskExitedError(
-                    f"the task raised {safe_repr(error)}, which counts as a failure;"
-                    " change the task to return, or to raise a subclass of Exception"
-                ) from error
-            finally:
-                attempt.started = None
-            if attempt.run:
-                interruptions.conclude(attempt.run, None)
-            if request.chord and not is_handler:
-                request.chord = chord_bodies.guarded(task, request.chord)
-            if type(result) in _LAZY:  # with `ignore_result`, Celery would report a success
-                getattr(result, "close", list)()  # or Python warns of a coroutine during a later task
-                raise TypeError(
-                    f"the task returned {result!r}, which Celery does not run. If it is a coroutine, make the"
-                    " task `async def` and await the coroutine. If it is a generator, return a list instead"
-                )
-            if (request.chain or request.callbacks) and not is_handler:
-                failures.check_storable(task, result)
-            return result
-
-        return call if is_handler else task_keys.checking_maps(task, call)
+        wrappers.install(self.app, self.hostname, in_pool_process=False)
 
     # 5. Settle. Back in the main process, the outcome decides what happens to the message.
 
@@ -618,8 +500,3 @@ class Request(KeptRequest):
             self.type, waited, redelivered=bool(self.delivery_info["redelivered"]) and not is_copy
         )
         counters.sent_by(sender_of(self.request_dict), self.type, "started")
-
-
-@signals.worker_process_init.connect  # type: ignore[untyped-decorator]
-def _wrap_tracers_in_pool_process(sender: str, **_: Any) -> None:
-    Lifecycle.wrap_tracers(current_app, sender, in_pool_process=True)

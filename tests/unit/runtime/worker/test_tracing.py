@@ -18,9 +18,9 @@ from workernode import Node
 
 from clusterkit.runtime._publish import frames
 from clusterkit.runtime._setup import protect
+from clusterkit.runtime._worker import wrappers
 from clusterkit.runtime._worker.consumer import Consumer
 from clusterkit.runtime._worker.execute import tracing
-from clusterkit.runtime._worker.settle import failures
 
 #: A trace id and a span id from another program.
 PARENT = ("0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331")
@@ -54,7 +54,7 @@ def node(spans: InMemorySpanExporter) -> Iterator[Node]:
         return 1 / by
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(failures, "instrument", tracing.traced)
+        patch.setattr(wrappers, "span_wrapper", tracing.traced)
         made = Node(app, thread.TaskPool, Consumer)
         with made.activated():
             yield made

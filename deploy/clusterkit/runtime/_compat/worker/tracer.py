@@ -40,11 +40,18 @@ def patch_tracer_builder() -> None:
 
 
 def replace(  # noqa: PLR0913
-    task: Any, hostname: str, *, body: Wrapper, handlers: Wrapper, whole: Wrapper, in_pool_process: bool
+    task: Any,
+    hostname: str,
+    *,
+    whole: Wrapper,
+    before_start: Wrapper,
+    body: Wrapper,
+    handlers: Wrapper,
+    in_pool_process: bool,
 ) -> None:
-    """Rebuild the tracer (Celery's function that executes ``task``) with three wrappers applied.
+    """Rebuild the tracer (Celery's function that executes ``task``) with these wrappers applied.
 
-    ``body`` wraps the task's function and its ``before_start`` handler. ``handlers`` wraps the task's other
+    ``body`` wraps the task's function, and ``before_start`` that handler. ``handlers`` wraps the other
     handlers, such as ``on_success``. ``whole`` wraps the tracer itself.
 
     Raises:
@@ -63,7 +70,7 @@ def replace(  # noqa: PLR0913
         build = (trace if in_pool_process else consumer).build_tracer  # instrumentation may patch only one
         wrappers = {
             "run": body(task if _task_has_custom(task, "__call__") else task.run),
-            "before_start": body(task.before_start),
+            "before_start": before_start(task.before_start),
             "on_success": handlers(task.on_success),
             "after_return": handlers(task.after_return),
         }

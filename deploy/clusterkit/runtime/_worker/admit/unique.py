@@ -18,7 +18,6 @@ from clusterkit.runtime._store import backend, checkpoints, leases
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from clusterkit.runtime._compat.worker.tracer import Wrapper
 
 logger = get_logger(__name__)
 
@@ -26,30 +25,25 @@ logger = get_logger(__name__)
 _MAX_RESULT: Final = 2**20
 
 
-def wrap_body(task: Any, wrap: Wrapper) -> Wrapper:
-    """Return a decorator for the function of ``task`` that applies ``wrap`` and skips duplicate calls.
+def reuse_result(task: Any, body: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap ``body``, the function of ``task``, to skip duplicate calls.
 
     A skipped call returns the result of the equivalent call that did run. If the task sets neither
-    `unique_key` nor `debounce`, return ``wrap`` itself.
+    `unique_key` nor `debounce`, return ``body`` itself.
     """
 
-    def wrap_or_skip(function: Callable[..., Any]) -> Callable[..., Any]:
-        body = wrap(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        shared = task.request.get(UNIQUE)
+        if shared is None:
+            return body(*args, **kwargs)
+        content_type, encoding, data = shared.split(b"\n", 2)
+        accept = prepare_accept_content([task.app.conf.result_serializer])
+        return loads(data, content_type.decode(), encoding.decode(), accept=accept)
 
-        def call(*args: Any, **kwargs: Any) -> Any:
-            shared = task.request.get(UNIQUE)
-            if shared is None:
-                return body(*args, **kwargs)
-            content_type, encoding, data = shared.split(b"\n", 2)
-            accept = prepare_accept_content([task.app.conf.result_serializer])
-            return loads(data, content_type.decode(), encoding.decode(), accept=accept)
-
-        return body if function == task.before_start else call
-
-    return wrap_or_skip if is_unique(task) else wrap
+    return call if is_unique(task) else body
 
 
-def wrap_tracer(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
+def share_result(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap ``run``, Celery's function that executes ``task``, to save the result of each successful call.
 
     Duplicate calls then return the saved result instead of running. If the task sets neither `unique_key` nor

@@ -20,7 +20,6 @@ from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExportResult
 
-from clusterkit.runtime._worker.settle import failures
 from clusterkit.runtime.contract import size_limits
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.contract.queues import named
@@ -48,8 +47,7 @@ class Exporter(OTLPSpanExporter):
 
 
 def attach(collector: str, pool: Any) -> None:
-    """Export a span for each task to the OpenTelemetry ``collector``. Call this before ``pool`` starts."""
-    failures.instrument = traced
+    """Export the spans of `traced` to the OpenTelemetry ``collector``. Call this before ``pool`` starts."""
     if pool.uses_semaphore:  # prefork: the exporter thread must start after the fork
         signals.worker_process_init.connect(lambda **_: start_exporting(collector), weak=False)
     else:

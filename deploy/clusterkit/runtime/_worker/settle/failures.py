@@ -2,7 +2,7 @@
 
 Celery 5.7 handles only ``Exception``. ``SystemExit``, ``asyncio.CancelledError``, ``gevent.Timeout`` and any
 other ``BaseException`` silently kill the task's process, thread or greenlet. A ``MemoryError`` stops the
-whole worker (celery #10462). `lifecycle` applies these helpers to every task on every pool.
+whole worker (celery #10462). `wrappers` applies these helpers to every task on every pool.
 """
 
 from __future__ import annotations
@@ -30,9 +30,6 @@ if TYPE_CHECKING:
     from celery.app.task import Context
 
 logger = get_logger(__name__)
-
-#: Takes a task and its tracer, and returns a wrapped tracer. Set by `tracing`.
-instrument: Callable[[Any, Callable[..., Any]], Callable[..., Any]] | None = None
 
 
 class TaskExitedError(RuntimeError):

@@ -1,0 +1,214 @@
+"""Lists what surrounds a running task, in order. Read `install` first.
+
+Celery executes a task through its *tracer*, which sends the signals, calls the task's function and handlers,
+stores the result, and sends the next steps of a workflow. Every pool calls the same wrapped tracer, and so do
+batches and the fast path.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import sys
+import time
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from typing import TYPE_CHECKING, Any, Final
+from zlib import crc32
+
+from celery import current_app, signals
+from celery.app.task import Context
+from celery.app.trace import trace_ok_t
+from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
+from celery.utils.log import get_logger
+from kombu.utils.encoding import safe_repr
+from redis.exceptions import RedisError
+
+from clusterkit.runtime._compat.worker import tracer
+from clusterkit.runtime._config import task_keys
+from clusterkit.runtime._profiling import stacks
+from clusterkit.runtime._store import checkpoints, transactions
+from clusterkit.runtime._store.steps import Interrupted
+from clusterkit.runtime._util import server_waits
+from clusterkit.runtime._worker.admit import unique
+from clusterkit.runtime._worker.execute import revokes
+from clusterkit.runtime._worker.node import costs
+from clusterkit.runtime._worker.receive import duplicates, redelivery
+from clusterkit.runtime._worker.settle import chord_bodies, failures, interruptions
+from clusterkit.runtime.contract.headers import CHECKPOINT, ORIGIN, SENT
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from celery import Celery
+
+
+logger = get_logger(__name__)
+
+#: The types returned by a call that has not run the function's body.
+_LAZY: Final = frozenset({CoroutineType, GeneratorType, AsyncGeneratorType})
+#: `execute.tracing.traced` if the cluster has `traces`. That module needs optional packages.
+span_wrapper: Callable[[Any, Callable[..., Any]], Callable[..., Any]] | None = None
+
+
+def install(app: Celery, hostname: str, *, in_pool_process: bool) -> None:
+    """Wrap each task of ``app`` on the node ``hostname``.
+
+    Each list starts with the outermost wrapper. A wrapper takes the task and the next function. It returns a
+    function with the same parameters, or the next function itself if it does not concern the task.
+    """
+    around_tracer = (
+        _contain_errors,
+        _skip_revoked,
+        _skip_duplicates,
+        costs.meter.wrap,
+        _export_span,
+        unique.share_result,
+    )
+    around_function = (
+        unique.reuse_result,
+        task_keys.checking_maps,
+        _protect_next_steps,
+        _run_attempt,
+        # The function of an `async def` task waits for its coroutine (`execute.coroutines`).
+    )
+    transactions.track_sessions()
+    for task in app.tasks.values():
+        if task.__trace__ is not None:
+            tracer.replace(
+                task,
+                hostname,
+                whole=functools.partial(_nest, around_tracer, task),
+                before_start=functools.partial(_run_attempt, task, is_handler=True),
+                body=functools.partial(_nest, around_function, task),
+                handlers=failures.log_errors,
+                in_pool_process=in_pool_process,
+            )
+
+
+@signals.worker_process_init.connect  # type: ignore[untyped-decorator]
+def _install_in_pool_process(sender: str, **_: Any) -> None:
+    install(current_app, sender, in_pool_process=True)
+
+
+def _nest(wrappers: Sequence[Callable[..., Any]], task: Any, inner: Callable[..., Any]) -> Callable[..., Any]:
+    for wrapper in reversed(wrappers):
+        inner = wrapper(task, inner)
+    return inner
+
+
+def _contain_errors(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
+    """Requeue the task if the result store fails, and keep errors such as `MemoryError` from the worker."""
+
+    @stacks.marks_task
+    def trace(uuid: str, args: Any, kwargs: Any, request: Any = None) -> Any:
+        try:
+            server_waits.running.set(uuid)
+            outcome = run(uuid, args, kwargs, request or {})
+        except (RedisError, SoftTimeLimitExceeded) as error:
+            # Not the task's own error, which the tracer stores. Celery would acknowledge the message.
+            logger.exception("Task %s[%s] is requeued: the result store failed", task.name, uuid)
+            raise Reject(repr(error), requeue=True) from error
+        except BaseException as error:
+            is_ordinary = isinstance(error, Exception) and not isinstance(error, MemoryError)
+            if is_ordinary or failures.is_termination(error):
+                raise
+            context = Context(request or {}, id=uuid, args=args, kwargs=kwargs)
+            return failures.outcome_after(error, task, context)
+        return failures.without_memory_error(outcome) if outcome.info else outcome
+
+    return trace
+
+
+def _skip_revoked(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
+    """Skip a revoked task. Ask the result store only if the marks in shared memory cannot rule that out."""
+    marks = revokes.marks
+
+    def trace(uuid: str, args: Any, kwargs: Any, request: Any) -> Any:
+        marked = marks[crc32(uuid.encode()) % revokes.MARKS] or not marks[revokes.COMPLETE]
+        suspect = marked or request.get("eta") or request.get("stamps")
+        if suspect and revokes.is_revoked(task.app, uuid, request):
+            return revokes.outcome()
+        return run(uuid, args, kwargs, request)
+
+    return trace
+
+
+def _skip_duplicates(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
+    """Skip a redelivered task that has already succeeded."""
+
+    def trace(uuid: str, args: Any, kwargs: Any, request: Any) -> Any:
+        if (request.get("delivery_info") or {}).get("redelivered"):
+            redelivery.clear_flag_if_unstarted(task.app, request)
+            if duplicates.skip(task, uuid, request):
+                return trace_ok_t(None, None, None, None)  # as Celery reports a duplicate
+        outcome = run(uuid, args, kwargs, request)
+        if not outcome.info:
+            duplicates.recent_successes.append((uuid, request.get(SENT)))
+        return outcome
+
+    return trace
+
+
+def _export_span(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
+    return span_wrapper(task, run) if span_wrapper else run
+
+
+def _protect_next_steps(task: Any, body: Callable[..., Any]) -> Callable[..., Any]:
+    """Stop a workflow after a result that cannot be stored, and keep a chord's body that cannot be sent."""
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        request = task.request
+        if task.name == "celery.chord_unlock":
+            args = (args[0], chord_bodies.guarded(task, args[1]), *args[2:])
+        result = body(*args, **kwargs)
+        if request.chord:
+            request.chord = chord_bodies.guarded(task, request.chord)
+        if request.chain or request.callbacks:
+            failures.check_storable(task, result)
+        return result
+
+    return call
+
+
+def _run_attempt(task: Any, body: Callable[..., Any], *, is_handler: bool = False) -> Callable[..., Any]:
+    """Resume and store checkpoints. Fail the task if ``body`` exits, or returns code that has not run.
+
+    ``body`` is the task's function or, with ``is_handler``, its ``before_start``.
+    """
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        attempt, request = checkpoints.Attempt(), task.request
+        attempt.started, attempt.outer_error = time.monotonic(), sys.exception()
+        headers, delivery = request.headers or (), request.delivery_info or {}
+        has_run = ORIGIN in headers or CHECKPOINT in headers or delivery.get("redelivered")
+        checkpoints.attempt.set(attempt)
+        transactions.sessions.set(None)
+        try:
+            if has_run and not is_handler:
+                checkpoints.resume(task, attempt)
+            result = body(*args, **kwargs)
+        except BaseException as error:
+            if has_run and is_handler and isinstance(error, Ignore):  # a guard may end a resumed task
+                with contextlib.suppress(Interrupted):  # the run keeps it
+                    checkpoints.resume(task, attempt)
+            if attempt.run:
+                interruptions.conclude(attempt.run, error)
+            if isinstance(error, Exception) or failures.is_termination(error):
+                raise
+            raise failures.TaskExitedError(
+                f"the task raised {safe_repr(error)}, which counts as a failure;"
+                " change the task to return, or to raise a subclass of Exception"
+            ) from error
+        finally:
+            attempt.started = None
+        if attempt.run:
+            interruptions.conclude(attempt.run, None)
+        if type(result) in _LAZY:  # with `ignore_result`, Celery would report a success
+            getattr(result, "close", list)()  # or Python warns of a coroutine during a later task
+            raise TypeError(
+                f"the task returned {result!r}, which Celery does not run. If it is a coroutine, make the"
+                " task `async def` and await the coroutine. If it is a generator, return a list instead"
+            )
+        return result
+
+    return call
