@@ -18,12 +18,12 @@ import resultstore
 from celery import Celery, states
 from celery.app.trace import build_tracer
 
-from clusterkit.runtime._compat.results.ignored_results import Handover
 from clusterkit.runtime._config import stops
 from clusterkit.runtime._publish import producer
 from clusterkit.runtime._queues import messages, replay
 from clusterkit.runtime._queues.dead_message import DeadLetter
 from clusterkit.runtime._store import checkpoints
+from clusterkit.runtime._store.steps import Handover
 from clusterkit.runtime._worker import wrappers
 from clusterkit.runtime._worker.execute import coroutines
 from clusterkit.runtime._worker.settle.failures import HardTimeLimit

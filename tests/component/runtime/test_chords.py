@@ -12,6 +12,7 @@ from celery.contrib.testing.worker import start_worker
 from celery.exceptions import ChordError, Ignore, Reject
 from resultstore import Store
 
+from clusterkit.runtime._compat.app.canvas import patch_canvas
 from clusterkit.runtime._compat.results import ignored_results
 
 from .store.test_backend import store
@@ -27,7 +28,7 @@ calls: Counter[str] = Counter()
 @pytest.fixture(scope="module")
 def app(store: Store) -> Iterator[Celery]:
     """An app with an embedded worker. The task `heard` returns its arguments."""
-    ignored_results.patch_ignored_results()
+    patch_canvas()
     ignored_results.patch_ignore_exception()
     app = store.app("worker")
 

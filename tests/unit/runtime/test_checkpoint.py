@@ -22,10 +22,10 @@ from labcluster import MEASUREMENTS
 from clusterkit.ops.common.progress import task_bar
 from clusterkit.runtime import checkpoint, client
 from clusterkit.runtime._compat.results import result_consumer
-from clusterkit.runtime._compat.results.ignored_results import Handover
 from clusterkit.runtime._config import stops, task_keys
 from clusterkit.runtime._publish import producer
 from clusterkit.runtime._store import backend, checkpoints
+from clusterkit.runtime._store.steps import Handover
 from clusterkit.runtime._util.backoff import Backoff
 from clusterkit.runtime._worker import wrappers
 from clusterkit.runtime._worker.admit import unique

@@ -111,7 +111,7 @@ PATCHES: Final = (
         test="test_delay_is_rounded_up_or_rejected_if_too_long",
     ),
     Patch(
-        "results.ignored_results:patch_ignored_results",
+        "app.canvas:patch_canvas",
         fixes="Waiting for a group, chain or chord blocks forever if one of its tasks has `ignore_result`."
         " Also, a group waits for the confirm of each member before it sends the next.",
         versions="Celery 5.7",

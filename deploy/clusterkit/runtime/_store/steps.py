@@ -10,7 +10,7 @@ import sys
 from dataclasses import dataclass, replace
 from typing import Any, Final, NoReturn, Self
 
-from celery.exceptions import MaxRetriesExceededError, Retry, TaskPredicate
+from celery.exceptions import Ignore, MaxRetriesExceededError, Retry, TaskPredicate
 
 #: Bytes of all steps before a new one. A message's headers must fit in 128 KiB.
 _LARGEST_POSITION: Final = 16_384
@@ -20,6 +20,12 @@ FROM_START: Final = "run `clusterkit failed retry --from-start`"
 
 class Interrupted(BaseException):
     """Raised at a checkpoint to stop a task, which then resumes in another run. Do not catch it."""
+
+
+class Handover(Ignore):
+    """The outcome of a task that resumes in another run. Its arguments are the reason and its position."""
+
+    resumes_later = True  # any other `Ignore` fails the task's chord or chain
 
 
 class CheckpointError(Exception):

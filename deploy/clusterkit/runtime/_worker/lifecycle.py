@@ -30,12 +30,12 @@ from kombu.utils.encoding import safe_repr
 from clusterkit.runtime._compat.app import apps
 from clusterkit.runtime._compat.internals import exception_of
 from clusterkit.runtime._compat.monitoring.events import FLUSH_DELAY
-from clusterkit.runtime._compat.results.ignored_results import Handover
 from clusterkit.runtime._compat.worker import task_log
 from clusterkit.runtime._compat.worker.consumer import BaseConsumer
 from clusterkit.runtime._compat.worker.request import clear_expiry, decoded_body, was_cancelled, was_revoked
 from clusterkit.runtime._profiling import pool_probes, stacks
 from clusterkit.runtime._store import checkpoints, history, rejections
+from clusterkit.runtime._store.steps import Handover
 from clusterkit.runtime._util import server_waits
 from clusterkit.runtime._worker import wrappers
 from clusterkit.runtime._worker.execute import revokes

@@ -10,8 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from celery import states
 from celery.app.trace import TraceInfo
-from celery.canvas import Signature, _chain, group
-from celery.exceptions import Ignore
+from celery.canvas import Signature, _chain
 
 from clusterkit.runtime._compat import internals
 
@@ -24,11 +23,6 @@ if TYPE_CHECKING:
 _REPLACED: Final = "Replaced by new task"
 _handle_ignore = TraceInfo.handle_ignore
 _freeze = Signature.freeze
-_apply_tasks = group._apply_tasks
-
-
-class Handover(Ignore):
-    """The outcome of a task that resumes in another run. Its arguments are the reason and its position."""
 
 
 def patch_ignore_exception() -> None:
@@ -36,14 +30,8 @@ def patch_ignore_exception() -> None:
     TraceInfo.handle_ignore = _fail_canvas_on_ignore
 
 
-def patch_ignored_results() -> None:
-    """Patch Celery so that waiting for a group, chain or chord skips its ``ignore_result`` tasks."""
-    Signature.freeze = _freeze_and_mark
-    group._apply_tasks = _apply_and_mark
-
-
 def _fail_canvas_on_ignore(info: TraceInfo, task: Any, request: Any, **options: Any) -> None:
-    if isinstance(info.retval, Handover):
+    if getattr(info.retval, "resumes_later", False):
         return
     _handle_ignore(info, task, request, **options)
     if request.is_eager or str(info.retval) == _REPLACED or not (request.chord or request.chain):
@@ -54,7 +42,8 @@ def _fail_canvas_on_ignore(info: TraceInfo, task: Any, request: Any, **options: 
     internals.fail_chain(task.backend, request.chain, error)
 
 
-def _freeze_and_mark(signature: Signature, *args: Any, **options: Any) -> AsyncResult:
+def freeze_and_mark(signature: Signature, *args: Any, **options: Any) -> AsyncResult:
+    """Freeze ``signature``, and return a result that knows whether the task will store it."""
     result = _freeze(signature, *args, **options)
     app, task_options = signature.app, signature.options
     if task_options.get("chord"):
@@ -67,22 +56,11 @@ def _freeze_and_mark(signature: Signature, *args: Any, **options: Any) -> AsyncR
     return result
 
 
-def _apply_and_mark(
-    self: group, tasks: Iterable[Any], producer: Any = None, app: Any = None, *args: Any, **options: Any
-) -> Iterator[AsyncResult]:
-    app = app or self.app
-    wanted = options.pop("ignore_result", None)
-
-    def marked() -> Iterator[Any]:
-        for signature, result, group_id in tasks:
-            if wanted is not None and not signature.options.get("chord"):
-                signature.options["ignore_result"] = wanted
-                if not isinstance(signature, _chain):  # a chain's options apply to its first task
-                    result.ignored = wanted
-            yield signature, result, group_id
-
-    def apply(members: Iterable[Any], producer: Any) -> Any:
-        return _apply_tasks(self, members, producer, app, *args, **options)
-
-    send = getattr(app, "clusterkit_send_group", None)
-    yield from send(app, producer, marked(), apply) if send else apply(marked(), producer)
+def mark_members(members: Iterable[Any], *, ignore_result: bool | None) -> Iterator[Any]:
+    """Yield each ``(signature, result, group id)`` of a group, with the group's ``ignore_result`` applied."""
+    for signature, result, group_id in members:
+        if ignore_result is not None and not signature.options.get("chord"):
+            signature.options["ignore_result"] = ignore_result
+            if not isinstance(signature, _chain):  # a chain's options apply to its first task
+                result.ignored = ignore_result
+        yield signature, result, group_id

@@ -13,10 +13,9 @@ from celery.worker.state import task_ready
 from redis.exceptions import RedisError
 
 from clusterkit.runtime._compat.amqp.delays import delayed_key
-from clusterkit.runtime._compat.results.ignored_results import Handover
 from clusterkit.runtime._config import task_keys
 from clusterkit.runtime._store import checkpoints, leases
-from clusterkit.runtime._store.steps import Interrupted
+from clusterkit.runtime._store.steps import Handover, Interrupted
 from clusterkit.runtime._worker.settle import failed_tasks, failures
 from clusterkit.runtime.contract.counters import counters
 from clusterkit.runtime.contract.headers import CHECKPOINT, DELIVERIES, REDELIVERED, TURN, extended
