@@ -181,15 +181,12 @@ PATCHES: Final = (
     ),
     Patch(
         "amqp.wire:patch_property_decoding",
-        fixes="A message with undecodable properties crashes every worker that receives it. Also, decoding"
-        " headers takes a third of the time that the worker's main process spends on a short task.",
+        fixes="A message with undecodable properties crashes every worker that receives it.",
         versions="py-amqp 5.4",
         roles=Role.WORKER | Role.DEAD_LETTER_READER,
         requires=(
             "amqp.serialization:PROPERTY_CLASSES",
             "amqp.serialization:pstr_t",
-            "amqp.serialization:loads(format, buf, offset)",
-            "amqp.serialization:_read_item(buf, offset)",
         ),
         test="test_invalid_utf8_is_escaped_and_other_properties_are_kept",
     ),

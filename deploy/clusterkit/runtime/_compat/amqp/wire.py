@@ -3,9 +3,9 @@
 py-amqp 5.4 raises while reading from the socket if a property is not UTF-8 or a header has no Python type.
 Any producer can send such a message, which then crashes one worker after another. This module prevents that.
 
-The module also saves CPU time: it decodes headers faster, reads several frames per system call and several
-messages per loop iteration, and sends several acknowledgements in one write. `Splitter` takes task messages
-out of the read buffer before py-amqp parses them.
+The module also saves CPU time: it reads several frames per system call and several messages per loop
+iteration, and sends several acknowledgements in one write. `Splitter` takes task messages out of the read
+buffer before py-amqp parses them.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Final
 import amqp
 from amqp import serialization, spec
 from amqp.exceptions import RecoverableConnectionError
-from amqp.serialization import _read_item, decode_properties_basic, loads
+from amqp.serialization import decode_properties_basic, loads
 
 from clusterkit.runtime.contract.headers import UNREADABLE
 
@@ -35,10 +35,8 @@ if TYPE_CHECKING:
 
     from kombu import Connection, Consumer, Message
 
-#: AMQP 0-9-1: the length prefix, and the type tags of long strings, void, and fixed-size values.
+#: The length prefix of a long string in AMQP 0-9-1.
 _LENGTH: Final = Struct(">I")
-_STRING, _VOID = b"SV"
-_FIXED: Final = {b"t"[0]: Struct(">?"), b"I"[0]: Struct(">i"), b"d"[0]: Struct(">d")}
 #: Bytes per read. py-amqp copies the remainder for each frame, so a larger size is no faster.
 _READ_SIZE: Final = 8_192
 #: Frames (three per message) to read before pool results and heartbeats get their turn.
@@ -68,44 +66,6 @@ _SPLIT_SIZE: Final = 32_768
 def patch_property_decoding() -> None:
     """Patch py-amqp so that undecodable message properties are escaped or replaced instead of raising."""
     serialization.PROPERTY_CLASSES[spec.Basic.CLASS_ID] = _properties
-    serialization.loads = _loads
-
-
-def _loads(kinds: str, buffer: bytes, offset: int) -> tuple[list[Any], int]:
-    if kinds == "F":
-        try:
-            table, end = _table(buffer, offset)
-        except Exception:  # noqa: BLE001, S110 - py-amqp's decoder raises the proper error
-            pass
-        else:
-            return [table], end
-    return loads(kinds, buffer, offset)  # type: ignore[no-any-return]
-
-
-def _table(buffer: bytes, offset: int) -> tuple[dict[str, Any], int]:
-    (length,) = _LENGTH.unpack_from(buffer, offset)
-    offset += 4
-    end = offset + length
-    table: dict[str, Any] = {}
-    while offset < end:
-        start = offset + 1
-        offset = start + buffer[offset]
-        name = buffer[start:offset].decode()
-        kind = buffer[offset]
-        if kind == _STRING:
-            (length,) = _LENGTH.unpack_from(buffer, offset + 1)
-            start = offset + 5
-            offset = start + length
-            table[name] = buffer[start:offset].decode()
-        elif kind == _VOID:
-            table[name] = None
-            offset += 1
-        elif kind in _FIXED:
-            (table[name],) = _FIXED[kind].unpack_from(buffer, offset + 1)
-            offset += 1 + _FIXED[kind].size
-        else:
-            table[name], offset = _read_item(buffer, offset)
-    return table, offset
 
 
 def _properties(buffer: Any, offset: int) -> Any:
