@@ -15,7 +15,6 @@ States:
 
 Options:
     upgrade: The package to inspect, fetch or upgrade.
-    release: The codename of another Debian release to take packages from.
     bundle: The directory of an offline bundle, used as the only apt source. A bundle with the operator's own
         packages, or that names a source, is added to the host's sources instead.
 """
@@ -41,15 +40,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
 _LISTS = Path("/var/lib/apt/lists")
-_SOURCES, _SOURCES_PARTS = Path("/etc/apt/sources.list"), Path("/etc/apt/sources.list.d")
-#: Cache of apt's package lists for other releases. Safe to delete.
-_OTHER_RELEASE = Path("/var/cache/clusterkit-release")
-#: A one-line source: deb [options] uri suite components.
-_ONE_LINE = re.compile(
-    r"deb\s+(?P<options>\[[^]]*\]\s+)?(?P<uri>\S+)\s+(?P<suite>\S+)\s+(?P<components>[^#]+?)\s*(?:#|$)"
-)
-#: A field of a deb822 source.
-_FIELD = re.compile(r"^([\w-]+):(.*)$", re.MULTILINE)
+_SOURCES_PARTS = Path("/etc/apt/sources.list.d")
 _UNITS = [Path("/usr/lib/systemd/system"), Path("/lib/systemd/system")]
 _INIT_SCRIPTS = Path("/etc/init.d")
 _POLICY = Path("/usr/sbin/policy-rc.d")
@@ -98,12 +89,9 @@ class UnknownPackageError(PackagesError):
 
 
 class Apt:
-    """Runs apt with the host's sources, an offline package `bundle`, or another distribution `release`.
+    """Runs apt with the host's sources, or with a package `bundle`."""
 
-    For another release, apt uses only the distribution's main source.
-    """
-
-    def __init__(self, bundle: str, lock_timeout: int, release: str = "") -> None:
+    def __init__(self, bundle: str, lock_timeout: int) -> None:
         self.lists = Path(bundle, "lists") if bundle else _LISTS
         self.deadline = time.monotonic() + lock_timeout
         self.environment = {**os.environ, "LC_ALL": "C.UTF-8", "DEBIAN_FRONTEND": "noninteractive"}
@@ -111,8 +99,6 @@ class Apt:
         self.environment["NEEDRESTART_SUSPEND"] = "1"
         if bundle:
             self.environment["APT_CONFIG"] = str(bundle_configuration(Path(bundle)))
-        elif release and release != release_name():
-            self.environment["APT_CONFIG"] = str(release_configuration(_OTHER_RELEASE / release, release))
 
     def run(self, command: list[str]) -> str:
         """Run a command and return its output. Wait for locks, and resume an interrupted dpkg run.
@@ -205,45 +191,6 @@ def bundle_configuration(bundle: Path) -> Path:
         )
     # The control machine has already verified the signatures.
     return exclusive_configuration(bundle, f"deb [trusted=yes] file:{bundle} ./\n")
-
-
-def source_files() -> dict[Path, str]:
-    """Return the text of each of the host's apt source files."""
-    files = [_SOURCES, *sorted(_SOURCES_PARTS.glob("*.list")), *sorted(_SOURCES_PARTS.glob("*.sources"))]
-    return {path: path.read_text(encoding="utf-8") for path in files if path.is_file()}
-
-
-def release_configuration(directory: Path, release: str) -> Path:
-    """Write an apt configuration whose only source is the distribution `release`; return its path."""
-    lines = [line for text in source_files().values() for line in sources_of(text, release_name(), release)]
-    if not lines:
-        raise PackagesError(
-            f"no mirror to download Debian {release} packages from. The mirror is taken from the host's apt "
-            f"source for its current release, {release_name()}, and the host has none. Add one and run again."
-        )
-    return exclusive_configuration(directory, "".join(f"{line}\n" for line in dict.fromkeys(lines)))
-
-
-def sources_of(text: str, here: str, release: str) -> list[str]:
-    """Return `deb` lines for the suite `release`, derived from the entries for the suite `here` in `text`.
-
-    `text` is an apt sources file in one-line or deb822 format. Update suites and third-party entries (those
-    without a `main` component) are skipped, because their repositories may not offer `release` yet.
-    """
-    found = []
-    for line in text.splitlines():
-        match = _ONE_LINE.match(line)
-        if match and match["suite"] == here and "main" in match["components"].split():
-            found.append(f"deb {match['options'] or ''}{match['uri']} {release} {match['components']}")
-    for paragraph in re.split(r"\n\s*\n", text):
-        fields = {key.lower(): value.strip() for key, value in _FIELD.findall(paragraph)}
-        suites, components = fields.get("suites", "").split(), fields.get("components", "")
-        enabled = fields.get("enabled", "yes") != "no" and "deb" in fields.get("types", "").split()
-        if enabled and here in suites and "main" in components.split():
-            key = fields.get("signed-by", "")
-            options = f"[signed-by={key}] " if key.startswith("/") else ""
-            found += [f"deb {options}{uri} {release} {components}" for uri in fields.get("uris", "").split()]
-    return found
 
 
 def exclusive_configuration(directory: Path, sources_list: str) -> Path:
@@ -439,11 +386,11 @@ def run_package_upgrade(module: AnsibleModule) -> dict[str, Any]:
     """Inspect, download or install another version of one package. Return the module's result."""
     options = module.params
     name = options["upgrade"]
-    apt = Apt(options["bundle"], options["lock_timeout"], options["release"])
+    apt = Apt(options["bundle"], options["lock_timeout"])
     if options["state"] == "inspected":
         return {"changed": False, **inspect(apt, name, options["bundle"])}
     if options["state"] == "fetched":
-        if options["bundle"] or options["release"]:
+        if options["bundle"]:
             apt.update()
         apt.run([*_INSTALL, "--download-only", f"{name}={options['version']}"])
         return {"changed": False, "version": apt.installed(name)}
@@ -467,7 +414,6 @@ def main() -> None:
             "packages": {"type": "list", "elements": "dict", "default": [], "options": PACKAGE},
             "services": {"type": "list", "elements": "str", "default": []},
             "bundle": {"type": "path", "default": ""},
-            "release": {"type": "str", "default": ""},
             "cache_valid_time": {"type": "int", "default": 3600},
             "lock_timeout": {"type": "int", "default": 300},
         },

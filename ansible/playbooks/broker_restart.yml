@@ -2,7 +2,6 @@
 # Rolling restart of the brokers, or a rolling upgrade with broker_version. Variables: those of servers.yml, and
 #   broker_hosts         the brokers to restart
 #   broker_version       the RabbitMQ package version to install, or empty
-#   broker_release       the Debian release that provides it, or empty
 #   broker_bundle        the bundle that provides it, or empty
 #   broker_gate_timeout  seconds to wait, per broker, until it is safe to stop
 # All drained nodes are revived first: their queue members are offline, so no other node would be safe to stop.
@@ -32,7 +31,6 @@
         rabbitmq_pending: "{{ ['epmd', 'rabbitmq'] if broker_version else ['rabbitmq'] }}"
         rabbitmq_restart_timeout: "{{ broker_gate_timeout }}"
         rabbitmq_package_version: "{{ broker_version }}"
-        rabbitmq_package_release: "{{ broker_release }}"
         rabbitmq_package_bundle: "{{ broker_bundle }}"
       when: inventory_hostname in broker_hosts
 

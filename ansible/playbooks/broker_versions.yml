@@ -1,6 +1,5 @@
 ---
 # Reports the running and the available RabbitMQ version. Changes only the package lists.
-#   broker_release  the Debian release to search, or empty
 #   broker_bundle   the bundle, or empty
 - name: Versions
   hosts: brokers
@@ -18,5 +17,4 @@
         tasks_from: inspect
       vars:
         packages_upgrade: rabbitmq-server
-        packages_release: "{{ broker_release }}"
         packages_bundle: "{{ broker_bundle }}"

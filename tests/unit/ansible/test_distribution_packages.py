@@ -334,43 +334,6 @@ def test_upgrade_skips_installed_version(host: Host) -> None:
     assert host.called("apt-get") == 0
 
 
-def test_derives_other_release_source_from_host_sources(
-    host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    parts = tmp_path / "sources.list.d"
-    parts.mkdir()
-    (tmp_path / "sources.list").write_text(
-        "# the mirror\ndeb [arch=amd64] http://mirror/debian trixie main contrib # near\n"
-        "deb-src http://mirror/debian trixie main\ndeb http://mirror/debian trixie-updates main\n"
-        "deb https://other/debian trixie stable\n"
-    )
-    (parts / "debian.sources").write_text(
-        "Types: deb\nURIs: http://far/debian\nSuites: trixie trixie-updates\nComponents: main\n"
-        "Signed-By: /usr/share/keyrings/debian.gpg\n\n"
-        "Types: deb\nURIs: http://off/debian\nSuites: trixie\nComponents: main\nEnabled: no\n"
-    )
-    monkeypatch.setattr(distribution_packages, "_SOURCES", tmp_path / "sources.list")
-    monkeypatch.setattr(distribution_packages, "_SOURCES_PARTS", parts)
-    monkeypatch.setattr(distribution_packages, "_OTHER_RELEASE", tmp_path / "other")
-    monkeypatch.setattr(distribution_packages, "release_name", lambda: "trixie")
-    host.runs("4.0.5-6", "4.3.6-1")
-    assert host.replace("fetched", version="4.3.6-1", release="forky")
-    assert f"APT_CONFIG={tmp_path}/other/forky/apt.conf" in host.calls
-    assert (tmp_path / "other/forky/sources.list").read_text() == (
-        "deb [arch=amd64] http://mirror/debian forky main contrib\n"
-        "deb [signed-by=/usr/share/keyrings/debian.gpg] http://far/debian forky main\n"
-    )
-
-
-def test_fails_without_source_for_host_release(
-    host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(distribution_packages, "_SOURCES", tmp_path / "none")
-    monkeypatch.setattr(distribution_packages, "_SOURCES_PARTS", tmp_path / "none.d")
-    monkeypatch.setattr(distribution_packages, "release_name", lambda: "trixie")
-    assert "trixie, and the host has none" in host.replace("inspected", release="forky")["msg"]
-
-
 @pytest.mark.integration
 def test_reads_the_backported_fixes_from_the_changelog(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -1,5 +1,4 @@
 ---
 packages_bundle: ""
-packages_release: ""
 packages_cache_valid_time: 3600
 packages_lock_timeout: 300

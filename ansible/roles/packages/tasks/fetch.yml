@@ -11,5 +11,4 @@
         upgrade: "{{ packages_upgrade }}"
         version: "{{ packages_version }}"
         bundle: "{{ __packages_directory if packages_bundle else '' }}"
-        release: "{{ packages_release }}"
         lock_timeout: "{{ packages_lock_timeout }}"

@@ -11,7 +11,6 @@
         packages_upgrade: rabbitmq-server
         packages_version: "{{ rabbitmq_package_version }}"
         packages_bundle: "{{ rabbitmq_package_bundle }}"
-        packages_release: "{{ rabbitmq_package_release }}"
       when: rabbitmq_package_version | length > 0
 
     - name: Put the node into maintenance mode

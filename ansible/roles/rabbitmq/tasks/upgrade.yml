@@ -16,7 +16,6 @@
         packages_upgrade: rabbitmq-server
         packages_version: "{{ rabbitmq_package_version }}"
         packages_bundle: "{{ rabbitmq_package_bundle }}"
-        packages_release: "{{ rabbitmq_package_release }}"
   rescue:
     # An old node is better than none.
     - name: Start the node with the installed version

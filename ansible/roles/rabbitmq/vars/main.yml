@@ -3,8 +3,5 @@
 rabbitmq_data: "{{ cluster_roles.rabbitmq[inventory_hostname] }}"
 
 __rabbitmq_directory: "{{ service_home }}/rabbitmq"
-# For a full-stop upgrade: the file that blocks clients, and the copy of the data.
-__rabbitmq_closed_file: "{{ __rabbitmq_directory }}/conf.d/closed.conf"
-__rabbitmq_copy: "{{ __rabbitmq_directory }}/data-before-upgrade"
 # For new secrets: the file that refuses all logins.
 __rabbitmq_no_logins_file: "{{ __rabbitmq_directory }}/conf.d/no_logins.conf"

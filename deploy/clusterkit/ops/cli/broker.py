@@ -7,9 +7,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from clusterkit.ops.build.images import RELEASES, Release
-from clusterkit.ops.cli.console import confirm_steps, print_line, print_result, stderr
-from clusterkit.ops.cli.options import ClusterName, Json, Yes, command_group, load_deployed
+from clusterkit.ops.cli.console import print_line, print_result, stderr
+from clusterkit.ops.cli.options import ClusterName, Json, command_group, load_deployed
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 
@@ -58,22 +57,12 @@ def upgrade(
         Path | None,
         typer.Option(exists=True, dir_okay=False, help="Install the package from this bundle."),
     ] = None,
-    to: Annotated[
-        Release | None,
-        typer.Option(help=f"Debian release to install from, e.g. {RELEASES[-1]}. Default: the hosts'."),
-    ] = None,
     timeout: Timeout = 120,
-    force: Annotated[
-        bool, typer.Option("--force", help="Continue despite the losses that the last run reported.")
-    ] = False,
-    yes: Yes = False,
     as_json: Json = False,
 ) -> None:
     """Upgrade RabbitMQ, one broker at a time.
 
-    Installs the newer package from apt, or from an archive made by `clusterkit bundle`. Upgrading from Debian
-    13's RabbitMQ to Debian 14's is a special case: all brokers stop at once, so the command asks for
-    confirmation first. If the command is interrupted, run it again to resume.
+    Installs the newer package from apt, or from an archive made by `clusterkit bundle`.
 
     Fails before any change on an unsupported upgrade path, a downgrade, a required feature flag that is
     disabled, or an incompatible Erlang version.
@@ -82,22 +71,12 @@ def upgrade(
     Examples:
       clusterkit broker upgrade --cluster lab
       clusterkit broker upgrade --cluster lab --bundle .cluster/bundles/trixie.tar
-      clusterkit broker upgrade --cluster lab --to forky
     """
-    from clusterkit.ops.operations.broker import broker_full_stop, brokers
-    from clusterkit.ops.state.records.broker_upgrade import BrokerUpgrade
+    from clusterkit.ops.operations.broker import brokers
 
     loaded = _load(cluster, "upgrade")
-    unfinished = BrokerUpgrade.load(loaded)
-    done = unfinished or brokers.upgrade(loaded, bundle, stderr, release=to or "", gate_timeout=timeout)
-    if isinstance(done, BrokerUpgrade):
-        if not unfinished:
-            steps = broker_full_stop.steps(loaded, done)
-            confirm_steps(steps, "this upgrade stops all brokers", yes=yes)
-        switched = broker_full_stop.upgrade(loaded, done, stderr, gate_timeout=timeout, force=force)
-        print_result(loaded, switched, broker_full_stop.show, as_json=as_json)
-    else:
-        print_result(loaded, done, brokers.show, as_json=as_json)
+    done = brokers.upgrade(loaded, bundle, stderr, gate_timeout=timeout)
+    print_result(loaded, done, brokers.show, as_json=as_json)
 
 
 @commands.command()

@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.state.records import broker_upgrade, drain_marks, releases, takeover
+from clusterkit.ops.state.records import drain_marks, releases, takeover
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -27,11 +27,10 @@ def describe(cluster: Cluster, command: AuditEntry) -> str:
 def _leftovers(cluster: Cluster, command: AuditEntry) -> Iterator[str]:
     if unfinished := releases.Record.load(cluster).unfinished:
         yield f"release {unfinished.id} may run on some worker hosts, instead of or beside the previous one"
-    for check in (takeover.refuse, broker_upgrade.refuse):
-        try:
-            check(cluster)
-        except PreflightError as error:
-            yield str(error)
+    try:
+        takeover.refuse(cluster)
+    except PreflightError as error:
+        yield str(error)
     with contextlib.suppress(PreflightError):  # the command that needs the damaged file reports it
         for mark in drain_marks.marks(cluster):
             if mark.who == command.who and datetime.fromisoformat(mark.since) >= datetime.fromisoformat(

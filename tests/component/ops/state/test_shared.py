@@ -362,13 +362,14 @@ def test_ignores_a_host_with_unsafe_state(
         assert drained(ben) == ["h2"]
 
 
-@pytest.mark.parametrize("name", ["scaled-hosts.yml", "autoscale.unfinished", "autoscale.failed"])
-def test_refuses_a_cluster_only_while_it_has_autoscaled_hosts(
+@pytest.mark.parametrize(
+    "name", ["scaled-hosts.yml", "autoscale.unfinished", "autoscale.failed", "broker-upgrade.json"]
+)
+def test_refuses_a_cluster_only_while_a_removed_command_has_work_left(
     ann: Inventory, ben: Inventory, state_hosts: StateHosts, name: str
 ) -> None:
     drain(ann, "h2")
-    for host in ("h1", "h2", "h3"):
-        path = state_hosts.state(host) / "state.json"
+    for path in filter(Path.exists, (state_hosts.state(host) / "state.json" for host in ann.load().hosts)):
         state = json.loads(path.read_text())
         state["files"][name] = ["", 0]
         path.write_text(json.dumps(state))

@@ -148,7 +148,7 @@ def test_lab_down_deletes_host_state(written: Lab, monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(machines, "subnet", lambda _: None)
     state = written.directory.parent
     state.mkdir(parents=True)
-    for name in ("broker-upgrade.json", "drained.json", "notes.txt"):
+    for name in ("takeover.json", "drained.json", "notes.txt"):
         (state / name).touch()
     lab.down(written)
     assert [file.name for file in state.iterdir()] == ["notes.txt"]

@@ -95,9 +95,9 @@ def test_release_passes_all_role_variables(kind: str, request: pytest.FixtureReq
 
 #: The variables that the commands add for the playbooks that change brokers.
 SWITCHES: dict[str, Any] = {
-    **dict.fromkeys(["broker_version", "broker_release", "broker_bundle"], "new"),
+    **dict.fromkeys(["broker_version", "broker_bundle"], "new"),
     "broker_hosts": ("h1",),
-    **dict.fromkeys(["broker_gate_timeout", "broker_messages", "broker_upgraded"], 1),
+    "broker_gate_timeout": 1,
     "broker_host": "h1",
     "cluster_services": [],
 }

@@ -143,8 +143,6 @@ class _Node:
             },
             "hosts": list(self.members),
             "program": self.server,
-            "management_port": cluster.ports.management,
-            "listener": f'{{"{self.address}", {port}}}',  # Erlang syntax
             "reload": self._reload(),
         }
 

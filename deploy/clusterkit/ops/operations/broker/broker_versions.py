@@ -1,4 +1,4 @@
-"""The supported RabbitMQ upgrade paths: rolling (one broker at a time) or full-stop (all brokers at once).
+"""The supported RabbitMQ upgrade paths, one broker at a time.
 
 Sources, as of RabbitMQ 4.2: https://www.rabbitmq.com/docs/upgrade ("version upgradability", "feature flags")
 and https://www.rabbitmq.com/docs/which-erlang. Two versions may run in one cluster only if RabbitMQ supports
@@ -25,12 +25,8 @@ class Step:
     """The oldest version of the earlier series that can be upgraded."""
     flags: bool = True
     """Whether all stable feature flags must be enabled first."""
-    rolling: bool = True
-    """Whether both series can run side by side. If not, see `broker_full_stop`."""
 
 
-#: 4.3 drops Mnesia, which clusterkit's older brokers use. Tested from 4.0 (Debian 13) to 4.3 (Debian 14): a
-#: 4.3 node does not start next to 4.0 nodes, which lack feature flags that it requires.
 STEPS: Final[dict[tuple[Series, Series], Step]] = {
     ((3, 8), (3, 9)): Step(flags=False),
     ((3, 9), (3, 10)): Step(flags=False),
@@ -42,7 +38,6 @@ STEPS: Final[dict[tuple[Series, Series], Step]] = {
     ((3, 13), (4, 2)): Step(),
     ((4, 0), (4, 1)): Step(),
     ((4, 0), (4, 2)): Step(),
-    ((4, 0), (4, 3)): Step(rolling=False),
     ((4, 1), (4, 2)): Step(),
 }
 #: (first RabbitMQ version, minimum Erlang, first unsupported Erlang or None if unknown), newest first.
@@ -150,12 +145,6 @@ def problems(offers: list[Offer], *, allow_untested: bool = False) -> list[str]:
     return found + _mixed_versions(offers)
 
 
-def needs_full_stop(offers: list[Offer]) -> bool:
-    """Return whether the upgrade requires stopping all brokers at once. Call `validate` first."""
-    steps = [STEPS.get((parts(offer.running)[:2], parts(offer.candidate)[:2])) for offer in offers]
-    return any(step and not step.rolling for step in steps)
-
-
 def _host_problems(offer: Offer, *, allow_untested: bool) -> list[str]:
     if offer.order == "same" and not offer.due:
         return []
@@ -181,8 +170,7 @@ def _path_problems(offer: Offer) -> list[str]:
     # The table cannot know about upgrades from the newest tested series. They are at the operator's risk.
     beyond = Step() if before[:2] == NEWEST_TESTED and after[:2] > NEWEST_TESTED else None
     step = STEPS.get((before[:2], after[:2]), beyond)
-    is_new = not offer.installed  # a new broker joins the running ones immediately
-    if step is None or (is_new and not step.rolling):
+    if step is None:
         supported = _next_after(before[:2])
         return [f"there is no rolling upgrade from {_name(before)} to {_name(after)}; {supported} ({_DOCS})"]
     found = []
@@ -222,7 +210,7 @@ def _mixed_versions(offers: list[Offer]) -> list[str]:
     return [
         f"the cluster mixes RabbitMQ {a[0]}.{a[1]} and {b[0]}.{b[1]}, which is not supported ({_DOCS})"
         for a, b in pairwise(running)
-        if (a, b) not in STEPS or not STEPS[a, b].rolling
+        if (a, b) not in STEPS
     ]
 
 

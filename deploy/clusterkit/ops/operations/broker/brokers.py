@@ -13,12 +13,11 @@ from clusterkit.ops.build import broker_packages, bundle
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.common.tables import new_table
 from clusterkit.ops.config import addresses
-from clusterkit.ops.operations.broker import broker_full_stop, broker_versions
+from clusterkit.ops.operations.broker import broker_versions
 from clusterkit.ops.operations.broker.broker_versions import Offer
 from clusterkit.ops.operations.deploy.extra_vars import for_brokers
 from clusterkit.ops.remote import playbook
 from clusterkit.ops.state.lock import locked_progress
-from clusterkit.ops.state.records import broker_upgrade
 from clusterkit.ops.state.records.servers import Servers
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError
 
@@ -29,7 +28,6 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.common.progress import Progress
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.state.records.broker_upgrade import BrokerUpgrade
 
 #: Seconds to wait, for each node, until it is safe to stop it.
 GATE_TIMEOUT: Final = 120
@@ -76,7 +74,6 @@ def restart(
     """
     cluster = addresses.resolved(cluster)
     hosts = _select_hosts(cluster, host)
-    broker_upgrade.refuse(cluster)
     with locked_progress(cluster, "restart brokers", playbook.phases(cluster, _RESTART), console) as progress:
         _warn_if_only_broker(cluster, "restarted", console)
         outcome = _run(cluster, _variables(cluster, hosts, gate_timeout), progress)
@@ -93,13 +90,11 @@ def upgrade(
     bundle_path: Path | None,
     console: Console,
     *,
-    release: str = "",
     gate_timeout: int = GATE_TIMEOUT,
-) -> RestartResult | BrokerUpgrade:
+) -> RestartResult:
     """Upgrade RabbitMQ on the brokers, one at a time.
 
-    Packages come from the hosts' apt sources, the offline archive ``bundle_path``, or Debian ``release``.
-    If the new version requires stopping all brokers at once, change nothing and return a plan instead.
+    Packages come from the hosts' apt sources, `rabbitmq_packages`, or the offline archive ``bundle_path``.
 
     Raises:
         PreflightError: the upgrade path is not supported; nothing was changed.
@@ -121,10 +116,8 @@ def upgrade(
         variables["broker_bundle"] = (
             str(bundle_path.resolve()) if bundle_path else broker_packages.pack(cluster)
         )
-        variables["broker_release"] = release
-        offers, full_stop = _check_versions(cluster, variables, progress)
-        if full_stop:
-            return full_stop
+        offers = _offers(playbook.run(cluster, _VERSIONS, variables, progress))
+        progress.notify(*broker_versions.validate(offers, allow_untested=cluster.allow_untested))
         waiting = {offer.host: offer for offer in offers if offer.due}
         kept = {offer.host: offer.installed for offer in offers if not offer.due}
         if not waiting:
@@ -138,24 +131,6 @@ def upgrade(
             for turn in done.turns
         )
         return RestartResult(packages, done.repairs, progress.seconds, kept)
-
-
-def _check_versions(
-    cluster: Cluster, variables: dict[str, Any], progress: Progress
-) -> tuple[list[Offer], BrokerUpgrade | None]:
-    offers = _offers(playbook.run(cluster, _VERSIONS, variables, progress))
-    progress.notify(*broker_versions.validate(offers, allow_untested=cluster.allow_untested))
-    if not broker_versions.needs_full_stop(offers):
-        return offers, None
-    if variables["broker_bundle"]:
-        raise PreflightError(
-            "nothing was changed: this RabbitMQ upgrade cannot use packages from --bundle or"
-            " `rabbitmq_packages`. Those support only rolling upgrades, and the new version requires"
-            " stopping all brokers at once",
-            next_step="use the packages of Debian 14 (forky) instead: remove any `rabbitmq_packages` from"
-            " the inventory, then run " + cluster.command("broker upgrade", "--to", "forky"),
-        )
-    return offers, broker_full_stop.plan(cluster, offers, variables["broker_release"])
 
 
 def remove(cluster: Cluster, host: str, console: Console) -> None:
@@ -175,7 +150,6 @@ def remove(cluster: Cluster, host: str, console: Console) -> None:
             f"cannot remove {host!r}: it is the only broker of cluster {cluster.name!r}",
             next_step=f"to remove the whole cluster, run {cluster.command('cluster destroy')}",
         )
-    broker_upgrade.refuse(cluster)
     phases = playbook.phases(cluster, "broker_remove")
     with locked_progress(cluster, f"remove broker {host}", phases, console) as progress:
         variables = {**for_brokers(cluster), "broker_host": host}
@@ -209,7 +183,6 @@ def _variables(cluster: Cluster, hosts: tuple[str, ...], gate_timeout: int) -> d
         "broker_hosts": list(hosts),
         "broker_version": "",
         "broker_bundle": "",
-        "broker_release": "",
         "broker_gate_timeout": gate_timeout,
     }
 

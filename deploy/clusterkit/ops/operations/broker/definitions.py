@@ -49,19 +49,6 @@ def additions(found: Definitions, own: Definitions) -> tuple[Definitions, list[s
     return restorable, skipped
 
 
-def titles(found: Definitions) -> tuple[str, ...]:
-    """Return a display name, such as ``queue reports``, for each RabbitMQ object in ``found``.
-
-    Auto-delete objects, and objects that RabbitMQ or Celery create automatically, are left out.
-    """
-    return tuple(
-        title(section, item)
-        for section in _KEYS
-        for item in found.get(section, [])
-        if not _is_automatic(item)
-    )
-
-
 def title(section: str, item: dict[str, Any]) -> str:
     """Return the display name of a RabbitMQ object, such as ``queue reports``."""
     kind = "policy" if section == "policies" else section[:-1].replace("_", " ")

@@ -24,7 +24,7 @@ from clusterkit.ops.operations.deploy.credentials import Credentials
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.remote.hooks import ReleaseHooks
 from clusterkit.ops.state.credentials import app_environment, variable_changes, vault
-from clusterkit.ops.state.records import broker_upgrade, takeover
+from clusterkit.ops.state.records import takeover
 from clusterkit.ops.state.records.releases import Record
 from clusterkit.ops.state.sharing import snapshot
 from clusterkit.runtime.errors import ClusterUnreachableError
@@ -234,7 +234,6 @@ def check_hosts(
     ``taking_over`` is for `cluster takeover`, which replaces the cluster's CA and passwords. It skips two
     checks: that no earlier takeover was interrupted, and that the broker has no memory or disk alarm.
     """
-    broker_upgrade.refuse(cluster)
     if not taking_over:
         takeover.refuse(cluster)
     if only is not None and not only:

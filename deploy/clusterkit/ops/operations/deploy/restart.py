@@ -8,7 +8,6 @@ from clusterkit.ops.config import addresses
 from clusterkit.ops.operations.deploy import extra_vars
 from clusterkit.ops.remote import playbook
 from clusterkit.ops.state.lock import locked_progress
-from clusterkit.ops.state.records import broker_upgrade
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -23,7 +22,6 @@ def restart(
 
     ``gate_timeout`` is the number of seconds to wait until it is safe to stop a broker.
     """
-    broker_upgrade.refuse(cluster)
     cluster = addresses.resolved(cluster)
     with locked_progress(cluster, "restart", playbook.phases(cluster, "restart"), console) as progress:
         variables = {**extra_vars.for_brokers(cluster), "cluster_services": services}

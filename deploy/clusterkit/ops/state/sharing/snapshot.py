@@ -32,13 +32,13 @@ _RELEASES: Final = "releases.json"
 #: The text files that all operators share. None may contain a secret in plain text.
 FILES: Final = (
     *(_RELEASES, ROUTING_FILE, SCALE_FILE, "drained.json", "variables.json", BASELINE, "sealed"),
-    *("broker-upgrade.json", "takeover.json"),
-    *("deployed.json", APP_SETTINGS_FILE, "own-vhost"),
+    *("takeover.json", "deployed.json", APP_SETTINGS_FILE, "own-vhost"),
 )
 #: Files of 0.6.0's removed commands -> what to do with 0.6.0 first. Empty if the file can be dropped.
 _REMOVED: Final = {
     "scaled-hosts.yml": "run `host autoscale --remove` for each host that it added",
     "autoscale.unfinished": "run `host autoscale` once more, which destroys its leftover machines",
+    "broker-upgrade.json": "run `broker upgrade` to finish the upgrade; clients may be blocked until then",
     "autoscale.failed": "",
 }
 #: In the state directory: the last snapshot that was read or written, without its files.
@@ -96,8 +96,6 @@ def _is_safe(name: str, text: str) -> bool:
             return False
     elif name == BASELINE:
         value = value["facts"]
-    elif name == "broker-upgrade.json":
-        value = {**value, "held": None, "left": None}
     # The first never reaches Ansible, and `deployed.load` validates the second.
     return name in {"drained.json", "deployed.json"} or not _TEMPLATE.search(json.dumps(value))
 
