@@ -16,7 +16,8 @@ States:
 Options:
     upgrade: The package to inspect, fetch or upgrade.
     bundle: The directory of an offline bundle, used as the only apt source. A bundle with the operator's own
-        packages, or that names a source, is added to the host's sources instead.
+        packages, or that names a source, is added to the host's sources instead. Its `series` (package ->
+        release series, such as 4.2) limits the versions.
 """
 
 from __future__ import annotations
@@ -97,6 +98,7 @@ class Apt:
         self.environment = {**os.environ, "LC_ALL": "C.UTF-8", "DEBIAN_FRONTEND": "noninteractive"}
         # Ubuntu's needrestart would restart the host's services.
         self.environment["NEEDRESTART_SUSPEND"] = "1"
+        self.series: dict[str, str] = bundle_metadata(bundle).get("series", {})
         if bundle:
             self.environment["APT_CONFIG"] = str(bundle_configuration(Path(bundle)))
 
@@ -152,7 +154,9 @@ class Apt:
         if bundle:
             # `apt-cache policy` would report the installed version if it is newer than the bundle's.
             lines = self.run(["apt-cache", "madison", name]).splitlines()
-            return lines[0].split("|")[1].strip() if lines else ""
+            versions = [line.split("|")[1].strip() for line in lines]
+            prefix = f"{self.series[name]}." if name in self.series else ""
+            return next((version for version in versions if version.startswith(prefix)), "")
         found = re.search(r"^\s*Candidate: (\S+)", self.run(["apt-cache", "policy", name]), re.MULTILINE)
         return found[1] if found and found[1] != "(none)" else ""
 
@@ -170,6 +174,11 @@ class Apt:
         )
 
 
+def bundle_metadata(bundle: str) -> dict[str, Any]:
+    """Return the content of bundle.json in the directory `bundle`, or {} if there is no bundle."""
+    return json.loads(Path(bundle, "bundle.json").read_text(encoding="utf-8")) if bundle else {}
+
+
 def bundle_configuration(bundle: Path) -> Path:
     """Write the apt configuration for `bundle`, a directory of packages, and return the file's path.
 
@@ -179,7 +188,7 @@ def bundle_configuration(bundle: Path) -> Path:
     Raises:
         PackagesError: The bundle was built for another distribution release or architecture.
     """
-    metadata = json.loads(Path(bundle, "bundle.json").read_text(encoding="utf-8"))
+    metadata = bundle_metadata(str(bundle))
     if "source" in metadata:
         return additional_configuration(bundle, metadata["source"])
     here = {"release": release_name(), "architecture": architecture()}
@@ -284,8 +293,9 @@ def install_from_lists(apt: Apt, wanted: list[list[str]]) -> list[str]:
             f"Unable to locate package {', '.join(' or '.join(names) for names in unknown)}"
         )
     names = [name for name in chosen if name]
+    pinned = [f"{name}={apt.series[name]}.*" if name in apt.series else name for name in names]
     with block_service_starts():
-        apt.run([*_INSTALL, *names])
+        apt.run([*_INSTALL, *pinned])
     return names
 
 
@@ -294,7 +304,7 @@ def inspect(apt: Apt, name: str, bundle: str) -> dict[str, Any]:
     apt.update()
     version, candidate = apt.installed(name), apt.candidate(name, bundle=bool(bundle))
     if not candidate:
-        raise PackagesError(f"Unable to locate package {name}")
+        raise PackagesError(f"Unable to locate package {name} {apt.series.get(name, '')}".strip())
     order = apt.order(candidate, version)
     changes = {}
     if order == "newer":
@@ -370,6 +380,8 @@ def disable(apt: Apt, services: list[str]) -> None:
 def failure_message(error: PackagesError, missing: list[str], bundle: str) -> str:
     """Return the error message for a failed installation, with advice if the cause is recognized."""
     text = f"cannot install {', '.join(missing)}: {error}"
+    if "source" in bundle_metadata(bundle):
+        return f"{text}. Check the address and the signing key in `rabbitmq_packages`, and `rabbitmq_series`"
     if isinstance(error, UnknownPackageError) and not bundle:
         return f"{text}. Correct the name, or add an apt source that has the package"
     if _NO_REPOSITORY.search(f"{error}\n{error.output}"):

@@ -3,9 +3,10 @@
 #   broker_hosts         the brokers to restart
 #   broker_version       the RabbitMQ package version to install, or empty
 #   broker_bundle        the bundle that provides it, or empty
+#   broker_khepri        whether to migrate to Khepri first
 #   broker_gate_timeout  seconds to wait, per broker, until it is safe to stop
 # All drained nodes are revived first: their queue members are offline, so no other node would be safe to stop.
-- name: Drained brokers
+- name: Preparation
   hosts: brokers
   gather_facts: false
   any_errors_fatal: true
@@ -14,6 +15,14 @@
       ansible.builtin.include_role:
         name: rabbitmq
         tasks_from: revive
+
+    - name: Prepare for a version without Mnesia
+      ansible.builtin.include_role:
+        name: rabbitmq
+        tasks_from: khepri
+      vars:
+        rabbitmq_restart_timeout: "{{ broker_gate_timeout }}"
+      when: broker_khepri
 
 - name: Brokers
   hosts: brokers
@@ -43,3 +52,10 @@
       ansible.builtin.include_role:
         name: rabbitmq
         tasks_from: rebalance
+      when: broker_version | length == 0
+
+    - name: Do the same, and apply the policy keys that the old version rejected
+      ansible.builtin.include_role:
+        name: rabbitmq
+        tasks_from: definitions
+      when: broker_version | length > 0

@@ -40,7 +40,8 @@ _LOGGED_LINES = 30
 POLL = 0.2
 
 # With this feature flag, a 4.0 node that holds an exclusive bound queue fails to restart.
-_NEVER_ENABLED = "khepri_db"
+# Only the upgrade from 4.2 enables it (tasks/khepri.yml).
+_KHEPRI = "khepri_db"
 
 
 class BrokerError(Exception):
@@ -129,9 +130,7 @@ def disabled_flags(api: Api) -> list[str]:
     return [
         flag["name"]
         for flag in api.request("GET", "feature-flags")
-        if flag["state"] == "disabled"
-        and flag["stability"] != "experimental"
-        and flag["name"] != _NEVER_ENABLED
+        if flag["state"] == "disabled" and flag["stability"] != "experimental" and flag["name"] != _KHEPRI
     ]
 
 

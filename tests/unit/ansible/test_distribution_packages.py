@@ -24,7 +24,7 @@ echo "$tool $*" >> calls
 case "$tool $1" in
     "apt-cache show") grep -qx "$2" known ;;
     "apt-cache policy") echo "  Candidate: $(cat candidate)" ;;
-    "apt-cache madison") echo "$2 | $(cat candidate) | file:/bundle ./ Packages" ;;
+    "apt-cache madison") sed "s/.*/$2 | & | file:bundle Packages/" candidate ;;
     "dpkg --compare-versions") [ "$(printf '%s\n%s\n' "$4" "$2" | sort -V | tail -n 1)" = "$2" ] ;;
     "dpkg-query --show") [ -z "$3" ] && printf 'installed\tlibmagic1t64\tlibmagic1 (= 5)\nunpacked\tgone\t\n'
         [ -e "installed-$3" ] && echo "installed $(cat "installed-$3")" ;;
@@ -304,6 +304,16 @@ def test_inspect_skips_simulation_without_newer_version(host: Host, candidate: s
 def test_inspect_reports_bundle_version_even_if_older(host: Host, bundle: Path) -> None:
     host.runs("4.0.5-6", "3.9.0-1")
     assert host.replace("inspected", bundle=str(bundle))["candidate"] == "3.9.0-1"
+
+
+def test_selects_the_newest_version_of_the_wanted_series(host: Host, bundle: Path) -> None:
+    (bundle / "bundle.json").write_text(json.dumps({"source": "", "series": {"rabbitmq-server": "4.2"}}))
+    host.runs("4.0.5-6", "4.20.0-1\n4.3.8-1\n4.2.9-1\n4.2.5-1")
+    assert host.replace("inspected", bundle=str(bundle))["candidate"] == "4.2.9-1"
+    host.install(bundle=str(bundle))
+    assert any(call.endswith(" rabbitmq-server=4.2.* redis-server") for call in host.calls)
+    host.runs("4.0.5-6", "4.3.8-1")
+    assert "rabbitmq-server 4.2. Check the address" in host.replace("inspected", bundle=str(bundle))["msg"]
 
 
 def test_inspect_fails_when_lists_cannot_be_updated(host: Host) -> None:

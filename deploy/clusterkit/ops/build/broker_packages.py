@@ -23,7 +23,8 @@ def pack(cluster: Cluster) -> str:
     if not source:
         return ""
     is_repository = is_apt_source(source)
-    metadata = json.dumps({"source": source if is_repository else ""}).encode()
+    series = {"rabbitmq-server": cluster.rabbitmq_series} if cluster.rabbitmq_series else {}
+    metadata = json.dumps({"source": source if is_repository else "", "series": series}).encode()
     path = cluster.state_dir / "rabbitmq-packages.tar"
     path.parent.mkdir(parents=True, exist_ok=True)
     with tarfile.open(path, "w") as tar:

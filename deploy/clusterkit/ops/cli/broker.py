@@ -62,7 +62,8 @@ def upgrade(
 ) -> None:
     """Upgrade RabbitMQ, one broker at a time.
 
-    Installs the newer package from apt, or from an archive made by `clusterkit bundle`.
+    Installs the newer package from apt and `rabbitmq_packages`, or from an archive made by `clusterkit
+    bundle`. The inventory key `rabbitmq_series` selects the release series.
 
     Fails before any change on an unsupported upgrade path, a downgrade, a required feature flag that is
     disabled, or an incompatible Erlang version.

@@ -472,6 +472,8 @@ def _app_source_exists(written: RawSettings) -> Iterator[Finding]:
 
 def _rabbitmq_packages_exist(written: RawSettings) -> Iterator[Finding]:
     source = written.get("rabbitmq_packages", str)
+    if written.raw.get("rabbitmq_series") and not source:
+        yield ("rabbitmq_series",), "requires rabbitmq_packages"
     if source and not is_apt_source(source):
         folder = written.root / Path(source).expanduser()
         if not any(folder.glob("rabbitmq-server_*.deb")):

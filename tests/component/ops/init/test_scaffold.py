@@ -71,7 +71,7 @@ def test_files_and_their_commented_examples_match_the_schemas_that_they_name(sho
     assert len(files) == 5
     for file in files:
         text = re.sub(r"^# ([a-z_]+: )", r"\1", file.read_text(), flags=re.MULTILINE)
-        file.write_text(text)
+        file.write_text(re.sub(r"(?m)^rabbitmq_.*", "", text))  # these keys exclude broker_url
         assert errors(file.parent / text.splitlines()[0].partition("$schema=")[2], text) == []
     hosts = shop / "deploy/clusters/production/hosts.yml"  # the URLs replace these groups
     hosts.write_text(re.sub(r" +(brokers|results):.*\n", "", hosts.read_text()))

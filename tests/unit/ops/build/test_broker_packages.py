@@ -21,7 +21,7 @@ from tests.unit.ops.conftest import Inventory
 def test_packs_a_folder_or_an_apt_source(
     inventory: Inventory, named: str, source: str | None, files: list[str]
 ) -> None:
-    cluster = inventory.load().model_copy(update={"rabbitmq_packages": named})
+    cluster = inventory.load().model_copy(update={"rabbitmq_packages": named, "rabbitmq_series": "4.3"})
     folder = cluster.root / "debs"
     folder.mkdir()
     for name in ("rabbitmq-server_4.3.7-1_all.deb", "a.deb", "notes.txt"):
@@ -30,7 +30,10 @@ def test_packs_a_folder_or_an_apt_source(
         assert tar.getnames() == ["bundle.json", *files]
         about = tar.extractfile("bundle.json")
         assert about
-        assert json.load(about) == {"source": named if source is None else source}
+        assert json.load(about) == {
+            "source": named if source is None else source,
+            "series": {"rabbitmq-server": "4.3"},
+        }
 
 
 def test_packs_nothing_without_the_setting(inventory: Inventory) -> None:

@@ -389,7 +389,7 @@ MISTAKES = {
             " failed_max_days, failed_max_length, failed_max_mib,"
             " outbox, log_level, log_format,"
             " traces, logs, client_networks, worker_networks, client_certificates, operator_networks,"
-            " firewall, prometheus, alerts, rabbitmq_packages, accepted_findings,"
+            " firewall, prometheus, alerts, rabbitmq_packages, rabbitmq_series, accepted_findings,"
             " ignored_advisories, allow_untested,"
             " drills, celery_settings, extends, min_clusterkit_version"
         ),

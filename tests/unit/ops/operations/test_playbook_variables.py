@@ -98,6 +98,7 @@ SWITCHES: dict[str, Any] = {
     **dict.fromkeys(["broker_version", "broker_bundle"], "new"),
     "broker_hosts": ("h1",),
     "broker_gate_timeout": 1,
+    "broker_khepri": True,
     "broker_host": "h1",
     "cluster_services": [],
 }

@@ -299,6 +299,10 @@ class Settings(Model):
     """Source of a newer RabbitMQ than the distribution provides: a directory of `.deb` files (a path as in
     `app_source`), or an apt source (a `deb` line or the contents of a `.sources` file). Requires systemd."""
 
+    rabbitmq_series: Annotated[str, Field(pattern=r"^(\d+\.\d+)?$")] = ""
+    """The release series to install from `rabbitmq_packages`, in quotes, such as `"4.3"`. By default, the
+    newest. Running brokers change only with `clusterkit broker upgrade`."""
+
     accepted_findings: FindingIds = ()
     """The ids of the [findings](findings.md) of `clusterkit check` that you accept, such as
     `early-ack`. A task or setting that a finding did not concern before is still shown once."""

@@ -12,9 +12,8 @@ from typing import TYPE_CHECKING, Any, Final
 from clusterkit.ops.build import broker_packages, bundle
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.common.tables import new_table
-from clusterkit.ops.config import addresses
-from clusterkit.ops.operations.broker import broker_versions
-from clusterkit.ops.operations.broker.broker_versions import Offer
+from clusterkit.ops.config import addresses, broker_versions
+from clusterkit.ops.config.broker_versions import Offer
 from clusterkit.ops.operations.deploy.extra_vars import for_brokers
 from clusterkit.ops.remote import playbook
 from clusterkit.ops.state.lock import locked_progress
@@ -123,6 +122,7 @@ def upgrade(
         if not waiting:
             return RestartResult((), (), progress.seconds, kept)
         _warn_if_only_broker(cluster, "upgraded", console)
+        variables["broker_khepri"] = broker_versions.needs_khepri(offers)
         variables["broker_hosts"] = list(waiting)
         variables["broker_version"] = next(iter(waiting.values())).candidate
         done = _result(tuple(waiting), _run(cluster, variables, progress), progress.seconds)
@@ -183,6 +183,7 @@ def _variables(cluster: Cluster, hosts: tuple[str, ...], gate_timeout: int) -> d
         "broker_hosts": list(hosts),
         "broker_version": "",
         "broker_bundle": "",
+        "broker_khepri": False,
         "broker_gate_timeout": gate_timeout,
     }
 

@@ -11,14 +11,13 @@ from typing import TYPE_CHECKING, Any
 from clusterkit.ops.build import broker_packages, release, servers
 from clusterkit.ops.common.errors import PreflightError, ReleaseError
 from clusterkit.ops.common.progress import Progress
-from clusterkit.ops.config import addresses, advisories, cluster_files, operators
+from clusterkit.ops.config import addresses, advisories, broker_versions, cluster_files, operators
+from clusterkit.ops.config.broker_versions import Offer
 from clusterkit.ops.config.host_requirements import HostFacts, refuse_mixed_stores
 from clusterkit.ops.config.roles import preflight as preflight_role
 from clusterkit.ops.config.roles import worker
 from clusterkit.ops.health import checks
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.operations.broker import broker_versions
-from clusterkit.ops.operations.broker.broker_versions import Offer
 from clusterkit.ops.operations.deploy import existing_servers, extra_vars
 from clusterkit.ops.operations.deploy.credentials import Credentials
 from clusterkit.ops.remote import playbook, session

@@ -1,6 +1,6 @@
 """The supported RabbitMQ upgrade paths, one broker at a time.
 
-Sources, as of RabbitMQ 4.2: https://www.rabbitmq.com/docs/upgrade ("version upgradability", "feature flags")
+Sources, as of RabbitMQ 4.3: https://www.rabbitmq.com/docs/upgrade ("version upgradability", "feature flags")
 and https://www.rabbitmq.com/docs/which-erlang. Two versions may run in one cluster only if RabbitMQ supports
 a rolling upgrade between them.
 """
@@ -25,6 +25,8 @@ class Step:
     """The oldest version of the earlier series that can be upgraded."""
     flags: bool = True
     """Whether all stable feature flags must be enabled first."""
+    khepri: bool = False
+    """Whether the metadata must first move from Mnesia, which the later series lacks, to Khepri."""
 
 
 STEPS: Final[dict[tuple[Series, Series], Step]] = {
@@ -39,6 +41,10 @@ STEPS: Final[dict[tuple[Series, Series], Step]] = {
     ((4, 0), (4, 1)): Step(),
     ((4, 0), (4, 2)): Step(),
     ((4, 1), (4, 2)): Step(),
+    ((4, 2), (4, 3)): Step(khepri=True),
+    # Not tested: see `NEWEST_TESTED`.
+    ((4, 2), (4, 4)): Step(khepri=True),
+    ((4, 3), (4, 4)): Step(),
 }
 #: (first RabbitMQ version, minimum Erlang, first unsupported Erlang or None if unknown), newest first.
 ERLANG: Final[tuple[tuple[tuple[int, int, int], tuple[int, int], int | None], ...]] = (
@@ -145,6 +151,24 @@ def problems(offers: list[Offer], *, allow_untested: bool = False) -> list[str]:
     return found + _mixed_versions(offers)
 
 
+def needs_khepri(offers: list[Offer]) -> bool:
+    """Return whether to migrate to Khepri first. A partly upgraded cluster has already been migrated."""
+    steps = (STEPS.get((parts(offer.running)[:2], parts(offer.candidate)[:2])) for offer in offers)
+    return all(step and step.khepri for step in steps)
+
+
+def describe_steps(running: str, wanted: str, command: str = "clusterkit broker upgrade") -> str:
+    """Return instructions for the fewest upgrades from ``running`` to the series of ``wanted``, or ""."""
+    series, target = parts(running)[:2], parts(wanted)[:2]
+    names = []
+    while reachable := [after for before, after in STEPS if before == series and after <= target]:
+        series = max(reachable)
+        names.append(f'"{series[0]}.{series[1]}"')
+    if series != target or not names:
+        return ""
+    return f"set `rabbitmq_series` to {', then '.join(names)}, and after each change run {command}"
+
+
 def _host_problems(offer: Offer, *, allow_untested: bool) -> list[str]:
     if offer.order == "same" and not offer.due:
         return []
@@ -167,12 +191,12 @@ def _path_problems(offer: Offer) -> list[str]:
     before, after = parts(offer.running), parts(offer.candidate)
     if before[:2] == after[:2]:
         return []
-    # The table cannot know about upgrades from the newest tested series. They are at the operator's risk.
-    beyond = Step() if before[:2] == NEWEST_TESTED and after[:2] > NEWEST_TESTED else None
-    step = STEPS.get((before[:2], after[:2]), beyond)
+    step = STEPS.get((before[:2], after[:2]))
     if step is None:
-        supported = _next_after(before[:2])
-        return [f"there is no rolling upgrade from {_name(before)} to {_name(after)}; {supported} ({_DOCS})"]
+        steps = describe_steps(offer.running, offer.candidate) or "no upgrade path is known"
+        return [f"there is no rolling upgrade from {_name(before)} to {_name(after)}; {steps} ({_DOCS})"]
+    if step.khepri and not offer.installed:
+        return [f"a new {_name(after)} cannot join {_name(before)}; upgrade the running brokers first"]
     found = []
     if before < step.minimum:
         found.append(
@@ -184,11 +208,6 @@ def _path_problems(offer: Offer) -> list[str]:
             f" {', '.join(offer.flags)}. Run clusterkit broker restart to enable them"
         )
     return found
-
-
-def _next_after(series: Series) -> str:
-    names = [f"{after[0]}.{after[1]}" for before, after in STEPS if before == series]
-    return f"supported next versions: {', '.join(names)}" if names else "no upgrade path is known"
 
 
 def _erlang_problems(offer: Offer) -> list[str]:

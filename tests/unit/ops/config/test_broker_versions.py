@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.operations.broker.broker_versions import ERLANG, STEPS, Offer, problems, validate
+from clusterkit.ops.config.broker_versions import ERLANG, STEPS, Offer, needs_khepri, problems, validate
 
 OFFER = Offer(
     host="h1",
@@ -37,6 +37,7 @@ def test_allows_another_build_of_the_same_version() -> None:
         ("3.13.7", "4.0.5-6", "27.3"),
         ("3.13.7", "4.2.0-1", "27.3"),
         ("4.0.5", "4.2.1-1", "27.3"),
+        ("4.2.9", "4.3.8-1", "27.3"),
         ("4.3.6", "4.3.7-1", "29.0"),
     ],
 )
@@ -48,10 +49,11 @@ def test_allows_documented_upgrade_paths(before: str, after: str, erlang: str) -
     ("before", "after", "expected"),
     [
         ("4.0.5", "5.0.0-1", "no rolling upgrade from RabbitMQ 4.0.5 to RabbitMQ 5.0.0"),
-        ("3.10.8", "4.0.5-6", "supported next versions: 3.11"),
-        ("3.10.8", "3.12.0-1", "supported next versions: 3.11"),
-        ("3.12.0", "4.0.5-6", "supported next versions: 3.13"),
-        ("4.2.1", "4.3.0-1", "no upgrade path is known"),
+        ("3.10.8", "4.0.5-6", 'to "3.11", then "3.12", then "3.13", then "4.0", and'),
+        ("3.12.0", "4.3.6-1", 'to "3.13", then "4.2", then "4.3", and'),
+        ("4.0.5", "4.3.6-1", 'to "4.2", then "4.3", and'),
+        ("4.0.5", "4.4.1-1", 'to "4.2", then "4.4", and'),
+        ("4.3.6", "5.0.0-1", "no upgrade path is known"),
         ("3.11.9", "3.12.0-1", "needs RabbitMQ 3.11.18 or later"),
     ],
 )
@@ -80,7 +82,7 @@ def test_node_is_due_if_its_package_was_upgraded_without_a_restart(
 
 def test_rejects_a_restart_into_an_unsupported_version() -> None:
     (line,) = problems([offer("3.12.1", "4.0.5-6", installed="4.0.5-6", order="same")])
-    assert "supported next versions: 3.13" in line
+    assert 'to "3.13", then "4.0"' in line
 
 
 def test_rejects_a_downgrade() -> None:
@@ -145,6 +147,7 @@ PACKAGE = {"version": "", "candidate": "4.3.7-1", "order": "newer", "versions": 
         ("", "1:29.1", ""),
         ("4.3.6", "1:29.1", ""),
         ("4.0.5", "1:29.1", "no rolling upgrade from RabbitMQ 4.0.5"),
+        ("4.2.9", "1:27.3", "upgrade the running brokers first"),
         ("", "1:25.2", "needs Erlang 27.0"),
     ],
 )
@@ -155,3 +158,10 @@ def test_new_broker_must_be_compatible_with_the_others_and_its_erlang(
     found = problems([Offer.of_new("h4", package, others)])
     assert refused in "".join(found)
     assert bool(found) == bool(refused)
+
+
+def test_migrates_to_khepri_only_before_the_first_broker_leaves_4_2() -> None:
+    assert needs_khepri([offer("4.2.9", "4.3.8-1")])
+    assert needs_khepri([offer("4.2.9", "4.4.1-1")])
+    assert not needs_khepri([offer("4.0.5", "4.2.9-1")])
+    assert not needs_khepri([offer("4.3.8", "4.3.8-1"), offer("4.2.9", "4.3.8-1")])
