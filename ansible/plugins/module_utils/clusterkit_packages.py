@@ -45,17 +45,20 @@ def described(package: str) -> dict[str, Any] | None:
     """Return the `version` of a package that is `installed`, or else of apt's candidate; None if unknown.
 
     `fixed` has the CVE ids in the installed package's changelog, where a distribution lists its backports.
+    `update` is the version to which apt would upgrade the installed package, or "".
     """
     version = _output("dpkg-query", "--show", "--showformat=${db:Status-Status} ${Version}", package)
+    candidate = re.search(r"Candidate: (\d\S*)", _output("apt-cache", "policy", package))
     if not version.startswith("installed "):
-        candidate = re.search(r"Candidate: (\d\S*)", _output("apt-cache", "policy", package))
         return {"version": candidate[1], "installed": False, "fixed": []} if candidate else None
     try:
         changelog = gzip.decompress((_DOCUMENTATION / package / "changelog.Debian.gz").read_bytes())
     except OSError:  # minimal images have no documentation
         changelog = b""
     fixed = sorted({cve.decode() for cve in re.findall(rb"CVE-\d{4}-\d+", changelog)})
-    return {"version": version.split()[1], "installed": True, "fixed": fixed}
+    version = version.removeprefix("installed ")
+    update = candidate[1] if candidate and candidate[1] != version else ""
+    return {"version": version, "installed": True, "fixed": fixed, "update": update}
 
 
 def _output(*command: str) -> str:

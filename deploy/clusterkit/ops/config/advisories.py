@@ -11,6 +11,7 @@ import ipaddress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+from clusterkit.ops.config import broker_versions
 from clusterkit.runtime._config.capabilities import parts
 
 if TYPE_CHECKING:
@@ -29,8 +30,7 @@ _NAMES: Final = {RABBITMQ: "RabbitMQ", VALKEY: "Valkey"}
 _GROUPS: Final[dict[str, Group]] = {RABBITMQ: "brokers", VALKEY: "results"}
 _GUIDE: Final = "docs/howto/advisories.md"
 #: RabbitMQ's last public release before 4.3, and that of each older series. Later ones need paid support.
-_LAST_OF_4_2: Final = "4.2.9"
-_LAST_PUBLIC: Final = ("3.13.7", "4.0.9", "4.1.8", _LAST_OF_4_2)
+_LAST_PUBLIC: Final = ("3.13.7", "4.0.9", "4.1.8", "4.2.9")
 
 
 @dataclass(frozen=True)
@@ -92,7 +92,7 @@ class Affected:
     fix: str
 
     def __str__(self) -> str:
-        return f"{self.what}: {self.seen}. To fix it, {self.fix}"
+        return f"{self.what}: {self.seen}. Next: {self.fix}"
 
 
 def exposure(cluster: Cluster) -> str:
@@ -133,7 +133,7 @@ def of_version(
     oldest = min((fixed_version for advisory in own for fixed_version in advisory.fixed), key=parts)
     if parts(version)[:2] < parts(oldest)[:2]:
         seen = "its flaws are unknown, because the advisories cover only newer release series"
-        yield Affected(f"{name} is outdated{reach}", seen, _fix(cluster, package, version))
+        yield Affected(f"{name} is outdated{reach}", seen, _fix(cluster, package, version, hosts))
         return
     settled = {*cluster.ignored_advisories, *_backported(cluster, package, version, hosts)}
     if found := [advisory for advisory in own if advisory.fix_for(version) and advisory.id not in settled]:
@@ -142,7 +142,9 @@ def of_version(
             + (" (a client that has not logged in can crash the server)" if advisory.before_login else "")
             for advisory in found
         )
-        yield Affected(f"{name} has known vulnerabilities{reach}", seen, _fix(cluster, package, version))
+        yield Affected(
+            f"{name} has known vulnerabilities{reach}", seen, _fix(cluster, package, version, hosts)
+        )
 
 
 def _backported(
@@ -170,17 +172,38 @@ def _minimum(package: str, version: str) -> str:
     return min((candidate for candidate in clean if is_public(package, candidate)), key=parts)
 
 
-def _fix(cluster: Cluster, package: str, version: str) -> str:
+def _fix(cluster: Cluster, package: str, version: str, hosts: Mapping[str, HostFacts]) -> str:
     minimum = _minimum(package, version)
-    upgrade = f"set `rabbitmq_packages`, then run {cluster.command('broker upgrade')}"
     if not cluster.on_hosts:
-        return f"use {minimum} or later; until clusterkit pins it, keep this cluster on loopback ({_GUIDE})"
-    if package == VALKEY:
-        how = f"upgrade the package with apt, then run {cluster.command('cluster restart', 'valkey')}"
-    elif parts(minimum)[:2] == parts(version)[:2]:
-        how = upgrade
-    else:  # `broker upgrade` cannot install the packages of 4.3 on an older series
-        how = "this release series has no public fix, so move to a new cluster with `rabbitmq_packages`"
-        if parts(_LAST_PUBLIC[0])[:2] <= parts(version)[:2] and parts(version) < parts(_LAST_OF_4_2):
-            how += f". Until then, {_LAST_OF_4_2} has some of the fixes: {upgrade}"
-    return f"use {minimum} or later, or a package with the fixes: {how} ({_GUIDE})"
+        advice = "no fix is available for a local cluster, so keep it on loopback"
+    elif package == VALKEY:
+        advice = _valkey_fix(cluster, version, hosts)
+    else:
+        advice = _rabbitmq_fix(cluster, version, minimum)
+    return f"{advice} (fixed upstream in {minimum}; {_GUIDE})"
+
+
+def _rabbitmq_fix(cluster: Cluster, version: str, minimum: str) -> str:
+    upgrade = cluster.command("broker upgrade")
+    steps = broker_versions.describe_steps(version, minimum, upgrade) or f"run {upgrade}"
+    if not cluster.rabbitmq_packages:
+        return f"set `rabbitmq_packages` to RabbitMQ's apt repository; {steps}"
+    return f"{steps}; if that finds nothing newer, no fix is available from `rabbitmq_packages`"
+
+
+def _valkey_fix(cluster: Cluster, version: str, hosts: Mapping[str, HostFacts]) -> str:
+    packages = {name: facts.servers[VALKEY] for name, facts in hosts.items() if VALKEY in facts.servers}
+    restart = cluster.command("cluster restart", "valkey")
+    if not packages:
+        return f"apt's versions are unknown; run {cluster.command('cluster preflight')}"
+    if outdated := [name for name, package in packages.items() if package.get("update")]:
+        return (
+            f"apt has {packages[outdated[0]]['update']}, which may have fixes:"
+            f" run `apt-get install {VALKEY}` on {', '.join(outdated)}, then {restart}"
+        )
+    if all(parts(package["version"]) > parts(version) for package in packages.values()):
+        return f"a newer package is installed; run {restart}"
+    return (
+        "no fix is available from the hosts' apt sources, as of their last `apt-get update`;"
+        " to accept the risk, set `ignored_advisories`"
+    )

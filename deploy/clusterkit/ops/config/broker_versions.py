@@ -59,6 +59,8 @@ ERLANG: Final[tuple[tuple[tuple[int, int, int], tuple[int, int], int | None], ..
     ((3, 10, 0), (23, 2), 26),
     ((3, 9, 0), (23, 2), 26),
 )
+#: The newest Erlang that RabbitMQ 4.2 and 4.3 support, at least for new clusters. Debian 14 runs 4.3 on 29.
+_NEWEST_SUPPORTED_ERLANG: Final = 28
 NEWEST_TESTED: Final[Series] = TABLE[0][0][:2]
 _NEWER: Final = (
     f"is newer than RabbitMQ {NEWEST_TESTED[0]}.{NEWEST_TESTED[1]}, the newest version tested with clusterkit"
@@ -167,6 +169,15 @@ def describe_steps(running: str, wanted: str, command: str = "clusterkit broker 
     if series != target or not names:
         return ""
     return f"set `rabbitmq_series` to {', then '.join(names)}, and after each change run {command}"
+
+
+def supported_erlang(version: str) -> range:
+    """Return the major Erlang versions that RabbitMQ supports for ``version``; empty if they are unknown."""
+    if parts(version)[:2] <= NEWEST_TESTED:
+        for since, minimum, too_new in ERLANG:
+            if parts(version) >= since:
+                return range(minimum[0], too_new or _NEWEST_SUPPORTED_ERLANG + 1)
+    return range(0)
 
 
 def _host_problems(offer: Offer, *, allow_untested: bool) -> list[str]:

@@ -50,7 +50,7 @@ class HostFacts:
     cores: int = 1
     """The number of CPU cores that worker nodes may use."""
     servers: dict[str, dict[str, Any]] = field(default_factory=dict)
-    """Each server package's `version`, whether it is `installed`, and the CVE ids it has `fixed`."""
+    """Each server package's `version`, whether it is `installed`, its `fixed` CVE ids and apt's `update`."""
     store: str = ""
     """On a result store host, the program that it has or would get: `valkey-server` or `redis-server`."""
 

@@ -101,6 +101,8 @@ class Facts:
     brokers: tuple[Node, ...] = ()
     version: str = ""
     """The RabbitMQ version."""
+    erlang: str = ""
+    """The Erlang version of the same broker node. Queried only for the doctor."""
     queues: dict[str, Queue] = field(default_factory=dict)
     declared: dict[str, list[Response]] = field(default_factory=dict)
     """The broker's exchanges, bindings and policies, in the format of its definitions."""
@@ -328,6 +330,7 @@ def _query_queues(cluster: Cluster, broker: Broker, brokers: Future[Any], *, doc
     found: Response = {"version": broker.version(), "queues": broker.queues()}
     found["broker_checks"] = broker_checks.check(cluster, broker, found["queues"]).checks
     if doctor:
+        found["erlang"] = broker.get("overview").get("erlang_version", "")
         found["access"] = broker.definitions()
         found["log_lengths"] = {
             name: broker.log_length(name)

@@ -30,13 +30,17 @@ def warnings(
     ("package", "version", "expected"),
     [
         (RABBITMQ, "4.0.5-6+deb13u2", "RabbitMQ 4.0.5 has known vulnerabilities: CVE-2026-66079 (a client"),
-        (RABBITMQ, "4.0.20", ": CVE-2026-57217. To fix it, use 4.3.8 or later"),
-        (RABBITMQ, "4.2.5", "Until then, 4.2.9 has some of the fixes"),
-        (RABBITMQ, "4.2.9", "no public fix, so move to a new cluster with `rabbitmq_packages` ("),
-        (RABBITMQ, "4.3.6", "use 4.3.8 or later, or a package with the fixes: set `rabbitmq_packages`"),
+        (RABBITMQ, "4.0.20", ": CVE-2026-57217. Next: set `rabbitmq_packages` to RabbitMQ's apt repository"),
+        (RABBITMQ, "4.0.5", 'set `rabbitmq_series` to "4.2", then "4.3", and'),
+        (RABBITMQ, "4.2.9", 'set `rabbitmq_series` to "4.3", and'),
+        (RABBITMQ, "4.3.6", "fixed upstream in 4.3.8"),
         (RABBITMQ, "3.10.8-1.1", "RabbitMQ 3.10.8 is outdated"),
-        (VALKEY, "8.1.1+dfsg1-3", "use 8.1.13 or later"),
-        (VALKEY, "9.1.1", ": CVE-2026-125944, CVE-2026-125945. To fix it, use 9.1.5 or later"),
+        (VALKEY, "8.1.1+dfsg1-3", "fixed upstream in 8.1.13"),
+        (
+            VALKEY,
+            "9.1.1",
+            ": CVE-2026-125944, CVE-2026-125945. Next: no fix is available from the hosts' apt",
+        ),
     ],
 )
 def test_names_the_advisories_and_the_fixed_version(
@@ -80,3 +84,24 @@ def test_the_guide_has_the_table_and_its_date() -> None:
         paid = [version.rpartition(".")[0] for version in advisory.fixed if version not in public]
         assert row == f"{advisory.id} | {', '.join(public)} | {', '.join(paid)} |"
     assert f"as of {advisories.DATE}" in guide
+
+
+@pytest.mark.parametrize(
+    ("installed", "update", "advice"),
+    [
+        ("8.1.1-3", "", "no fix is available"),
+        (
+            "8.1.1-3",
+            "8.1.1-4",
+            "apt has 8.1.1-4, which may have fixes: run `apt-get install valkey-server` on h1",
+        ),
+        ("8.1.13-1", "", "a newer package is installed; run clusterkit cluster restart valkey"),
+    ],
+)
+def test_advises_only_a_valkey_that_apt_has(
+    inventory: Inventory, installed: str, update: str, advice: str
+) -> None:
+    servers = {VALKEY: {"version": installed, "update": update, "fixed": ()}}
+    hosts = {"h1": HostFacts("", "", "", {}, servers=servers)}
+    (affected,) = advisories.of_version(inventory.load(), VALKEY, "8.1.1", hosts)
+    assert affected.fix.startswith(advice)

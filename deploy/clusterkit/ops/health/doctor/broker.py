@@ -8,7 +8,7 @@ from dataclasses import replace
 from datetime import UTC, date, datetime
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.ops.config import advisories
+from clusterkit.ops.config import advisories, broker_versions
 from clusterkit.ops.health import problems, queue_problems
 from clusterkit.ops.health.doctor.rules import NEARLY, rule
 from clusterkit.ops.health.findings import Finding, Severity
@@ -205,6 +205,21 @@ def advisories_outdated(facts: Facts) -> Iterator[Finding]:
             "newer vulnerabilities of RabbitMQ and Valkey are not checked",
             seen=f"the advisories are as of {advisories.DATE}, {days} days ago",
             fix="upgrade clusterkit, or compare your versions with the vendors' advisories",
+        )
+
+
+@rule(Severity.NOTE, "https://www.rabbitmq.com/docs/which-erlang")
+def erlang_unsupported(facts: Facts) -> Iterator[Finding]:
+    """Report a broker whose Erlang version RabbitMQ does not support."""
+    if not (facts.erlang and facts.cluster.own_broker):
+        return
+    supported = broker_versions.supported_erlang(facts.version)
+    if supported and int(facts.erlang.partition(".")[0]) not in supported:
+        yield Finding(
+            f"RabbitMQ {facts.version} runs on an Erlang version that it does not support",
+            seen=f"Erlang {facts.erlang}; supported: {', '.join(map(str, supported))}",
+            fix="no fix is available in place, because Erlang comes with RabbitMQ's package;"
+            " a new cluster on Debian 13 gets Erlang 27 (docs/howto/move.md)",
         )
 
 

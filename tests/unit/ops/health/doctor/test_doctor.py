@@ -85,6 +85,7 @@ FOUND = {
 TESTED_SEPARATELY = {
     "advisories-outdated",
     "drift",
+    "erlang-unsupported",
     "exposed-server-vulnerable",
     "no-backup",
     "not-replicated",
@@ -162,6 +163,20 @@ def test_notes_advisories_that_are_older_than_90_days(healthy: Facts, days: int,
     assert [
         (finding.rule, finding.severity) for finding in judge(replace(healthy, now=now.timestamp()))
     ] == expected
+
+
+@pytest.mark.parametrize(
+    ("version", "erlang", "noted"),
+    [
+        ("4.3.6", "29.1.1", True),
+        ("4.3.6", "27.3.4.1", False),
+        ("4.0.5", "28.0", True),
+        ("4.4.1", "29.1", False),
+    ],
+)
+def test_notes_an_unsupported_erlang(healthy: Facts, version: str, erlang: str, *, noted: bool) -> None:
+    findings = judge(replace(healthy, version=version, erlang=erlang))
+    assert any(finding.rule == "erlang-unsupported" for finding in findings) is noted
 
 
 def test_notes_a_paused_queue(healthy: Facts) -> None:
