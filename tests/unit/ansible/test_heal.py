@@ -9,6 +9,8 @@ from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import pytest
+from harness import eventually
+from sharedbroker import SharedBroker
 
 FILE = Path(__file__).parents[3] / "ansible" / "roles" / "rabbitmq" / "files" / "heal.py"
 
@@ -55,9 +57,17 @@ def test_unresponsive_node_is_not_restarted(heal: ModuleType) -> None:
     assert heal.nodes_to_rejoin("a", []) == set()
 
 
-@pytest.mark.parametrize(("version", "expected"), [("3.10.8", False), ("4.0.5", False), ("4.3.6", True)])
-def test_detects_khepri_by_version(heal: ModuleType, version: str, expected: bool) -> None:
-    applications = [{"name": "ra", "version": "9.0.0"}, {"name": "rabbit", "version": version}]
+@pytest.mark.parametrize(
+    ("version", "other", "expected"),
+    [
+        ("4.0.5", "mnesia", False),
+        ("4.2.5", "mnesia", False),
+        ("4.2.5", "ra", True),
+        ("4.3.6", "mnesia", True),
+    ],
+)
+def test_detects_khepri(heal: ModuleType, version: str, other: str, expected: bool) -> None:
+    applications = [{"name": other, "version": "9.0.0"}, {"name": "rabbit", "version": version}]
     assert heal.in_khepri({"applications": applications}) is expected
 
 
@@ -89,3 +99,10 @@ def test_reinstalls_majority_check_after_restart_despite_clock_change(
     with pytest.raises(KeyboardInterrupt):
         heal.watch({"COMMAND": "rabbitmqctl", "NODE": "rabbit@a"})
     assert installed_at == [1, 3]
+
+
+def test_detection_of_khepri_agrees_with_a_real_broker(heal: ModuleType) -> None:
+    api = SharedBroker().api
+    flags = {flag["name"]: flag["state"] for flag in api.request("GET", "feature-flags")}
+    eventually(lambda: "applications" in api.request("GET", "nodes")[0], what="the node has statistics")
+    assert heal.in_khepri(api.request("GET", "nodes")[0]) is (flags.get("khepri_db") == "enabled")

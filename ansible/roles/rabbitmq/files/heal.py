@@ -1,6 +1,6 @@
 """Recovers a RabbitMQ node from network partitions that RabbitMQ does not handle itself.
 
-* With Khepri (RabbitMQ 4.3 and later), `pause_minority` has no effect: a node in the minority accepts clients
+* With Khepri (the default since 4.2), `pause_minority` has no effect: a node in the minority accepts clients
   but never confirms their messages. This script disconnects the clients until the node is in a majority.
 * With Mnesia, a network failure of a few milliseconds can partition a node without pausing it, and the
   partition never heals (rabbitmq-server #17319, RabbitMQ 3.x to 4.2). The node's clients then miss queues
@@ -112,9 +112,9 @@ def evaluate(command: str, expression: str) -> str:
 
 
 def in_khepri(node: dict[str, Any]) -> bool:
-    """Return whether the node's RabbitMQ version uses Khepri, not Mnesia, as its metadata store."""
-    version = next(each["version"] for each in node["applications"] if each["name"] == "rabbit")
-    return capabilities.of(version).khepri
+    """Return whether the node uses Khepri. RabbitMQ 4.2 has both stores, and stops an unused Mnesia."""
+    versions = {application["name"]: application["version"] for application in node["applications"]}
+    return capabilities.of(versions["rabbit"]).khepri or "mnesia" not in versions
 
 
 def watch(environment: dict[str, str]) -> None:
