@@ -54,7 +54,7 @@ def compare(
     if missing := [name for name in ("ppft", "psutil") if not find_spec(name)]:
         raise PreflightError(
             f"clusterkit compare needs the optional packages {' and '.join(missing)}",
-            next_step="in a clone, run `make compare`, or reinstall with `uv tool install '.[compare]'`",
+            next_step="in a clone, run `./clusterkit compare` or `uv tool install '.[compare]'`",
         )
     from clusterkit.extras.compare import report, runs, tables
 
