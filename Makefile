@@ -87,8 +87,8 @@ reference: .venv/.ready ## Generate docs/reference/ from the code.
 
 requirements: .venv/.ready ## Pin the newest releases that requirements/*.in allow, with hashes.
 	$(call only)@requirements/pin .venv/bin/uv
-	@.venv/bin/python -m clusterkit.ops.build.conda requirements/servers.in requirements/servers.json
-	@.venv/bin/python -m clusterkit.ops.build.interpreter
+	@.venv/bin/python tests/support/condapins.py requirements/servers.in requirements/servers.json
+	@.venv/bin/python tests/support/condapins.py
 
 dist: .venv/.ready ## Build the wheels, the sdist, SBOMs and checksums in dist/, and test the installation.
 	$(call only)@deploy/build-dist .venv

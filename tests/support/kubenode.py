@@ -59,7 +59,9 @@ class Kubernetes:
 @contextlib.contextmanager
 def running(name: str, network: str, address: str) -> Iterator[Kubernetes]:
     """Run a cluster at ``address`` in a Docker ``network``. It enforces `restricted` Pod Security."""
-    packages = conda.solve(PACKAGES, ["linux-64"])["linux-64"]
+    import condapins  # noqa: PLC0415 - loads a 90 MB library
+
+    packages = condapins.solve(PACKAGES, ["linux-64"])["linux-64"]
     prefix = conda.prefix_of(packages)
     conda.install(packages, prefix, lambda _: None)
     base = images.ensure_base("trixie", lambda _: None)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import textwrap
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -10,7 +11,6 @@ from typing import TYPE_CHECKING, Final
 import settingstable
 
 from clusterkit.entry import make
-from clusterkit.ops.cli import check
 from clusterkit.ops.common import errors as ops_errors
 from clusterkit.ops.config import network, result_acl, topology
 from clusterkit.ops.health.doctor.doctor import RULES
@@ -31,6 +31,7 @@ from clusterkit.ops.inventory.model import (
 )
 from clusterkit.ops.inventory.model.canary import Canary
 from clusterkit.runtime import errors as runtime_errors
+from clusterkit.runtime._checks import rules
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.errors import ClusterkitError
 from clusterkit.runtime.services.metrics import METRICS
@@ -51,7 +52,7 @@ def documents() -> dict[Path, str]:
         FOLDER / "cli.md": _cli(),
         FOLDER / "doctor.md": _doctor(),
         FOLDER / "exit-codes.md": _exit_codes(),
-        FOLDER / "findings.md": check.document(),
+        FOLDER / "findings.md": _findings(),
         FOLDER / "inventory.md": _inventory(),
         FOLDER / "metrics.md": _metrics(),
         FOLDER / "permissions.md": _permissions(),
@@ -365,6 +366,34 @@ def _port_rows() -> Iterator[tuple[str, ...]]:
             port.group,
             sources or "loopback only",
         )
+
+
+_FINDINGS: Final = """\
+# Findings
+
+[`clusterkit check`](../howto/check.md), every deployment and `clusterkit-worker check` report these findings.
+An *error* stops a deployment, a *warning* needs your decision, and an *info* describes a difference from
+stock Celery. The inventory's `accepted_findings` takes the id of any warning or info, and of the errors that
+say so. `make reference` generates this page from `deploy/clusterkit/runtime/_checks/rules/`.
+"""
+
+
+def _findings() -> str:
+    """Return the Markdown text of docs/reference/findings.md."""
+
+    def labelled(label: str, text: str) -> str:
+        line = f"**{label}:** " + text.replace("*", "\\*") + "."
+        return textwrap.fill(line, 120, break_long_words=False, break_on_hyphens=False)
+
+    parts, severity = [_FINDINGS.rstrip()], ""
+    for rule in rules.every():
+        if rule.severity != severity:
+            severity = rule.severity
+            parts.append(f"## {severity.capitalize()}s")
+        note = " This error can be accepted." if severity == "error" and rule.acceptable else ""
+        parts += [f"### `{rule.id}`", labelled("Finding", rule.title), rule.explanation + note]
+        parts.append(labelled("Fix", rule.fix))
+    return "\n\n".join(parts) + "\n"
 
 
 def main() -> None:

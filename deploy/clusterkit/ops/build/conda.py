@@ -1,6 +1,6 @@
 """Install pinned conda-forge packages into a per-user cache.
 
-`python -m clusterkit.ops.build.conda SPECS LOCK` resolves the match specs in SPECS and writes the lock file.
+`python -m clusterkit.ops.build.conda LOCK` installs a lock file, which `make requirements` writes.
 Installing reads only the lock file, so it needs neither a package index nor a dependency solver.
 """
 
@@ -26,7 +26,7 @@ import httpx
 from clusterkit.ops.common.errors import PreflightError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
 #: The environment variable with the URL of a mirror of the channel.
 MIRROR: Final = "CLUSTERKIT_CONDA_MIRROR"
@@ -36,8 +36,6 @@ _CHANNEL: Final = "conda-forge"
 PLATFORMS: Final = {"x86_64": "linux-64", "aarch64": "linux-aarch64"}
 #: The oldest glibc that the pinned packages must support: that of RHEL 8 and Debian 10.
 _GLIBC: Final = "2.28"
-#: Dependencies that the servers never load. Erlang's package requires Perl: 13 MB and 2,500 files.
-_UNUSED: Final = frozenset({"perl", "libxcrypt"})
 #: Seconds. A short connect timeout makes the fallback quick; a caching proxy may be slow to respond.
 _TIMEOUT: Final = httpx.Timeout(60, connect=10)
 _DOWNLOADS: Final = 4
@@ -203,54 +201,6 @@ async def _link(archives: Mapping[Path, str], prefix: Path, work: Path) -> None:
         raise UnavailableError(f"cannot install conda packages into {prefix.parent}: {error}") from error
 
 
-async def _solve(specs: list[str], subdir: str, unused: Collection[str]) -> dict[str, str]:
-    import rattler  # noqa: PLC0415 - as above
-
-    system = [
-        rattler.GenericVirtualPackage(
-            rattler.PackageName(name), rattler.Version(version), rattler.BuildString("0")
-        )
-        for name, version in (("__glibc", _GLIBC), ("__linux", "4.18"), ("__unix", "0"))
-    ]
-    platforms = [rattler.Subdir(subdir), rattler.Subdir("noarch")]
-    records = await rattler.solve([_channel()], specs, platforms=platforms, virtual_packages=system)
-    return {
-        f"{record.subdir}/{record.file_name}": record.sha256.hex()
-        for record in records
-        if record.sha256 and record.name.normalized not in unused
-    }
-
-
-def solve(
-    specs: list[str], required: Collection[str], unused: Collection[str] = ()
-) -> dict[str, dict[str, str]]:
-    """Resolve match specs. Return platform -> URL path -> SHA-256, without the packages named in ``unused``.
-
-    A platform without a solution is omitted with a warning, unless it is among the ``required`` ones.
-    """
-    from rattler.exceptions import SolverError  # noqa: PLC0415 - as above
-
-    solved = {}
-    for subdir in PLATFORMS.values():
-        try:
-            solved[subdir] = asyncio.run(_solve(specs, subdir, unused))
-        except SolverError as error:
-            if subdir in required:
-                raise
-            sys.stderr.write(f"warning: no packages pinned for {subdir}: {error}\n")
-    return solved
-
-
-def _pin(specs_file: Path, lock: Path) -> None:
-    lines = (line.partition("#")[0].strip() for line in specs_file.read_text(encoding="utf-8").splitlines())
-    solved = solve([line for line in lines if line], json.loads(lock.read_bytes()), _UNUSED)
-    lock.write_text(json.dumps(solved, indent=2, sort_keys=True) + "\n", encoding="utf-8")
-
-
 if __name__ == "__main__":
-    match sys.argv[1:]:
-        case ["install", lock_file]:
-            wanted = pinned(Path(lock_file))
-            install(wanted, prefix_of(wanted), lambda _: None)
-        case files:
-            _pin(*map(Path, files))
+    wanted = pinned(Path(sys.argv[1]))
+    install(wanted, prefix_of(wanted), lambda _: None)

@@ -1,6 +1,6 @@
 """Provide pinned CPython builds from conda-forge, to ship with a release and to compile wheels with.
 
-`python -m clusterkit.ops.build.interpreter` pins the newest patch release of each supported version.
+`make requirements` pins the newest patch release of each supported version.
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ from typing import Final
 from clusterkit.ops.build import conda, relocate
 from clusterkit.ops.build.tools import run
 from clusterkit.ops.common.errors import ReleaseError
-from clusterkit.ops.inventory.model.fields import PYTHONS
 
 #: Python version -> conda platform -> URL path of a package -> SHA-256.
 LOCK: Final = Path(__file__).with_name("interpreters.json")
@@ -143,18 +142,3 @@ def _normalize(member: tarfile.TarInfo) -> tarfile.TarInfo:
     member.uid = member.gid = 0
     member.uname = member.gname = "root"
     return member
-
-
-def _pin() -> None:
-    before = json.loads(LOCK.read_bytes())
-    # The ABI's build string excludes the free-threaded builds.
-    specs = {
-        python: [f"python {python}.*", f"python_abi {python}.* *_cp{python.replace('.', '')}"]
-        for python in PYTHONS
-    }
-    solved = {python: conda.solve(specs[python], before.get(python, {})) for python in PYTHONS}
-    LOCK.write_text(json.dumps(solved, indent=2, sort_keys=True) + "\n", encoding="utf-8")
-
-
-if __name__ == "__main__":
-    _pin()

@@ -45,7 +45,7 @@ def prefetched(cluster: Cluster) -> Iterator[None]:
     if not packages or conda.is_installed(conda.prefix_of(packages)):
         yield
         return
-    command = [sys.executable, "-Pm", conda.__name__, "install", str(resources.KIT / LOCK)]
+    command = [sys.executable, "-Pm", conda.__name__, str(resources.KIT / LOCK)]
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as download:
         try:
             yield

@@ -1,8 +1,7 @@
-"""The command `check`, and the reference of its findings."""
+"""The command `check`."""
 
 from __future__ import annotations
 
-import textwrap
 from typing import Annotated, Final
 
 import typer
@@ -72,32 +71,3 @@ def check(
         print_line(text + "\n".join(f"{label:10}{line}" for label, line in lines.items() if line))
     if report.errors or (strict and warnings):
         raise typer.Exit(ReleaseError.exit_code)  # a result, so no error message
-
-
-_PAGE: Final = """\
-# Findings
-
-[`clusterkit check`](../howto/check.md), every deployment and `clusterkit-worker check` report these findings.
-An *error* stops a deployment, a *warning* needs your decision, and an *info* describes a difference from
-stock Celery. The inventory's `accepted_findings` takes the id of any warning or info, and of the errors that
-say so. `make reference` generates this page from `deploy/clusterkit/runtime/_checks/rules/`.
-"""
-
-
-def document() -> str:
-    """Return the Markdown text of docs/reference/findings.md."""
-    from clusterkit.runtime._checks import rules
-
-    def labelled(label: str, text: str) -> str:
-        line = f"**{label}:** " + text.replace("*", "\\*") + "."
-        return textwrap.fill(line, 120, break_long_words=False, break_on_hyphens=False)
-
-    parts, severity = [_PAGE.rstrip()], ""
-    for rule in rules.every():
-        if rule.severity != severity:
-            severity = rule.severity
-            parts.append(f"## {severity.capitalize()}s")
-        note = " This error can be accepted." if severity == "error" and rule.acceptable else ""
-        parts += [f"### `{rule.id}`", labelled("Finding", rule.title), rule.explanation + note]
-        parts.append(labelled("Fix", rule.fix))
-    return "\n\n".join(parts) + "\n"
