@@ -34,12 +34,6 @@ _REPLACED = {
     "host autoscale": "external nodes, which your platform scales (docs/howto/external-workers.md)",
     "host upgrade": "clusterkit host drain, and reinstall one host at a time (docs/howto/upgrade.md)",
     "broker upgrade --to": "clusterkit broker upgrade, with `rabbitmq_packages` (docs/howto/brokers.md)",
-    "dlq": "clusterkit failed list --dead; `failed show`, `retry` and `drop` take --dead too",
-    "cluster move": "clusterkit cluster import --from OLD --cluster NEW",
-    "cluster rotate": "clusterkit tls renew",
-    "lab down": "clusterkit lab destroy",
-    **{f"cluster {verb}": f"clusterkit worker {verb}" for verb in ("scale", "tune")},
-    **{f"cluster {verb}": f"clusterkit host {verb}" for verb in ("drain", "undrain", "discover")},
 }
 
 

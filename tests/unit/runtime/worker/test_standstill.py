@@ -106,14 +106,6 @@ def test_a_new_node_whose_tasks_hang_is_reported_after_a_minute(node: Node, task
     assert verdict(node.after(10)) == ""
 
 
-def test_takes_the_run_times_of_an_older_node_from_its_report(node: Node) -> None:
-    node.counters.succeeded("pay", 0.2)
-    counters.write(node.store, "io@h1", node.report())
-    node.restart()
-    node.start("new")
-    assert "has stalled" in verdict(node.after(60))
-
-
 def test_needs_waiting_tasks_and_every_node_of_an_unpaused_queue(node: Node) -> None:
     node.has_run(pay=0.2)
     node.start("pay")

@@ -16,7 +16,6 @@ from celery.worker import state
 from clusterkit.runtime._compat.internals import snapshot
 from clusterkit.runtime._config import profiles
 from clusterkit.runtime._store import checkpoints
-from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.counters import BOUNDS, OTHER, Histogram
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.contract.store_keys import RUN_TIMES
@@ -34,9 +33,9 @@ class Watch:
     """Follows the reports of the Celery node ``hostname``. Errors of ``store`` propagate."""
 
     def __init__(self, store: Any, hostname: str) -> None:
-        self._store, self._node = store, _node_of(hostname)
+        self._store, self._node = store, logical(hostname).partition("@")[0]
         #: The counters whose run times are stored; None before the first report.
-        self._recorded: dict[str, Counts] | None = None
+        self._recorded: dict[str, Counts] = {}
         #: The latest sample of a full node, and when it was first taken, on the monotonic clock.
         self._full: tuple[object, float] | None = None
 
@@ -75,17 +74,11 @@ class Watch:
         }
 
     def _record(self, tasks: dict[str, Counts]) -> None:
-        found = [_longest_since(self._recorded or {}, tasks)]
-        if self._recorded is None and not self._longest():  # a node of 0.5.0 stores only its report
-            others = counters.read(self._store).items()
-            found += [
-                _longest_since({}, other.tasks) for name, other in others if _node_of(name) == self._node
-            ]
-        key = self._keys()[0]
-        with self._store.pipeline(transaction=False) as commands:
-            for longest in filter(None, found):
+        if longest := _longest_since(self._recorded, tasks):
+            key = self._keys()[0]
+            with self._store.pipeline(transaction=False) as commands:
                 commands.zadd(key, longest, gt=True).expire(key, _WEEKS * _WEEK)
-            commands.execute()
+                commands.execute()
         self._recorded = tasks
 
     def _longest(self) -> dict[str, float]:
@@ -99,10 +92,6 @@ class Watch:
     def _keys(self) -> list[str]:
         week = int(time.time() // _WEEK)
         return [f"{RUN_TIMES}{self._node}:{week - age}" for age in range(_WEEKS)]
-
-
-def _node_of(hostname: str) -> str:
-    return logical(hostname).partition("@")[0]
 
 
 def _longest_since(before: dict[str, Counts], now: dict[str, Counts]) -> dict[str, float]:
