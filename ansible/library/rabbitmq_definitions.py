@@ -29,6 +29,7 @@ from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.clusterkit_capabilities import fitted
+from ansible.module_utils.clusterkit_definitions import KEYS, identity, second_bindings
 from ansible.module_utils.clusterkit_rabbitmq import (
     CONNECTION,
     Api,
@@ -40,19 +41,6 @@ from ansible.module_utils.clusterkit_rabbitmq import (
     with_node_log,
 )
 
-# The keys that identify an object in each section of a definitions file. Bindings have no other properties.
-KEYS: dict[str, tuple[str, ...]] = {
-    "vhosts": ("name",),
-    "users": ("name",),
-    "permissions": ("vhost", "user"),
-    "topic_permissions": ("vhost", "user", "exchange"),
-    "parameters": ("vhost", "component", "name"),
-    "policies": ("vhost", "name"),
-    "exchanges": ("vhost", "name"),
-    "queues": ("vhost", "name"),
-    "bindings": ("vhost", "source", "destination", "destination_type", "routing_key", "arguments"),
-}
-
 # Sections from which unlisted objects are removed.
 EXCLUSIVE = ("policies", "topic_permissions", "permissions", "users")
 
@@ -60,11 +48,6 @@ EXCLUSIVE = ("policies", "topic_permissions", "permissions", "users")
 IMMUTABLE = ("exchanges", "queues")
 
 Definitions = Mapping[str, list[dict[str, Any]]]
-
-
-def identity(section: str, item: Mapping[str, Any]) -> str:
-    """Return a string that identifies `item` within a `section` of RabbitMQ's definitions."""
-    return json.dumps([item.get(key) for key in KEYS[section]], sort_keys=True)
 
 
 def title(section: str, item: Mapping[str, Any]) -> str:
@@ -123,7 +106,9 @@ class Difference:
                 self._compare(section, item, existing.get(identity(section, item)))
         for section in EXCLUSIVE:
             self._find_obsolete(section, wanted, actual, own_name)
-        self._find_duplicate_bindings(wanted, actual)
+        for binding in second_bindings(actual, wanted):
+            self.obsolete.append(("bindings", binding))
+            self.changes.append(f"{title('bindings', binding)} is not in the definitions")
 
     def _compare(self, section: str, item: dict[str, Any], existing: Mapping[str, Any] | None) -> None:
         if existing is None:
@@ -149,17 +134,6 @@ class Difference:
             if identity(section, item) not in names and owner != own_name and not skip:
                 self.obsolete.append((section, item))
                 self.changes.append(f"{title(section, item)} is not in the definitions")
-
-    def _find_duplicate_bindings(self, wanted: Definitions, actual: Definitions) -> None:
-        """Find obsolete bindings that would route a queue's messages to a second queue as well."""
-        names = {identity("bindings", item) for item in wanted.get("bindings", [])}
-        keys = {(item["source"], item["routing_key"]) for item in wanted.get("bindings", [])}
-        queues = names_of("queues", wanted)
-        for item in actual.get("bindings", []):
-            duplicate = (item["source"], item["routing_key"]) in keys and item["destination"] in queues
-            if duplicate and item["destination_type"] == "queue" and identity("bindings", item) not in names:
-                self.obsolete.append(("bindings", item))
-                self.changes.append(f"{title('bindings', item)} is not in the definitions")
 
 
 def names_of(section: str, definitions: Definitions) -> set[str]:

@@ -1,4 +1,7 @@
-"""Find the RabbitMQ definitions that users added to a broker, and decide which a restore can re-create."""
+"""Find the RabbitMQ definitions that users added to a broker, and decide which a restore can re-create.
+
+Ansible modules import this file as ``clusterkit_definitions``, so it may import only the standard library.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from typing import Any, Final
 Definitions = dict[str, list[dict[str, Any]]]
 
 #: The fields that identify an object in each section of a definitions document.
-_KEYS: Final[dict[str, tuple[str, ...]]] = {
+KEYS: Final[dict[str, tuple[str, ...]]] = {
     "vhosts": ("name",),
     "exchanges": ("vhost", "name"),
     "queues": ("vhost", "name"),
@@ -35,7 +38,7 @@ def additions(found: Definitions, own: Definitions) -> tuple[Definitions, list[s
     """
     restorable: Definitions = {}
     skipped = []
-    for section in _KEYS:
+    for section in KEYS:
         managed = {identity(section, item) for item in own.get(section, [])}
         # A queue that was removed from the inventory keeps its policy (see module rabbitmq_definitions).
         queues = {queue["name"] for queue in restorable.get("queues", [])}
@@ -61,7 +64,24 @@ def title(section: str, item: dict[str, Any]) -> str:
 
 def identity(section: str, item: dict[str, Any]) -> str:
     """Return a text that identifies a RabbitMQ object within its ``section``."""
-    return json.dumps([item.get(key) for key in _KEYS[section]], sort_keys=True)
+    return json.dumps([item.get(key) for key in KEYS[section]], sort_keys=True)
+
+
+def second_bindings(actual: Definitions, wanted: Definitions) -> list[dict[str, Any]]:
+    """Return the obsolete bindings that also route a queue's tasks to a second queue, so that they run twice.
+
+    `queue remove` leaves such a binding, which does harm if that queue returns.
+    """
+    listed = {identity("bindings", binding) for binding in wanted.get("bindings", [])}
+    keys = {(binding["source"], binding["routing_key"]) for binding in wanted.get("bindings", [])}
+    queues = {("queue", queue["name"]) for queue in wanted.get("queues", [])}
+    return [
+        binding
+        for binding in actual["bindings"]
+        if (binding["source"], binding["routing_key"]) in keys
+        and (binding["destination_type"], binding["destination"]) in queues
+        and identity("bindings", binding) not in listed
+    ]
 
 
 def _is_automatic(item: dict[str, Any]) -> bool:

@@ -15,7 +15,7 @@ from urllib.parse import quote
 
 from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.ops.config import topology
-from clusterkit.ops.operations.broker.definitions import identity, title
+from clusterkit.ops.operations.broker.definitions import identity, second_bindings, title
 from clusterkit.ops.remote.management import ApiError
 from clusterkit.runtime._config.capabilities import fitted
 from clusterkit.runtime.contract.queues import COMMANDS_EXCHANGE
@@ -182,19 +182,8 @@ class VirtualHost:
                 found["topic_permissions"] = [
                     kept for kept in found["topic_permissions"] if kept["user"] != permission["user"]
                 ]
-        # `queue remove` leaves such a binding. If that queue returns, its tasks would run twice.
-        keys = {(binding["source"], binding["routing_key"]) for binding in wanted["bindings"]}
-        queues = {queue["name"] for queue in wanted["queues"]}
-        for binding in found["bindings"]:
-            is_second = (binding["source"], binding["routing_key"]) in keys and binding[
-                "destination"
-            ] in queues
-            if (
-                is_second
-                and binding["destination_type"] == "queue"
-                and identity("bindings", binding) not in listed
-            ):
-                yield self._delete("bindings", binding, self._binding(binding, binding["properties_key"]))
+        for binding in second_bindings(found, wanted):
+            yield self._delete("bindings", binding, self._binding(binding, binding["properties_key"]))
 
     def _delete(self, section: str, item: dict[str, Any], path: str) -> Step:
         return Step(f"{title(section, item)} is not in the definitions", "DELETE", path)

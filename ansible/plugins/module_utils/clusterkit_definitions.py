@@ -1,0 +1,1 @@
+../../../deploy/clusterkit/ops/operations/broker/definitions.py
