@@ -113,8 +113,8 @@ nav:
       - reference/api.md
       - reference/clusterkit-worker.md
       - reference/celery-settings.md
-      - reference/differences.md
       - reference/findings.md
+      - reference/differences.md
       - reference/doctor.md
       - reference/exit-codes.md
       - reference/metrics.md
