@@ -91,9 +91,16 @@ class Report:
         return self.describe(shown, short=not everything)
 
     def brief(self) -> str:
-        """Return `text` with only one line for each info, because an info needs no decision."""
+        """Return `text` with only one line for each info, which needs no decision, and shorter warnings."""
         infos = [finding for finding in self.open if finding.severity == "info"]
-        others = replace(self, findings=tuple(finding for finding in self.findings if finding not in infos))
+        others = replace(
+            self,
+            findings=tuple(
+                _cut(finding) if finding in self.open else finding
+                for finding in self.findings
+                if finding not in infos
+            ),
+        )
         return "\n".join([others.text(), "", *(f"info {info.id}: {info.title}" for info in infos)]).strip()
 
     def describe(self, findings: Iterable[Finding], *, short: bool = True) -> str:
@@ -121,6 +128,14 @@ class Report:
             asdict(finding) | {"accepted": finding.id in self.accepted, "new": new.get(finding.id, ())}
             for finding in self.findings
         ]
+
+
+def _cut(finding: Finding) -> Finding:
+    """Return a warning with only its first subject if the short form could not list all of them anyway."""
+    first, *rest = finding.subjects
+    if finding.severity != "warning" or len(rest) < _SHORT:
+        return finding
+    return replace(finding, subjects=(first, f"and {len(rest)} more"))
 
 
 def _mark(finding: Finding, subject: str) -> str:

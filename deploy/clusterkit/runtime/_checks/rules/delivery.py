@@ -17,6 +17,9 @@ if TYPE_CHECKING:
 _FORCE: Final = "set `force_acks_late: true` in the inventory if these tasks are safe to run twice"
 #: The highest AMQP priority that has the lower of two levels.
 _LOW: Final = 4
+_SHARES: Final = (
+    ", and get two of three deliveries; the other priorities and all delayed tasks share the third"
+)
 #: The versions that differ in their priority levels, and the first of each.
 _BROKERS: Final = {"4.3": "4.3", "4.0 to 4.2": "4.0", "3": "3.0"}
 
@@ -58,15 +61,12 @@ def order_on(version: str, manifest: Manifest) -> str:
         return "all priorities are equal with the app's priority_steps"
     default = number(manifest.get("settings", {}).get("task_default_priority"))
     unbeaten = f"; no task overtakes the default, {default}" if default in high[1:] else ""
-    return (
-        f"priorities {high[0]} to {high[-1]} are equal, and get two of three deliveries;"
-        f" the other priorities and all delayed tasks share the third{unbeaten}"
-    )
+    return f"priorities {high[0]} to {high[-1]} are equal{_SHARES}{unbeaten}"
 
 
 @rule(
     "warning",
-    "priorities run in the opposite order: Redis starts with 0, and RabbitMQ with the highest number",
+    "priorities would run in reverse order",
     fix="set `priority_order: redis` in the inventory",
 )
 def priority_order(cluster: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
@@ -77,9 +77,8 @@ def priority_order(cluster: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
     """
     if _comes_from_redis(manifest) and cluster.priority_order != "redis":
         yield from _priority_uses(manifest)
-        yield Fix(
-            f"set `priority_order: redis`. Even then, on RabbitMQ 4.0 to 4.2, {order_on('4.0', manifest)}"
-        )
+        merged = order_on("4.0", manifest).replace(_SHARES, "")
+        yield Fix(f"set `priority_order: redis`; even so, before RabbitMQ 4.3, {merged}")
     elif cluster.priority_order == "redis" and _amqp_levels(manifest) and not _comes_from_redis(manifest):
         yield "the app sets task_queue_max_priority, so its numbers are RabbitMQ's already"
         yield Fix("remove `priority_order: redis`")
@@ -87,7 +86,7 @@ def priority_order(cluster: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
 
 @rule(
     "info",
-    "the order of priorities depends on RabbitMQ's version",
+    "RabbitMQ before 4.3 merges the app's priority levels",
     fix="for a strict order, use RabbitMQ 4.3, or give urgent tasks their own queue and worker node",
 )
 def priority_levels(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
