@@ -144,6 +144,7 @@ def test_check_starts_each_role_and_runs_no_task(tmp_path: Path) -> None:
     failures, fix = failures_in(result)
     assert process.returncode == 8
     assert result["started"] == ["worker-sound", "scheduler", "producer-web"], failures
+    assert result["queues"] == ["celery", "late"]
     assert result["untried"] == ["hooks", "storing the entries of DatabaseScheduler"]
     assert "LookupError: no licence for ***" in failures["worker-crashing"]
     assert 'app.backend.set("depot-test", "1")' in failures["producer-writer"]
