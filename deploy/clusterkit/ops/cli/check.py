@@ -58,7 +58,7 @@ def check(
             text.highlight_regex(rf"(?m)^{label} [\w-]+", style)
         step = loaded.command("compose up" if loaded.service_backend == "compose" else "cluster up")
         if warnings:
-            step = f"fix each warning or list it in `accepted_findings`; then {step}"
+            step = f"fix each warning, or use `accepted_findings`; then {step}"
         lines = {
             "checked": f"{loaded.celery_app}: {done.tasks} tasks; queues: {len(done.queues)}",
             "started": ", ".join(done.started),

@@ -188,7 +188,7 @@ def _mapped(cluster: Cluster, own: dict[str, Any], name: str, value: str) -> tup
 @rule(
     "warning",
     "during a burst of short tasks, these nodes prefetch hundreds of tasks, which no priority overtakes",
-    fix="set `prefetch_multiplier: 4`, Celery's default, for these nodes; short tasks then run more slowly",
+    fix="set their `prefetch_multiplier: 4`; short tasks then run more slowly",
 )
 def priorities_and_prefetch(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
     """Only the broker orders tasks by priority, and a node runs those that it has prefetched as they came.
