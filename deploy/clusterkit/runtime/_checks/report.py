@@ -24,8 +24,6 @@ REFERENCE: Final = "docs/reference/findings.md"
 GENERAL: Final = "tasks can run twice, and get one hour by default: docs/reference/differences.md"
 #: The most lines that the short form has for one finding's subjects.
 _SHORT: Final = 6
-#: The most words for a warning's subjects in `Report.brief`. The first subject is always shown.
-_BRIEF: Final = 12
 
 
 @dataclass(frozen=True)
@@ -93,7 +91,6 @@ class Report:
         return self.describe(shown, short=not everything)
 
     def brief(self) -> str:
-<<<<<<< HEAD
         """Return `text` with only one line for each info, which needs no decision, and shorter warnings."""
         infos = [finding for finding in self.open if finding.severity == "info"]
         others = replace(
@@ -105,14 +102,6 @@ class Report:
             ),
         )
         return "\n".join([others.text(), "", *(f"info {info.id}: {info.title}" for info in infos)]).strip()
-=======
-        """Return `text` with fewer subjects for each warning, and only the title of each info."""
-        infos = [finding for finding in self.open if finding.severity == "info"]
-        shown = [_abridged(finding) for finding in self.open if finding not in infos]
-        shown += [finding for finding in self.new if finding.id in self.accepted]
-        titles = [f"info {info.id}: {info.title}" for info in infos]
-        return "\n".join([self.describe(shown), "", *titles]).strip()
->>>>>>> 12a9107c (Show fewer subjects for each warning of a check)
 
     def describe(self, findings: Iterable[Finding], *, short: bool = True) -> str:
         """Return a paragraph for each of ``findings``. ``short`` limits the number of subjects."""
@@ -141,23 +130,12 @@ class Report:
         ]
 
 
-<<<<<<< HEAD
 def _cut(finding: Finding) -> Finding:
     """Return a warning with only its first subject if the short form could not list all of them anyway."""
     first, *rest = finding.subjects
     if finding.severity != "warning" or len(rest) < _SHORT:
         return finding
     return replace(finding, subjects=(first, f"and {len(rest)} more"))
-=======
-def _abridged(finding: Finding) -> Finding:
-    kept = list(finding.subjects[: _SHORT - 1])
-    while kept[1:] and len(" ".join(kept).split()) > _BRIEF:
-        kept.pop()
-    hidden = len(finding.subjects) - len(kept)
-    if finding.severity == "error" or not hidden:
-        return finding
-    return replace(finding, subjects=(*kept, f"and {hidden} more"))
->>>>>>> 12a9107c (Show fewer subjects for each warning of a check)
 
 
 def _mark(finding: Finding, subject: str) -> str:

@@ -189,13 +189,8 @@ def test_the_exit_code_follows_the_severity(
         CliRunner().invoke(app, ["check", "-c", "test", *flags, *more]) for more in ([], ["--json"])
     )
     assert (text.exit_code, as_json.exit_code) == (code, code)
-<<<<<<< HEAD
     omitted = 7 if limits == (4, 4) else 3  # a long warning shows one task, and an error five
     assert (f"and {omitted} more" in text.stdout) is (limits != (None, None))
-=======
-    assert ("and 3 more" in text.stdout) is (limits == (4, 2))
-    assert ("and 7 more" in text.stdout) is (limits == (4, 4))
->>>>>>> 12a9107c (Show fewer subjects for each warning of a check)
     assert "docs/reference/differences.md" in text.stdout
     assert all(finding["id"] in text.stdout for finding in json.loads(as_json.stdout)["findings"])
 
