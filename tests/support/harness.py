@@ -39,6 +39,8 @@ from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
 
 ROOT = Path(__file__).resolve().parents[2]
+#: Variables with which Python processes lack /proc and the calls that only Linux has.
+NOT_LINUX = {"PYTHONPATH": str(ROOT / "tests/support/notlinux")}
 BIN = ROOT / ".venv" / "bin"
 #: The environment without the variables set by `make test`, which would affect nested `make` calls.
 ENVIRONMENT = {

@@ -8,8 +8,6 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-import psutil
-
 from clusterkit.ops.inventory.model import Cluster
 from clusterkit.ops.state.sharing import host_ssh
 
@@ -40,6 +38,8 @@ class StateHosts:
     @contextlib.contextmanager
     def down(self, *hosts: str) -> Iterator[None]:
         """End the sessions of ``hosts``, and refuse new ones during the block."""
+        import psutil  # noqa: PLC0415 - needs /proc, which a subprocess with `PREAMBLE` may lack
+
         self.folder.mkdir(exist_ok=True)
         roots = {str(self.folder / host) for host in hosts}
         for root in roots:

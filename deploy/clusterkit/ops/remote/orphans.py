@@ -8,6 +8,7 @@ command dies, the watchdog runs this module to stop the playbook.
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import shutil
 import signal
@@ -22,7 +23,8 @@ from clusterkit.ops.state import lock
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-#: Environment variable that marks the processes of one run with the run's id.
+#: Environment variable with the directory in which each process of a run locks a file, `main-PID` or
+#: `task-PID` (ansible/bin/ansible-playbook). Unlike /proc, such locks exist on every POSIX system.
 RUN: Final = "CLUSTERKIT_RUN"
 #: Seconds that running tasks get to finish. Killing one here would not stop it on its host.
 _GRACE: Final = 60.0
@@ -30,8 +32,12 @@ _POLL_INTERVAL: Final = 0.2
 
 
 @contextlib.contextmanager
-def watched(artifacts: Path) -> Iterator[None]:
-    """Stop the playbook that writes to ``artifacts`` if the ``with`` body raises or this process dies."""
+def watched(artifacts: Path) -> Iterator[dict[str, str]]:
+    """Stop the playbook that writes to ``artifacts`` if the ``with`` body raises or this process dies.
+
+    Yield the environment variables that the playbook needs for this.
+    """
+    (artifacts / "running").mkdir()
     # Nobody writes to the pipe: `read` returns when this process is gone. A waiting shell costs no start-up.
     command = ["/bin/sh", "-c", 'read -r _; exec "$@"', "sh", sys.executable, "-P", "-m", __name__]
     with (
@@ -46,12 +52,13 @@ def watched(artifacts: Path) -> Iterator[None]:
         ) as watchdog,
     ):
         try:
-            yield
+            yield {RUN: str(artifacts / "running")}
         except BaseException:
             stop(artifacts)
             raise
         finally:
             watchdog.kill()
+            shutil.rmtree(artifacts / "running", ignore_errors=True)
 
 
 def stop(artifacts: Path, grace: float = _GRACE) -> None:
@@ -61,30 +68,27 @@ def stop(artifacts: Path, grace: float = _GRACE) -> None:
     is deleted because its unread Ansible events may contain secrets.
     """
     deadline = time.monotonic() + grace
-    while found := _processes(artifacts.name):
+    with contextlib.suppress(FileNotFoundError):
+        (artifacts / "running").rename(artifacts / "stopping")  # a process that starts from now on exits
+    while processes := [path.name.split("-") for path in artifacts.glob("stopping/*") if _is_locked(path)]:
         expired = time.monotonic() >= deadline
-        for process in found:
-            with contextlib.suppress(OSError):  # it has exited
-                # Ansible forks for each task, and the fork redirects its output to /dev/null.
-                if expired or (process / "fd" / "1").readlink() != Path(os.devnull):
-                    os.kill(int(process.name), signal.SIGKILL)
+        for kind, pid in processes:
+            if expired or kind == "main":
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(int(pid), signal.SIGKILL)
         if expired:
             break
         time.sleep(_POLL_INTERVAL)
     shutil.rmtree(artifacts, ignore_errors=True)
 
 
-def _processes(run: str) -> list[Path]:
-    """Return the /proc directories of the ansible-playbook processes that have the run id ``run``."""
-    found = []
-    for process in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError):  # it has exited, or is another user's
-            command = (process / "cmdline").read_bytes().split(b"\0")
-            if any(Path(os.fsdecode(word)).name == "ansible-playbook" for word in command[:2]):
-                environment = (process / "environ").read_bytes().split(b"\0")
-                if f"{RUN}={run}".encode() in environment:
-                    found.append(process)
-    return found
+def _is_locked(path: Path) -> bool:
+    with path.open() as file:
+        try:
+            fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except (BlockingIOError, PermissionError):  # POSIX allows either
+            return True
+    return False
 
 
 if __name__ == "__main__":

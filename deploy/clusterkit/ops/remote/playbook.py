@@ -347,14 +347,14 @@ def _run(  # noqa: PLR0913 - options by name
     command += ["--check"] if check_mode else []
     command += ["--limit", ",!".join(["all", *cluster.skipped])] if cluster.skipped else []
     try:
-        with orphans.watched(artifacts), _piped(artifacts / "variables.json", variables) as pipe:
+        with orphans.watched(artifacts) as watched, _piped(artifacts / "variables.json", variables) as pipe:
             runner = ansible_runner.run(
                 private_data_dir=str(work),
                 ident=run_id,
                 binary=sys.executable,
                 inventory=str(cluster.directory),
                 cmdline=shlex.join([*command, "--extra-vars", f"@{pipe}"]),
-                envvars={**_environment(cluster), orphans.RUN: run_id},
+                envvars={**_environment(cluster), **watched},
                 event_handler=listener.handle,
                 # Just before the playbook starts, ansible-runner writes the whole environment to this file.
                 status_handler=lambda *_, **__: (artifacts / "command").unlink(missing_ok=True),

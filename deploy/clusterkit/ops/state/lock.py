@@ -21,7 +21,6 @@ import time
 from contextvars import ContextVar
 from datetime import datetime
 from functools import partial
-from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.common.errors import PreflightError
@@ -41,6 +40,8 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
 
 _FILE: Final = "lock"
+#: Locked only by the command itself, whereas its playbook inherits the lock of `_FILE`.
+_COMMAND_FILE: Final = "command.lock"
 #: Seconds to wait for a killed command's playbook, whose running tasks get 60 (``ops.remote.orphans``).
 _KILLED_TIMEOUT: Final = 120.0
 _POLL_INTERVAL: Final = 0.2
@@ -132,6 +133,7 @@ def _locked(cluster: Cluster, *, state_only: bool, local_only: bool, erase: bool
     cluster.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     with (cluster.state_dir / _FILE).open("a+", encoding="utf-8") as file, contextlib.ExitStack() as stack:
         _acquire(cluster, file)
+        fcntl.flock(stack.enter_context((cluster.state_dir / _COMMAND_FILE).open("a")), fcntl.LOCK_EX)
         identity.claim(cluster, state_only=state_only)
         earlier = _read(file)
         audit.record_killed(cluster, earlier)
@@ -182,7 +184,7 @@ def _acquire(cluster: Cluster, file: IO[str]) -> None:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             other = _read(file)
-            if not other or _is_running(other.pid) or time.monotonic() > deadline:
+            if not other or _holder_is_running(cluster) or time.monotonic() > deadline:
                 raise _locked_error(cluster, other) from None
             if not attempt:
                 sys.stderr.write(
@@ -195,11 +197,13 @@ def _acquire(cluster: Cluster, file: IO[str]) -> None:
             return
 
 
-def _is_running(pid: int) -> bool:
-    try:
-        return "State:\tZ" not in Path(f"/proc/{pid}/status").read_text(errors="replace")
-    except OSError:
-        return False
+def _holder_is_running(cluster: Cluster) -> bool:
+    with (cluster.state_dir / _COMMAND_FILE).open("a+") as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
 
 
 @contextlib.contextmanager

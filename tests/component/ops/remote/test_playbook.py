@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import psutil
 import pytest
 import yaml
-from harness import WAIT_TIMEOUT, eventually
+from harness import NOT_LINUX, WAIT_TIMEOUT, eventually
 from statehosts import PREAMBLE
 
 from clusterkit.ops.common import resources
@@ -30,27 +30,26 @@ if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory
 
 
-@pytest.mark.parametrize(
-    ("program", "run", "killed"),
-    [("ansible-playbook", "one", True), ("ansible-playbook", "two", False), ("ssh", "one", False)],
-    ids=["a task of the run", "a task of another run", "a persistent connection"],
-)
-def test_stop_kills_only_the_runs_tasks_after_the_grace_period(
-    tmp_path: Path, program: str, run: str, killed: bool
-) -> None:
-    (tmp_path / program).write_text("import sys; print(file=sys.stderr, flush=True); sys.stdin.read()")
-    command, name = [sys.executable, str(tmp_path / program)], tmp_path.name
-    with subprocess.Popen(
-        command,
-        env={**os.environ, orphans.RUN: name + run},
-        stdin=subprocess.PIPE,
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.PIPE,
-    ) as task:
-        assert task.stderr
-        task.stderr.readline()
-        orphans.stop(tmp_path / f"{name}one", grace=0.3)
-    assert task.returncode == (-signal.SIGKILL if killed else 0)
+def test_stop_kills_only_the_runs_tasks_after_the_grace_period(inventory: Inventory, tmp_path: Path) -> None:
+    started, proceed, other = (tmp_path / name for name in ("started", "proceed", "other"))
+    wait = f"touch {started}; until test -e {proceed}; do sleep 0.1; done"
+    cluster = with_playbook(inventory, {"name": "Wait", "raw": wait})
+    command = [sys.executable, playbook._LAUNCHER, playbook._path("sample")]
+    (artifacts := tmp_path / "run").mkdir()
+    with orphans.watched(artifacts) as variables:
+        options: dict[str, Any] = {"env": os.environ | variables, "stdin": subprocess.DEVNULL}
+        with subprocess.Popen(command, **options) as running:
+            try:
+                eventually(started.exists, what="the task runs", needs=[running])
+                orphans.stop(other, grace=0)
+                assert running.poll() is None
+                orphans.stop(artifacts, grace=0.3)
+                eventually(lambda: not playbook_processes(cluster), what="the task is killed")
+            finally:
+                proceed.touch()
+    started.unlink()
+    assert subprocess.run(command, check=False, **options).returncode == 1
+    assert not started.exists(), "a playbook that starts late must not run"
 
 
 class Watcher:
@@ -199,7 +198,9 @@ def test_killed_command_leaves_no_secret_and_no_playbook_without_the_lock(
         {"name": "Continue", "command": f"touch {after}"},
     )
     command = [sys.executable, "-c", PREAMBLE + COMMAND, str(cluster.directory), str(cluster.root)]
-    with subprocess.Popen(command, env={**os.environ, "PASSWORD": SECRET}, start_new_session=True) as running:
+    with subprocess.Popen(
+        command, env={**os.environ, **NOT_LINUX, "PASSWORD": SECRET}, start_new_session=True
+    ) as running:
         try:
             eventually(lambda: started.exists() or running.poll() is not None, what="the second task runs")
             os.killpg(running.pid, signal.SIGKILL)
@@ -214,6 +215,18 @@ def test_killed_command_leaves_no_secret_and_no_playbook_without_the_lock(
     with lock.cluster_lock(cluster):  # the next command waits instead of being refused
         assert (locked, playbook_processes(cluster), files_with_secret(cluster.root)) == (True, [], [])
     assert not after.exists()
+
+
+def test_second_command_is_refused_without_proc(inventory: Inventory) -> None:
+    cluster = with_playbook(inventory)
+    command = [sys.executable, "-c", PREAMBLE + COMMAND, str(cluster.directory), str(cluster.root)]
+    with (
+        lock.cluster_lock(cluster),
+        subprocess.Popen(command, env=os.environ | NOT_LINUX, stderr=subprocess.PIPE, text=True) as second,
+    ):
+        errors = second.communicate()[1]
+    assert "LockedError" in errors
+    assert "killed command" not in errors
 
 
 def test_finished_run_leaves_no_secret_on_disk(inventory: Inventory, monkeypatch: pytest.MonkeyPatch) -> None:
