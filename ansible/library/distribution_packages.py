@@ -384,6 +384,11 @@ def failure_message(error: PackagesError, missing: list[str], bundle: str) -> st
         return f"{text}. Check the address and the signing key in `rabbitmq_packages`, and `rabbitmq_series`"
     if isinstance(error, UnknownPackageError) and not bundle:
         return f"{text}. Correct the name, or add an apt source that has the package"
+    if _LOCKED.search(error.output):
+        return (
+            f"{text}, because another process still holds apt's lock (often unattended-upgrades)."
+            " Wait for that process to finish; do not delete the lock file"
+        )
     if _NO_REPOSITORY.search(f"{error}\n{error.output}"):
         text += (
             ". The bundle is incomplete: rebuild it with this version of the kit"

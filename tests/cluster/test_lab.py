@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -179,6 +180,32 @@ def test_commands_refuse_a_changed_host_key(bench: Bench, plain_inventory: Path)
     assert logins(bench) == before, refused.stdout
     assert f"SSH host key of {first[0]} has changed" in refused.stdout
     assert f"ssh-keygen -f {known_hosts} -R {first[0]}" in refused.stdout
+
+
+def test_preflight_names_the_cause_for_every_host(bench: Bench, plain_inventory: Path) -> None:
+    shutil.copy(bench.lab.known_hosts, plain_inventory.parent / "known_hosts")
+    inventory = json.loads((plain_inventory / "hosts.yml").read_text())
+    first = inventory["all"]["hosts"]["h1"]
+    second = first | {"ansible_host": lab.address(bench.lab, "h2")}
+    inventory["all"]["children"]["workers"]["hosts"] |= {
+        "tty": second,
+        "unknown": second
+        | {"cluster_address": "192.0.2.2", "ansible_ssh_common_args": "-o HostKeyAlias=new"},
+        "hidden": second | {"cluster_address": "192.0.2.3", "ansible_ssh_common_args": "-J 127.0.0.1:1"},
+    }
+    first["cluster_address"] = "192.0.2.1"
+    (plain_inventory / "hosts.yml").write_text(json.dumps(inventory))
+    shell = ("exec", bench.lab.container("h2"), "sh", "-c")
+    bench.docker(*shell, "echo Defaults requiretty >/etc/sudoers.d/tty")
+    try:
+        refused = preflight(plain_inventory)
+    finally:
+        bench.docker(*shell, "rm /etc/sudoers.d/tty")
+    assert "h1: the address 192.0.2.1" in refused.stdout
+    assert "tty: sudo has `requiretty`" in refused.stdout
+    assert "unknown: the SSH host key of new is not known" in refused.stdout
+    assert re.search(r"hidden: the bastion .* 127.0.0.1 port 1: Connection refused", refused.stdout)
+    assert refused.returncode == 4
 
 
 def test_commands_do_not_reuse_connections_of_other_ansible_projects(

@@ -225,6 +225,11 @@ def test_disables_newly_installed_services(host: Host) -> None:
     assert "systemctl --quiet disable epmd.socket" in host.calls
 
 
+def test_names_a_lock_that_is_still_held_after_the_timeout(host: Host) -> None:
+    host.has("locked")
+    assert "another process still holds apt's lock" in host.install(lock_timeout=0)["msg"]
+
+
 def test_waits_for_apt_lock(host: Host) -> None:
     host.has("locked")
     assert host.install()["changed"]

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 import yaml
 
-from clusterkit.ops.common import host_keys, resources
+from clusterkit.ops.common import host_keys, resources, ssh_errors
 from clusterkit.ops.common.errors import DeployError, PreflightError, ReleaseError
 from clusterkit.ops.common.output import end_of
 from clusterkit.ops.config import routes
@@ -474,6 +474,10 @@ class _Listener:
             result = data["res"]
             if kind == "runner_on_unreachable" and (refusal := host_keys.explain(str(result.get("msg")))):
                 result = {**result, "msg": refusal, _HOST_KEY_REFUSED: True}
+            elif kind == "runner_on_unreachable":
+                result = {**result, "msg": ssh_errors.explain(str(result.get("msg"))) or result.get("msg")}
+            elif cause := ssh_errors.explain(str(result.get("module_stderr"))):
+                result = {"msg": cause}
             self._outcome.failures.append(Failure(data.get("task", ""), host, result))
         return False
 
@@ -529,28 +533,30 @@ def _error(cluster: Cluster, outcome: Outcome, runner: Any, playbook: str, secre
     if not outcome.failures:
         output = runner.stdout.read().strip().splitlines()[-_TAIL:]
         return PlaybookError(f"playbook {playbook} did not run:\n" + "\n".join(output), outcome.plays)
-    if refused := [failure for failure in outcome.failures if failure.result.get(_HOST_KEY_REFUSED)]:
-        return PlaybookError(
-            "\n".join(f"{failure.host}: {failure.message}" for failure in refused),
-            outcome.plays,
-            next_step=host_keys.NEXT_STEP,
-        )
     problems = [
         f"{failure.host}: {problem['what']}\n    {problem['next']}"
         for failure in outcome.failures
         for problem in failure.result.get("problems", ())
     ]
-    if playbook == "preflight":
-        problems += [
-            f"{failure.host}: {failure.message}" for failure in outcome.failures if failure.disk_full
-        ]
+    is_unreachable = all(failure.result.get("unreachable") for failure in outcome.failures)
+    if playbook == "preflight" and not is_unreachable:
+        unchecked = [failure for failure in outcome.failures if not failure.result.get("problems")]
+        problems += [f"{failure.host}: {failure.message}" for failure in unchecked]
     if problems:
         return PreflightError(
             "nothing was changed; fix these problems first:",
             problems,
             next_step="fix them and run the command again",
         )
-    if playbook == "preflight" and all(failure.result.get("unreachable") for failure in outcome.failures):
+    if any(failure.result.get(_HOST_KEY_REFUSED) for failure in outcome.failures):
+        return PlaybookError(
+            redacted(
+                "\n".join(f"{failure.host}: {failure.message}" for failure in outcome.failures), secrets
+            ),
+            outcome.plays,
+            next_step=host_keys.NEXT_STEP,
+        )
+    if playbook == "preflight":
         return UnreachableError(outcome.failures)
     if any(failure.result.get("import_failed") for failure in outcome.failures):
         return routes.import_failure(

@@ -14,7 +14,7 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from clusterkit.ops.common import host_keys
+from clusterkit.ops.common import ssh_errors
 from clusterkit.ops.state.sharing import host_agent
 
 if TYPE_CHECKING:
@@ -103,7 +103,7 @@ class Link:
         except (OSError, ValueError, TypeError) as error:
             output = self._disconnect()
             slow = f"no reply within {TIMEOUT:g} s" if isinstance(error, TimeoutError) else ""
-            self._problem = slow or host_keys.explain(output) or output.rpartition("\n")[2] or str(error)
+            self._problem = slow or ssh_errors.explain(output) or output.rpartition("\n")[2] or str(error)
             raise LinkError(self._problem) from None
         self._used = now()
         if "error" in reply:
