@@ -47,6 +47,7 @@ ALONE = {
     "integration/test_servers_only.py",
     "cluster/test_alerts.py",
     "cluster/test_apps.py",
+    "cluster/test_bastion.py",
     "cluster/test_broker_upgrade.py",
     "cluster/test_clones.py",
     "cluster/test_existing_hosts.py",

@@ -7,7 +7,9 @@ import ssl
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
+import bastion
 import httpx
 import labapp
 import pytest
@@ -64,6 +66,15 @@ def test_up_reports_a_scheduler_that_crashes_late_in_its_start(cluster: LabClust
         cluster.make("cluster-up")
     assert "scheduler exited during start-up" in error
     assert "RuntimeError: no licence" in error
+
+
+def test_commands_need_only_the_ssh_port_of_a_bastion(cluster: LabCluster, tmp_path: Path) -> None:
+    with bastion.operator(cluster, tmp_path) as operator:
+        assert operator.run("submit", "tasks.hello.add", "[1, 2]").stdout.strip() == "3"
+        operator.healthy()
+        with operator.flower() as (url, password):
+            get = f"httpx.get('{url}workers', auth=('admin', '{password}'), timeout=None, trust_env=False)"
+            assert "Flower" in operator.python(f"import httpx; print({get}.raise_for_status().text)")
 
 
 def test_a_slow_host_is_not_reported_as_unreachable(cluster: LabCluster) -> None:

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from bastion import without_forwarding
 from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT
 from labcluster import LAB, LabCluster, new_lab
 
@@ -71,15 +72,17 @@ def test_no_operator_locks_out_another(lab: LabCluster) -> None:
     first, second = lab.gateway, str(ipaddress.ip_address(lab.gateway) + 250)
     broker, settings = (lab.model.hosts["h1"].address, lab.model.ports.amqp), lab.variables.read_text()
     with connecting_from(lab, second):
-        for target in ("cluster-status", "cluster-release"):
-            assert f"does not admit this machine ({second})" in lab.make(target, code=4).stderr
-        lab.up()
+        lab.make("cluster-status")  # through SSH
+        with without_forwarding(lab, "h1"):
+            for target in ("cluster-status", "cluster-release"):
+                assert "forbids TCP forwarding" in lab.make(target, code=4).stderr
+            lab.up()
     for source in (first, second):
         socket.create_connection(broker, WAIT_TIMEOUT, (source, 0)).close()
 
     lab.variables.write_text(f"{settings}operator_networks: [{first}]\n")
-    with connecting_from(lab, second):
-        assert f"{second}, which is not in operator_networks" in lab.make("cluster-up", code=4).stderr
+    with connecting_from(lab, second), without_forwarding(lab, "h1"):
+        assert "forbids TCP forwarding" in lab.make("cluster-up", code=4).stderr
     assert lab.plan() == {"change firewall rules"}
     lab.up()
     with pytest.raises(TimeoutError):

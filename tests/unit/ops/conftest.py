@@ -10,6 +10,7 @@ from statehosts import StateHosts
 
 from clusterkit.ops.common.errors import InventoryError
 from clusterkit.ops.inventory.loader import load
+from clusterkit.ops.remote import reachability
 from clusterkit.ops.state.sharing import host_ssh, shared
 
 if TYPE_CHECKING:
@@ -101,6 +102,7 @@ def state_hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Sta
         monkeypatch.delenv(name, raising=False)
     yield hosts
     shared.disconnect()
+    reachability._networks.clear()
 
 
 @pytest.fixture

@@ -99,6 +99,8 @@ def _under_load(cluster: Cluster, fault: Fault, plan: Plan, directory: Path, pro
         tasks=plan.tasks,
         rate=plan.rate,
         bulk=plan.bulk,
+        inventory=str(cluster.directory) if cluster.on_hosts else "",
+        root=str(cluster.root),
     )
     with PublishLog(path) as log, Producer(options, directory / f"{fault.title}.log") as producer:
         context = FaultContext(

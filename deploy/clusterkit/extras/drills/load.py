@@ -18,6 +18,8 @@ from typing import TYPE_CHECKING, Any, Final
 from celery import Celery
 
 from clusterkit.extras.drills.publish_log import SPECIAL, PublishLog, task_id
+from clusterkit.ops.inventory import loader
+from clusterkit.ops.remote import reachability
 from clusterkit.runtime import client, configure
 from clusterkit.runtime._builtin.drill import DRILL
 from clusterkit.runtime._publish.frames import Maker
@@ -53,6 +55,9 @@ class Options:
     first: int = 0
     bulk: bool = False
     """Whether to publish without waiting for each publisher confirm."""
+    inventory: str = ""
+    root: str = ""
+    """The inventory and the project of a cluster on hosts, which may be reachable only through SSH."""
 
     def to_json(self) -> str:
         """Serialize the options as a command-line argument."""
@@ -268,6 +273,8 @@ class BulkLoad(Load):
 def main() -> None:
     """Publish a drill's tasks, using the JSON options in the first command-line argument."""
     options = Options.of(sys.argv[1])
+    if options.inventory:
+        reachability.check(loader.load(options.inventory, Path(options.root)))
     low, high = _THREADS
     threads = min(max(round(options.rate / _PER_THREAD), low), high)
     with PublishLog(Path(options.log)) as log:

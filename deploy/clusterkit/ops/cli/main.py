@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import webbrowser
 from dataclasses import asdict
 from pathlib import Path
@@ -583,17 +584,24 @@ def flower(
 ) -> None:
     """Show Flower's URL and, on request, its passwords.
 
+    Without a direct route, serve the pages on loopback through SSH until Ctrl-C, except with --json.
+
     \b
     Examples:
       clusterkit flower
       clusterkit flower --open --passwords
     """
-    from clusterkit.ops.config import urls
+    from clusterkit.ops.config import addresses, servers, urls
+    from clusterkit.ops.remote import page_proxy, reachability
     from clusterkit.ops.state.credentials import secrets
 
     loaded = load_deployed(cluster, containers=True, connects=False)
     passwords = dict(secrets.of(loaded).flower) if show_passwords else {}
-    pages = urls.flower_pages(loaded)
+    pages, listener = urls.flower_pages(loaded), None
+    if not as_json and reachability.needs_ssh(loaded, urls.monitors(loaded)):
+        listener = socket.create_server(("127.0.0.1", 0))
+        local = f"http://127.0.0.1:{listener.getsockname()[1]}/"
+        pages = {user: page.replace(pages["viewer"], local) for user, page in pages.items()}
     url = pages["admin"]
     if as_json:
         place = {"password_file": str(keystore.path_of(loaded)), "password_key": "passwords.flower"}
@@ -606,6 +614,11 @@ def flower(
             print_line(f"passwords: {loaded.command('flower', '--passwords')}")
     if open_browser and not webbrowser.open(url):
         stderr.print("could not start a browser; open the URL manually")
+    if listener:
+        stderr.print("forwarding through SSH; press Ctrl-C to stop")
+        page_proxy.serve(
+            listener, urls.monitors(addresses.resolved(loaded)), loaded.state_dir / servers.CA_FILE
+        )
 
 
 app.command(hidden=True)(fixture.fixture)

@@ -110,6 +110,7 @@ def load(name: str, *, containers: bool = False, secrets: bool = True) -> Cluste
         if secrets:
             keystore.refresh(cluster)
         cluster = loader.load(name, ROOT)
+    reachability.register(cluster)
     cluster = drain_marks.without(cluster)
     if cluster.service_backend == "compose" and not containers:
         raise BadInputError(
@@ -145,7 +146,7 @@ def load_deployed(name: str, *, containers: bool = False, connects: bool = True)
     """Load a cluster's inventory. Raise `NoClusterError` if this checkout lacks the cluster's passwords.
 
     ``connects`` means that the caller will connect to the broker or result store. In that case, raise
-    `PreflightError` if the firewall blocks this machine. ``containers`` allows a Docker Compose cluster.
+    `PreflightError` if neither a route nor SSH leads there. ``containers`` allows a Docker Compose cluster.
     """
     cluster = load(name, containers=containers)
     if not keystore.has_secrets(cluster):

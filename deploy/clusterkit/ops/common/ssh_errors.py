@@ -7,7 +7,8 @@ from typing import Final
 
 from clusterkit.ops.common import host_keys
 
-BASTION_FAILED: Final = "the bastion (ProxyJump or ProxyCommand) failed"
+#: Starts the explanation if the bastion has not been seen to work.
+BASTION: Final = "the bastion (ProxyJump or ProxyCommand)"
 #: How OpenSSH names the peer of a connection that goes through a proxy command.
 _PROXIED: Final = "UNKNOWN port 65535"
 #: What SSH prints after any failure of its proxy command.
@@ -27,8 +28,6 @@ def explain(output: str) -> str:
     if refused := re.search(r"open failed: ([^\r\n]+)", output):
         return f"the bastion cannot connect to this host: {refused[1]}"
     if causes := [line for line in output.splitlines() if line and not _CONSEQUENCE.search(line)]:
-        return f"{BASTION_FAILED}: {causes[-1]}"
+        return f"{BASTION} failed: {causes[-1]}"
     # A timeout does not tell which is silent, and a shared connection discards the proxy command's errors.
-    return (
-        "the bastion (ProxyJump or ProxyCommand), or this host behind it, is unreachable; try `ssh BASTION`"
-    )
+    return f"{BASTION}, or this host behind it, is unreachable; try `ssh BASTION`"

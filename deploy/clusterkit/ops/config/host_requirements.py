@@ -53,18 +53,21 @@ class HostFacts:
     """Each server package's `version`, whether it is `installed`, its `fixed` CVE ids and apt's `update`."""
     store: str = ""
     """On a result store host, the program that it has or would get: `valkey-server` or `redis-server`."""
+    proxied: bool = False
+    """Whether SSH goes through a bastion, so that `control_address` is the bastion's address."""
 
     @classmethod
-    def of(cls, result: dict[str, Any]) -> Self:
+    def of(cls, result: dict[str, Any], *, proxied: bool = False) -> Self:
         """Create an instance from the result of the Ansible task that checks a host before a deployment."""
-        return cls(*(result[field.name] for field in fields(cls)))
+        values = {**result, "proxied": proxied}
+        return cls(*(values[field.name] for field in fields(cls)))
 
     def to_ansible(self) -> dict[str, Any]:
         """Return the facts as Ansible variables, except those that a deployment itself changes."""
         return {
             name: value
             for name, value in asdict(self).items()
-            if name not in {"running", "operators", "servers", "store"}
+            if name not in {"running", "operators", "servers", "store", "proxied"}
         }
 
 

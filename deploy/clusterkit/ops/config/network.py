@@ -5,9 +5,11 @@ from __future__ import annotations
 import ipaddress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Literal
+from urllib.parse import urlsplit
 
 from clusterkit.ops.config import apps
 from clusterkit.ops.inventory.model import GROUPS, Group
+from clusterkit.ops.state.credentials import existing
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -79,6 +81,30 @@ def listeners(cluster: Cluster, host: Host) -> Iterator[Listener]:
             yield Listener(name, address, port.service)
     if cluster.on_hosts and cluster.own_broker and "monitors" in host.groups:
         yield Listener("flower", _LOOPBACK, "Flower's proxy to RabbitMQ's HTTP API")
+
+
+def gateways(cluster: Cluster) -> dict[tuple[str, int], tuple[str, ...]]:
+    """Return each (address, port) that commands connect to -> the hosts through which SSH can reach it."""
+    result: dict[tuple[str, int], tuple[str, ...]] = {}
+    record = cluster.existing or existing.recorded(cluster)
+    urls = [
+        *([record.broker, record.api] if record.broker_url else []),
+        *([record.store] if record.result_url else []),
+    ]
+    for url in (urlsplit(f"//{address}") for server in urls for address in server.addresses):
+        result[url.hostname or "", url.port or 0] = tuple(
+            dict.fromkeys(cluster.group("monitors") + cluster.state_hosts)
+        )
+    for name, host in cluster.hosts.items():
+        ports = [app.results_port for app in apps.stores_on(cluster, name)] + [
+            getattr(cluster.ports, listener.name)
+            for listener in listeners(cluster, host)
+            if "control" in PORTS[listener.name].sources
+        ]
+        result |= {
+            (host.address, port): (name,) for port in ports
+        }  # a host's firewall admits the host itself
+    return result
 
 
 def openings(cluster: Cluster, host: Host) -> Iterator[dict[str, Any]]:

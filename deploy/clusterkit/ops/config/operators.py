@@ -1,7 +1,8 @@
 """Decide which control machines the firewall allows to connect.
 
 If the inventory sets `operator_networks`, only those networks are allowed. Otherwise each deployment adds its
-control machine's address to those already allowed, so that it never locks out another operator.
+control machine's address to those already allowed, so that it never locks out another operator. A bastion's
+address is not added: that would admit all of its users, and commands reach the servers through SSH anyway.
 """
 
 from __future__ import annotations
@@ -9,7 +10,6 @@ from __future__ import annotations
 import ipaddress
 from typing import TYPE_CHECKING
 
-from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config import network
 
 if TYPE_CHECKING:
@@ -27,23 +27,28 @@ def wanted(cluster: Cluster, hosts: Mapping[str, HostFacts]) -> list[str]:
     """
     if cluster.operator_networks:
         return list(cluster.operator_networks)
-    found = _guarded(cluster, hosts).values()
-    return sorted(
-        {address for facts in found for address in (*facts.operators, facts.control_address) if address}
-    )
+    guarded = _guarded(cluster, hosts).values()
+    own = {facts.control_address for facts in guarded if facts.control_address and not facts.proxied}
+    return sorted(own.union(*(facts.operators for facts in guarded)))
 
 
-def check(cluster: Cluster, hosts: Mapping[str, HostFacts]) -> None:
-    """Raise PreflightError if the inventory's `operator_networks` would lock out this machine."""
+def excluding(cluster: Cluster, hosts: Mapping[str, HostFacts]) -> list[str]:
+    """Return the ``hosts`` whose firewall is known to block this machine after a deployment."""
     allowed = wanted(cluster, hosts)
-    for host, facts in _guarded(cluster, hosts).items():
-        if not admits(allowed, facts.control_address):
-            raise PreflightError(
-                f"this machine connects to {host} from {facts.control_address}, which is not in"
-                f" operator_networks ({', '.join(allowed)}), so the firewall would lock this machine out;"
-                " nothing was changed",
-                next_step=remedy(cluster, facts.control_address),
-            )
+    return [
+        host
+        for host, facts in _guarded(cluster, hosts).items()
+        if not (allowed if facts.proxied else admits(allowed, facts.control_address))
+    ]
+
+
+def may_open(cluster: Cluster, facts: HostFacts) -> bool:
+    """Return whether a deployment may open a host's firewall that blocks this machine now."""
+    if not (facts.running or facts.operators):  # a new host has no firewall
+        return False
+    if facts.proxied:
+        return not cluster.firewall or not set(cluster.operator_networks) <= set(facts.operators)
+    return not admits(facts.operators, facts.control_address)
 
 
 def admits(networks: Iterable[str], address: str) -> bool:
@@ -55,17 +60,6 @@ def admits(networks: Iterable[str], address: str) -> bool:
         return True
     own = ipaddress.ip_address(address)
     return own.is_loopback or any(own in ipaddress.ip_network(network) for network in networks)
-
-
-def remedy(cluster: Cluster, address: str) -> str:
-    """Return advice on how to get access, for an operator whose IP ``address`` the firewall blocks."""
-    up = cluster.command("cluster up")
-    if admits(cluster.operator_networks, address):
-        return f"operator_networks includes this address; to update the firewall, run {up}"
-    return (
-        f"connect from an admitted network, or list {address} and the other operators' networks in the"
-        f" inventory's operator_networks, then run {up}"
-    )
 
 
 def _guarded(cluster: Cluster, hosts: Mapping[str, HostFacts]) -> dict[str, HostFacts]:

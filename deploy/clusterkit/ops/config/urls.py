@@ -26,6 +26,11 @@ def flower_pages(cluster: Cluster) -> dict[str, str]:
     return {"viewer": page, "admin": f"{page}{flower.ADMIN_PREFIX}/"} if cluster.on_hosts else {"admin": page}
 
 
+def monitors(cluster: Cluster) -> list[tuple[str, int]]:
+    """Return the address and port of Flower on each monitor host."""
+    return [(cluster.listen_address(host), cluster.ports.flower) for host in cluster.group("monitors")]
+
+
 def metrics(cluster: Cluster) -> list[str]:
     """Return the metrics URL of each monitor host. All of them serve the same metrics."""
     port = cluster.ports.flower if cluster.on_hosts else cluster.ports.metrics

@@ -71,7 +71,6 @@ class Task(StrEnum):
     """The Ansible tasks whose results clusterkit reads, by the variable in their `register` keyword."""
 
     QUERY_UNITS = "status_units"
-    FIND_OPERATORS = "admitted_operators"
     FIND_PROBLEMS = "preflight_result"
     INSTALL_RELEASE = "release_result"
     RECORD_RESTART = "rabbitmq_restart_record"

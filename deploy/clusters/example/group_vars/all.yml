@@ -12,7 +12,7 @@ client_networks: [192.0.2.0/24]
 # here before you admit clients (docs/howto/advisories.md).
 # rabbitmq_packages: packages/rabbitmq
 
-# Networks of the people and CI jobs that operate the cluster. Default: every address that has deployed it.
+# Networks of the people and CI jobs that connect directly. Commands from elsewhere use SSH.
 # operator_networks: [198.51.100.0/24]
 
 # Queues are declared at deployment. Publishing to an unknown queue is an error and never creates one.

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import reference
 
-from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config import network, operators
 from clusterkit.ops.config.host_requirements import HostFacts
 from clusterkit.ops.inventory.model import GROUPS, Ports
@@ -180,11 +179,18 @@ def test_operator_networks_replace_the_recorded_addresses(load: Load) -> None:
 
 
 @pytest.mark.parametrize("address", ["203.0.113.2", "2001:db8::2", "fe80::2%eth0"])
-def test_refuses_an_operator_outside_operator_networks(load: Load, address: str) -> None:
+def test_firewall_excludes_an_operator_outside_operator_networks(load: Load, address: str) -> None:
     key, hosts = "operator_networks: [10.8.0.0/24]", {"h1": seen_from(address)}
-    with pytest.raises(PreflightError, match=f"to h1 from {address}, which is not in operator_networks"):
-        operators.check(load(x=key), hosts)
-    operators.check(load(), hosts)
-    operators.check(load(x=key, firewall="firewall: false"), hosts)
+    assert operators.excluding(load(x=key), hosts) == ["h1"]
+    assert not operators.excluding(load(), hosts)
+    assert not operators.excluding(load(x=key, firewall="firewall: false"), hosts)
     # h2 is the control machine, and h5 has no port.
-    operators.check(load(x=key), {"h1": seen_from("10.8.0.2"), "h2": seen_from(""), "h5": seen_from(address)})
+    assert not operators.excluding(
+        load(x=key), {"h1": seen_from("10.8.0.2"), "h2": seen_from(""), "h5": seen_from(address)}
+    )
+
+
+def test_firewall_does_not_admit_a_bastion(load: Load) -> None:
+    hosts = {"h1": HostFacts("3.13", "x86_64", "203.0.113.2", {}, proxied=True)}
+    assert operators.wanted(load(), hosts) == []
+    assert operators.excluding(load(), hosts) == ["h1"]

@@ -283,8 +283,8 @@ class Settings(Model):
 
     operator_networks: Networks = ()
     """Networks from which people and CI jobs operate the cluster, such as a VPN's `10.8.0.0/24`. The firewall
-    opens the clients' ports and RabbitMQ's HTTP API to them. If unset, the firewall admits every address from
-    which the cluster was deployed. Requires systemd."""
+    opens the clients' ports and RabbitMQ's HTTP API to them. Commands from elsewhere use SSH. If unset,
+    `cluster up` admits its own address, unless it uses a bastion. Requires systemd."""
 
     firewall: bool = True
     """Install nftables rules that restrict access to the cluster's ports. Requires systemd."""

@@ -20,7 +20,7 @@ from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.health import checks
 from clusterkit.ops.inventory.model.existing import GUIDE, Existing
 from clusterkit.ops.operations.deploy.existing_vhost import MARKER, VirtualHost
-from clusterkit.ops.remote import session
+from clusterkit.ops.remote import reachability, session
 from clusterkit.ops.remote.management import ApiError
 from clusterkit.ops.state.credentials import existing, secrets, vault
 from clusterkit.ops.state.records.releases import Record
@@ -61,6 +61,7 @@ def resolved(cluster: Cluster, *, force: bool = False) -> Cluster:
         return cluster
     found = replace(existing.read(cluster), store_replicas=before.store_replicas)
     cluster = cluster.model_copy(update={"existing": found})
+    reachability.check(cluster)
     with vault.read_only():
         if not cluster.own_broker:
             cluster = cluster.with_existing(administrator=_is_administrator(cluster))

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from clusterkit.ops.build import broker_packages, release, servers
 from clusterkit.ops.common.errors import PreflightError, ReleaseError
 from clusterkit.ops.common.progress import Progress
-from clusterkit.ops.config import addresses, advisories, broker_versions, cluster_files, operators
+from clusterkit.ops.config import addresses, advisories, broker_versions, cluster_files
 from clusterkit.ops.config.broker_versions import Offer
 from clusterkit.ops.config.host_requirements import HostFacts, refuse_mixed_stores
 from clusterkit.ops.config.roles import preflight as preflight_role
@@ -20,12 +20,12 @@ from clusterkit.ops.health import checks
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.operations.deploy import existing_servers, extra_vars
 from clusterkit.ops.operations.deploy.credentials import Credentials
-from clusterkit.ops.remote import playbook, session
+from clusterkit.ops.remote import playbook, reachability, session
 from clusterkit.ops.remote.hooks import ReleaseHooks
 from clusterkit.ops.state.credentials import app_environment, variable_changes, vault
 from clusterkit.ops.state.records import takeover
 from clusterkit.ops.state.records.releases import Record
-from clusterkit.ops.state.sharing import snapshot
+from clusterkit.ops.state.sharing import host_ssh, snapshot
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 if TYPE_CHECKING:
@@ -244,8 +244,9 @@ def check_hosts(
     }
     outcome = playbook.run(cluster, "preflight", variables, progress)
     found = outcome.of(playbook.Task.FIND_PROBLEMS)
-    hosts = {name: HostFacts.of(result) for name, result in found.items()}
-    operators.check(cluster, hosts)
+    proxied = host_ssh.proxied(cluster, list(found)) if cluster.on_hosts else set()
+    hosts = {name: HostFacts.of(result, proxied=name in proxied) for name, result in found.items()}
+    reachability.preflight(cluster, hosts)
     # Without this file, the cluster was deployed from another machine and we cannot log in to its broker.
     can_log_in = not taking_over and cluster.operator_file.exists()
     unchecked = cluster.hosts.keys() - hosts.keys()  # the broker may run on those

@@ -53,7 +53,8 @@ class Link:
         self._serve = f"serve(sys.argv[1], {cluster.name!r}, {str(cluster.home)!r}, {LEASE})"
         self._jobs: queue.SimpleQueue[tuple[Future[Any], Callable[[Link], Any]] | None] = queue.SimpleQueue()
         self._session: _Session | None = None
-        self._problem = "not connected"
+        #: Why the last failed session ended, or "".
+        self.problem = ""
         self._used = 0.0
         threading.Thread(target=self._work, daemon=True, name=f"state-{host}").start()
 
@@ -96,15 +97,15 @@ class Link:
     def call(self, method: str, *arguments: object) -> Any:
         """Call a method of `host_agent.Agent` and return its unvalidated result. May raise `LinkError`."""
         if not self._session:
-            raise LinkError(self._problem)
+            raise LinkError(self.problem or "not connected")
         try:
             self._session.send([method, *arguments])
             reply = dict(self._session.receive())
         except (OSError, ValueError, TypeError) as error:
             output = self._disconnect()
             slow = f"no reply within {TIMEOUT:g} s" if isinstance(error, TimeoutError) else ""
-            self._problem = slow or ssh_errors.explain(output) or output.rpartition("\n")[2] or str(error)
-            raise LinkError(self._problem) from None
+            self.problem = slow or ssh_errors.explain(output) or output.rpartition("\n")[2] or str(error)
+            raise LinkError(self.problem) from None
         self._used = now()
         if "error" in reply:
             raise LinkError(str(reply["error"]))

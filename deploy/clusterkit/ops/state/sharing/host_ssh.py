@@ -54,17 +54,32 @@ def commands(cluster: Cluster, hosts: Sequence[str]) -> dict[str, list[str]]:
     Raises:
         InventoryError: Ansible cannot evaluate a host's connection settings.
     """
-    path, key = cluster.state_dir / _CACHE, _cache_key(cluster, hosts)
+    path, key = cluster.state_dir / _CACHE, _cache_key(cluster)
+    known: dict[str, list[str]] = {}
     with contextlib.suppress(OSError, ValueError, KeyError):
-        cached: dict[str, list[str]] = json.loads(path.read_bytes())[key]
-        return cached
-    found = {host: _command(*settings) for host, *settings in _query(cluster, hosts)}
-    if key and cluster.state_dir.exists():
-        path.write_text(json.dumps({key: found}), encoding="utf-8")
-    return found
+        known = json.loads(path.read_bytes())[key]
+    if missing := [host for host in hosts if host not in known]:
+        known |= {host: _command(*settings) for host, *settings in _query(cluster, missing)}
+        if key and cluster.state_dir.exists():
+            path.write_text(json.dumps({key: known}), encoding="utf-8")
+    return {host: known[host] for host in hosts}
 
 
-def _cache_key(cluster: Cluster, hosts: Sequence[str]) -> str:
+def logins(cluster: Cluster, hosts: Sequence[str]) -> dict[str, list[str]]:
+    """Return `commands` without the remote command, for those ``hosts`` that Ansible reaches over SSH."""
+    return {host: command[:-1] for host, command in commands(cluster, hosts).items() if command[-3] == "--"}
+
+
+def proxied(cluster: Cluster, hosts: Sequence[str]) -> set[str]:
+    """Return the ``hosts`` that have a ProxyJump or ProxyCommand, in the inventory or in ~/.ssh/config."""
+    settings = {
+        host: subprocess.run([ssh, "-G", *arguments], capture_output=True, check=False).stdout
+        for host, (ssh, *arguments) in logins(cluster, hosts).items()
+    }
+    return {host for host, text in settings.items() if re.search(rb"\nproxy(jump|command) ", text)}
+
+
+def _cache_key(cluster: Cluster) -> str:
     """Return the cache key of the hosts' SSH settings: a digest of everything that they depend on.
 
     Return "" if they cannot be cached, because they use an Ansible lookup or Vault.
@@ -75,7 +90,7 @@ def _cache_key(cluster: Cluster, hosts: Sequence[str]) -> str:
     if any(re.search(r"\b(lookup|query|q)\s*\(|\$ANSIBLE_VAULT", text) for text in relevant.values()):
         return ""
     variables = sorted(item for item in os.environ.items() if item[0].startswith("ANSIBLE_"))
-    return hashlib.sha256(json.dumps([__version__, hosts, relevant, variables]).encode()).hexdigest()
+    return hashlib.sha256(json.dumps([__version__, relevant, variables]).encode()).hexdigest()
 
 
 def _template() -> str:

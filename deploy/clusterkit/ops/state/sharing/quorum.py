@@ -154,6 +154,9 @@ class Quorum:
                 refused = view.replies.keys() - view.locked if holder else ()
                 if self.suffices(usable, view.newest) or is_majority(refused, self.voters):
                     break
+        for future, host in self._reads.items():  # an earlier attempt may have used up the time
+            if host in view.problems and not future.done() and self.links[host].problem:
+                view.problems[host] += f"; before that: {self.links[host].problem}"
         if view.newest and not self.is_current(view.states, view.newest):
             blank = view.replies.keys() - view.states.keys() - view.problems.keys()
             view.problems |= dict.fromkeys(blank, "has no deployment state")

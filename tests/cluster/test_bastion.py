@@ -1,0 +1,139 @@
+"""The life of a cluster whose operator reaches only a bastion's SSH port. The tests run in order."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import bastion
+import labapp
+import pytest
+from bastion import Operator
+from harness import ROOT, eventually
+from labcluster import LAB, new_lab
+
+pytestmark = pytest.mark.long
+BROWSE = """
+import browser, sys
+with browser.opened(sys.argv[1], "admin", sys.argv[2]) as page:
+    page.goto("queues")
+    page.get_by_role("button", name="Pause io").click()
+    page.get_by_label("Reason").fill("through the bastion")
+    browser.confirm(page, "Pause")
+"""
+_LOAD = """
+import pathlib, socket, sys
+from clusterkit.ops.inventory import loader
+from clusterkit.ops.remote import page_proxy, reachability
+cluster = loader.load(sys.argv[1], pathlib.Path(sys.argv[2]))
+"""
+WRONG_CA = f"""{_LOAD}
+import certifi, threading
+from clusterkit.ops.config import urls
+reachability.check(cluster)
+listener, sys.stderr = socket.create_server(("127.0.0.1", 0)), sys.stdout
+arguments = listener, urls.monitors(cluster), certifi.where()
+threading.Thread(target=page_proxy.serve, args=arguments, daemon=True).start()
+assert not socket.create_connection(listener.getsockname()).recv(1)
+"""
+PRIVATE_NAME = f"""{_LOAD}
+import ssl
+from clusterkit.ops.inventory.model.existing import Existing
+name, port = cluster.internal_name("brokers"), cluster.ports.amqp
+servers = Existing(broker_url="amqps://user:password@%s:%d/vhost" % (name, port))
+reachability.register(cluster.model_copy(update=dict(existing=servers)))
+print(ssl.get_server_certificate((name, port), ca_certs=cluster.state_dir / "ca.pem"))
+"""
+TASK_ID = re.compile(r"[0-9a-f-]{36}")
+
+
+@pytest.fixture(scope="module")
+def operator(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Operator]:
+    with (
+        new_lab(f"{LAB}-bastion", 3) as lab,
+        bastion.operator(lab, tmp_path_factory.mktemp("ssh")) as operator,
+    ):
+        labapp.create(lab)
+        labapp.write_settings(lab)
+        yield operator
+        shutil.rmtree(ROOT / labapp.source(lab))
+
+
+def test_up_refuses_hosts_that_forbid_forwarding(operator: Operator) -> None:
+    with bastion.without_forwarding(operator.lab, "h1"), bastion.without_forwarding(operator.lab, "h3"):
+        error = operator.run("cluster", "up", code=4).stderr.partition("forbids TCP forwarding")[2]
+    assert set(re.findall(r"(h\d): ", error)) == {"h1", "h3"}
+    assert "AllowTcpForwarding" in error
+    assert "operator_networks" in error
+    operator.lab.on("h1", f"test ! -e {operator.lab.model.home}")
+
+
+def test_first_up_does_not_admit_the_bastion(operator: Operator) -> None:
+    operator.run("cluster", "up")
+    operator.healthy()
+    model = operator.lab.model
+    connect = f"timeout 2 bash -c ': </dev/tcp/{model.hosts['h1'].address}/{model.ports.amqp}'"
+    operator.lab.on(bastion.HOST, connect, code=124)
+
+
+def test_release(operator: Operator) -> None:
+    labapp.new_version(operator.lab, "two", "@app.task(name='added')\ndef added(): return 42")
+    operator.run("cluster", "release")
+    assert operator.run("submit", "added").stdout.strip() == "42"
+
+
+def test_failed_retry(operator: Operator) -> None:
+    task_id = TASK_ID.findall(operator.run("submit", "tasks.probes.fail", "--no-wait").stdout)[0]
+    eventually(lambda: task_id in operator.run("failed", "list", "--json").stdout, what="the task has failed")
+    assert json.loads(operator.run("failed", "retry", task_id, "--json").stdout)["replayed"] == 1
+
+
+def test_task_stack(operator: Operator) -> None:
+    task_id = TASK_ID.findall(operator.run("submit", "tasks.probes.sleep", "[90]", "--no-wait").stdout)[0]
+    eventually(
+        lambda: "probes.py" in operator.run("task", "stack", task_id, code=None).stdout, what="a stack"
+    )
+
+
+def test_backup(operator: Operator, tmp_path: Path) -> None:
+    (tmp_path / "password").write_text("of the backup\n")
+    done = operator.run("cluster", "backup", f"{tmp_path}/backup", "--password-file", f"{tmp_path}/password")
+    assert "warning" not in done.stderr
+    assert (tmp_path / "backup").stat().st_size
+
+
+def test_flower_in_a_browser(operator: Operator) -> None:
+    with operator.flower() as (url, password):
+        operator.python(BROWSE, url, password)
+    assert "paused" in operator.run("queue", "list").stdout
+    operator.run("queue", "resume", "io")
+
+
+def test_flower_refuses_a_certificate_of_another_ca(operator: Operator) -> None:
+    assert "CERTIFICATE_VERIFY_FAILED" in operator.python(WRONG_CA, operator.lab.name, str(ROOT))
+
+
+def test_reaches_an_existing_server_whose_name_only_the_hosts_resolve(operator: Operator) -> None:
+    assert "BEGIN CERTIFICATE" in operator.python(PRIVATE_NAME, operator.lab.name, str(ROOT))
+
+
+def test_follows_a_store_failover_past_a_dead_first_host(operator: Operator) -> None:
+    assert master(operator) == "h1"
+    with operator.lab.stopped("h1"):
+        eventually(lambda: master(operator) in {"h2", "h3"}, what="the status shows a new master")
+        assert operator.run("submit", "tasks.hello.add", "[1, 2]").stdout.strip() == "3"
+    operator.healthy()
+
+
+def master(operator: Operator) -> str:
+    return str(operator.status()["store_master"])
+
+
+def test_names_a_dead_bastion(operator: Operator) -> None:
+    with operator.lab.stopped(bastion.HOST):
+        for command in ("status", "up"):
+            error = operator.run("cluster", command, code=4).stderr.partition("error")[2]
+            assert "the bastion (ProxyJump or ProxyCommand)" in error
