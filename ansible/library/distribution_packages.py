@@ -157,8 +157,8 @@ class Apt:
             versions = [line.split("|")[1].strip() for line in lines]
             prefix = f"{self.series[name]}." if name in self.series else ""
             return next((version for version in versions if version.startswith(prefix)), "")
-        found = re.search(r"^\s*Candidate: (\S+)", self.run(["apt-cache", "policy", name]), re.MULTILINE)
-        return found[1] if found and found[1] != "(none)" else ""
+        match = re.search(r"^\s*Candidate: (\S+)", self.run(["apt-cache", "policy", name]), re.MULTILINE)
+        return match[1] if match and match[1] != "(none)" else ""
 
     def order(self, version: str, installed: str) -> str:
         """Return whether `version` is "newer" than, "older" than or the "same" as `installed`."""

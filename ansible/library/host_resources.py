@@ -29,10 +29,10 @@ def process_tree(root: Path, process: int) -> list[int]:
     for path in (root / "proc").glob("[0-9]*/stat"):
         if fields := _fields(path):
             children.setdefault(int(fields[_PARENT]), []).append(int(path.parent.name))
-    found = [process] if (root / f"proc/{process}").exists() else []
-    for parent in found:
-        found += children.get(parent, [])
-    return found
+    tree = [process] if (root / f"proc/{process}").exists() else []
+    for parent in tree:
+        tree += children.get(parent, [])
+    return tree
 
 
 def cpu_seconds(root: Path, processes: list[int]) -> float:
@@ -49,8 +49,8 @@ def host_cpu_seconds(root: Path) -> float:
 
 
 def _pss(path: Path) -> int:
-    found = [line.split()[1] for line in read_text(path).splitlines() if line.startswith("Pss:")]
-    return int(found[0]) if found else 0
+    sizes = [line.split()[1] for line in read_text(path).splitlines() if line.startswith("Pss:")]
+    return int(sizes[0]) if sizes else 0
 
 
 def _fields(path: Path) -> list[str]:
@@ -104,12 +104,12 @@ def main() -> None:
         supports_check_mode=True,
     )
     options, root = module.params, Path(module.params["root"])
-    found = resources(root)
+    measured = resources(root)
     if options["seconds"]:
-        found |= sample_usage(
+        measured |= sample_usage(
             root, options["seconds"], {name: int(pid) for name, pid in options["processes"].items()}
         )
-    module.exit_json(changed=False, **found)
+    module.exit_json(changed=False, **measured)
 
 
 if __name__ == "__main__":

@@ -48,15 +48,15 @@ def wait_for_exit(processes: Iterable[Process], timeout: float) -> list[Process]
 
 def terminate(home: str, timeout: float) -> tuple[list[Process], list[Process]]:
     """Terminate the cluster's processes. Return the processes found and the processes still running."""
-    found = cluster_processes(home)
-    pids = {process.pid for process in found}
+    leftovers = cluster_processes(home)
+    pids = {process.pid for process in leftovers}
     # Signal only top-level processes: a worker shuts down its own children gracefully.
-    send_signal((process for process in found if process.parent not in pids), home, signal.SIGTERM)
-    if wait_for_exit(found, timeout):
+    send_signal((process for process in leftovers if process.parent not in pids), home, signal.SIGTERM)
+    if wait_for_exit(leftovers, timeout):
         # List them again: an exiting process may have started another.
         send_signal(cluster_processes(home), home, signal.SIGKILL)
         wait_for_exit(cluster_processes(home), _KILL_TIMEOUT)
-    return found, cluster_processes(home)
+    return leftovers, cluster_processes(home)
 
 
 def as_result(processes: Iterable[Process]) -> list[dict[str, Any]]:
@@ -76,15 +76,15 @@ def main() -> None:
     )
     home = os.path.realpath(module.params["home"])
     if module.params["state"] == "listed" or module.check_mode:
-        found = cluster_processes(home)
+        leftovers = cluster_processes(home)
         module.exit_json(
-            changed=module.params["state"] == "absent" and bool(found), processes=as_result(found)
+            changed=module.params["state"] == "absent" and bool(leftovers), processes=as_result(leftovers)
         )
-    found, left = terminate(home, module.params["timeout"])
+    leftovers, left = terminate(home, module.params["timeout"])
     if left:
         names = ", ".join(f"{process.pid} ({process.command[:60]})" for process in left)
         module.fail_json(msg=f"these processes of the cluster in {home} survived SIGKILL: {names}")
-    module.exit_json(changed=bool(found), processes=as_result(found))
+    module.exit_json(changed=bool(leftovers), processes=as_result(leftovers))
 
 
 if __name__ == "__main__":

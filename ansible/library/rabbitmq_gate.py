@@ -185,12 +185,12 @@ def cluster_problems(options: Mapping[str, Any], view: View) -> list[str]:
     members = frozenset(options["members"])
     away = [(name, "has not joined") for name in sorted(members - view.members)]
     away += [(name, "is not running") for name in sorted((members & view.members) - view.running)]
-    found = [f"{name} {what} ({remedy(options, 'start', name)})" for name, what in away]
-    found += [
+    reasons = [f"{name} {what} ({remedy(options, 'start', name)})" for name, what in away]
+    reasons += [
         f"{name} is partitioned from other nodes (check the network; it rejoins when they can connect)"
         for name in sorted(view.partitioned)
     ]
-    return found + [
+    return reasons + [
         f"{alarm} alarm, publishers are blocked ({_ALARM_ADVICE[alarm.rpartition(' ')[2]]})"
         for alarm in view.alarms
     ]
@@ -251,14 +251,14 @@ def lagging_members(options: Mapping[str, Any], exclude: str = "", via: str = ""
     done = run_cli(options, "rabbitmqctl", *at, *_CLI_OPTIONS, "eval", _MEMBERS_BEHIND)
     if done.returncode:
         return [f"cannot query the queue members: {(done.stdout + done.stderr).strip()}"]
-    found = [member for member in _MEMBER.findall(done.stdout) if member[1] != exclude]
-    if not found:
+    members = [member for member in _MEMBER.findall(done.stdout) if member[1] != exclude]
+    if not members:
         return []
     names = [
         f"{queue} on {node} " + ("does not respond" if lag == "down" else f"is {lag} entries behind")
-        for queue, node, lag in found
+        for queue, node, lag in members
     ]
-    advice = f"they normally catch up; if one does not: {repair_advice(options, found[0][1])}"
+    advice = f"they normally catch up; if one does not: {repair_advice(options, members[0][1])}"
     return [f"queues have members that are out of sync: {abbreviate(names)} ({advice})"]
 
 

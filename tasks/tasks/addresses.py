@@ -30,10 +30,10 @@ def resolve(host: str, port: int, *, allow_private: bool = False) -> list[str]:
     Raise `AddressRefusedError` if no address is allowed, or `OSError` if the name does not resolve.
     """
     try:
-        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        entries = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except UnicodeError as error:  # a label exceeds the DNS length limit
         raise OSError(f"{host[:100]}: not a host name: {error}") from None
-    addresses = list(dict.fromkeys(str(entry[4][0]) for entry in found))
+    addresses = list(dict.fromkeys(str(entry[4][0]) for entry in entries))
     allowed = [address for address in addresses if allow_private or is_public(address)]
     if not allowed:
         message = f"{host} is at {', '.join(addresses)}: not a public address (allow_private permits it)"

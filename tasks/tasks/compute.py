@@ -94,12 +94,12 @@ def count_primes_below(stop: Annotated[int, Field(ge=0, le=MAX_SIEVE_STOP)]) -> 
     """Count the primes below `stop` (at most 10**12). The task reports its progress, and can resume."""
 
     def count(step: checkpoint.Step) -> int:
-        start, found = step.cursor  # a resumed task has no variables but its cursor
+        start, count = step.cursor  # a resumed task has no variables but its cursor
         while start < stop:
             end = min(start + MAX_SIEVE_SPAN, stop)
-            start, found = end, found + _sieve(start, end).count(1)
-            step.save([start, found], done=start, total=stop)
-        return int(found)
+            start, count = end, count + _sieve(start, end).count(1)
+            step.save([start, count], done=start, total=stop)
+        return int(count)
 
     return checkpoint.step("sieve", count, start=[2, 0])
 

@@ -31,7 +31,7 @@ def find_files(paths: Iterable[Path]) -> list[Path]:
     with _readable():
         for path in paths:
             path.stat()
-            below = sorted(found for found in path.rglob("*") if found.is_file())
+            below = sorted(child for child in path.rglob("*") if child.is_file())
             files += below if path.is_dir() else [path]
         size = sum(file.stat().st_size for file in files)
     if size > MAX_BYTES:

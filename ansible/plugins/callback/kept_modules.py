@@ -73,10 +73,10 @@ except (AttributeError, OSError):
 def sources_digest() -> str:
     """Return a digest of the module sources and the Ansible version."""
     sources = [*_ANSIBLE.glob("library/*.py"), *_ANSIBLE.glob("plugins/module_utils/*.py"), Path(__file__)]
-    found = hashlib.sha256(version("ansible-core").encode())
+    digest = hashlib.sha256(version("ansible-core").encode())
     for path in sorted(sources):
-        found.update(path.read_bytes())
-    return found.hexdigest()[:16]
+        digest.update(path.read_bytes())
+    return digest.hexdigest()[:16]
 
 
 def self_unpacking(package: bytes, folder: str) -> bytes:

@@ -98,8 +98,8 @@ def cluster_processes(home: str) -> list[Process]:
     """Return the processes of the cluster installed in `home`, except this process and its ancestors."""
     home = os.path.realpath(home)
     excluded = set(ancestors(os.getpid()))
-    found = (describe(pid) for pid in all_pids() if pid not in excluded and belongs_to(pid, home))
-    return [process for process in found if process]
+    described = (describe(pid) for pid in all_pids() if pid not in excluded and belongs_to(pid, home))
+    return [process for process in described if process]
 
 
 def ancestors(pid: int) -> Iterator[int]:

@@ -74,8 +74,8 @@ class Api(HttpApi):
         except urllib.error.HTTPError as error:
             if error.code != http.HTTPStatus.SERVICE_UNAVAILABLE:
                 raise
-            found = json.loads(error.read())["alarms"]
-            return tuple(sorted(f"{alarm['node']}: {alarm['resource']}" for alarm in found))
+            active_alarms = json.loads(error.read())["alarms"]
+            return tuple(sorted(f"{alarm['node']}: {alarm['resource']}" for alarm in active_alarms))
         return ()
 
     def problem(self, path: str) -> str:
@@ -113,10 +113,10 @@ class View:
 
     def lacks(self, wanted: frozenset[str]) -> list[str]:
         """Return messages about `wanted` nodes that are missing or stopped, and about partitioned nodes."""
-        found = [f"{name} has not joined" for name in sorted(wanted - self.members)]
-        found += [f"{name} is not running" for name in sorted((wanted & self.members) - self.running)]
-        found += [f"{name} is partitioned from other nodes" for name in sorted(self.partitioned)]
-        return found
+        problems = [f"{name} has not joined" for name in sorted(wanted - self.members)]
+        problems += [f"{name} is not running" for name in sorted((wanted & self.members) - self.running)]
+        problems += [f"{name} is partitioned from other nodes" for name in sorted(self.partitioned)]
+        return problems
 
 
 def version_of(api: Api) -> str:

@@ -85,9 +85,9 @@ def wait_until(problems: Callable[[], Sequence[str]], timeout: float) -> Sequenc
     deadline = time.monotonic() + timeout
     while True:
         try:
-            found = problems()
+            reasons = problems()
         except (OSError, http.client.HTTPException) as error:
-            found = [f"the node does not respond: {error}"]
-        if not found or time.monotonic() > deadline:
-            return found
+            reasons = [f"the node does not respond: {error}"]
+        if not reasons or time.monotonic() > deadline:
+            return reasons
         time.sleep(POLL)

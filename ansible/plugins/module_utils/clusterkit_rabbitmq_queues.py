@@ -62,14 +62,14 @@ class Queues:
             if leaving in queue["members"]
             and 2 * len(staying.intersection(queue["members"], queue["online"])) <= len(queue["members"])
         ]
-        found = [f"queues would lose their quorum: {abbreviate(without)}"] if without else []
+        problems = [f"queues would lose their quorum: {abbreviate(without)}"] if without else []
         for queue in self._all:
             held = queue.get("messages", 0) if queue.get("durable") else 0
             if queue["type"] != "quorum" and queue.get("node") == leaving and held:
-                found.append(
+                problems.append(
                     f"the {queue['type']} queue {queue['name']} has {held} messages only on that node"
                 )
-        return found
+        return problems
 
 
 def abbreviate(names: Sequence[str]) -> str:

@@ -189,12 +189,12 @@ class Run:
         """Return service name -> add, start, restart, replace or remove. Ignore retired slots."""
         changes = self.changes
         known = {base(name) for name, service in self._own.items() if service.mark != RETIRED}
-        found = dict.fromkeys(known - {base(service["name"]) for service in self.services}, "remove")
+        actions = dict.fromkeys(known - {base(service["name"]) for service in self.services}, "remove")
         for name in map(base, {*changes.started, *changes.joining}):
-            found[name] = "start" if name in known else "add"
-        found |= {base(name): "replace" for name, old in changes.joining.items() if old}
-        found |= {base(name): "restart" for name in changes.restarted | changes.pending}
-        return dict(sorted(found.items()))
+            actions[name] = "start" if name in known else "add"
+        actions |= {base(name): "replace" for name, old in changes.joining.items() if old}
+        actions |= {base(name): "restart" for name in changes.restarted | changes.pending}
+        return dict(sorted(actions.items()))
 
     def apply(self, *, check_mode: bool) -> dict[str, Any]:
         """Apply the planned changes, except in check mode, and return the module's result.

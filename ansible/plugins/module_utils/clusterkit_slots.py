@@ -103,7 +103,7 @@ def named(wanted: Iterable[str], marks: Mapping[str, str], *, exact: bool = Fals
         ValueError: A name matches no service.
     """
     known = {name: base(name) for name, mark in marks.items() if mark != RETIRED}
-    found = []
+    selected = []
     for name in wanted:
         matches = [
             instance for instance, of in known.items() if name in ({instance} if exact else {instance, of})
@@ -111,5 +111,5 @@ def named(wanted: Iterable[str], marks: Mapping[str, str], *, exact: bool = Fals
         if not matches:
             available = ", ".join(sorted(set(known.values()))) or "none"
             raise ValueError(f"there is no service {name}; available services: {available}")
-        found += matches
-    return list(dict.fromkeys(found)) or list(known)
+        selected += matches
+    return list(dict.fromkeys(selected)) or list(known)

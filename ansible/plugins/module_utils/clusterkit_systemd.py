@@ -160,9 +160,9 @@ class Systemd:
             return {}
         blocks = systemctl("show", f"--property={_PROPERTIES}", *by_unit).split("\n\n")
         properties = [dict(line.partition("=")[::2] for line in block.splitlines()) for block in blocks]
-        found = {by_unit[unit["Id"]]: _state(unit) for unit in properties}
-        self._states.update(found)
-        return found
+        states = {by_unit[unit["Id"]]: _state(unit) for unit in properties}
+        self._states.update(states)
+        return states
 
     def runs_as(self, service: Mapping[str, Any]) -> bool:
         """Return whether the service was last started with the definition and the files of `service`."""
@@ -264,17 +264,17 @@ class Systemd:
             time.monotonic() + max((service.start_seconds for service in batch.values()), default=0) + timeout
         )
         while True:
-            found = self.states(batch)
-            for name, state in found.items():
+            states = self.states(batch)
+            for name, state in states.items():
                 if not state.running and state.exited_at:
                     exits[name].add(state.exited_at)
                 if state.fatal or len(exits[name]) >= attempts(batch[name]):
                     raise _failed(name, f"does not stay up: {state.error or output or state.word}", started)
-            late = [name for name, state in found.items() if not state.up_for(batch[name].start_seconds)]
+            late = [name for name, state in states.items() if not state.up_for(batch[name].start_seconds)]
             if not late:
                 return
             if time.monotonic() > deadline:
-                state = found[late[0]]
+                state = states[late[0]]
                 message = f"is {state.word} after {time.time() - started:.0f} s. {state.error}".strip()
                 raise _failed(late[0], message, started)
             time.sleep(_POLL)
@@ -295,8 +295,8 @@ class Systemd:
     def last_exit(self, name: str, start: float) -> str:
         """Return how a service last exited since the Unix time `start`, such as "exit status 3", or ""."""
         for line in reversed(logged_since(name, start)):
-            if found := re.search(r"\.service: Main process exited, code=(\w+), status=(\d+)", line):
-                return f"{'exit status' if found[1] == 'exited' else 'signal'} {found[2]}"
+            if match := re.search(r"\.service: Main process exited, code=(\w+), status=(\d+)", line):
+                return f"{'exit status' if match[1] == 'exited' else 'signal'} {match[2]}"
             if line.endswith(".service: Deactivated successfully."):
                 return "exit status 0"
         return ""

@@ -235,9 +235,9 @@ def _device(path: str) -> str:
     """Return the options that add one device to the private /dev. Other devices stay hidden and denied."""
     lines = f"BindPaths={_literal(path)}\nDeviceAllow={_literal(path)} rw\n"
     with contextlib.suppress(OSError):  # the preflight check reports it
-        found = Path(path).stat()
-        if found.st_gid and found.st_mode & _OTHERS_RW != _OTHERS_RW:
-            lines += f"SupplementaryGroups={found.st_gid}\n"
+        status = Path(path).stat()
+        if status.st_gid and status.st_mode & _OTHERS_RW != _OTHERS_RW:
+            lines += f"SupplementaryGroups={status.st_gid}\n"
     return lines
 
 

@@ -92,10 +92,10 @@ class Venv:
 
     def _stamp(self, name: str) -> list[int] | None:
         try:
-            found = os.stat(f"{self.path}/{name}")  # noqa: PTH116 - pathlib takes longer than the call
+            status = os.stat(f"{self.path}/{name}")  # noqa: PTH116 - pathlib takes longer than the call
         except OSError:
             return None
-        return [found.st_size, found.st_mtime_ns]
+        return [status.st_size, status.st_mtime_ns]
 
     def clear(self) -> None:
         """Delete the virtual environment. Delete its index first, so that a partial deletion is detected."""

@@ -89,8 +89,8 @@ def _commands(command: Any, words: tuple[str, ...] = ()) -> Iterator[tuple[tuple
 
 def variables(command: Any) -> dict[str, Variable]:
     """Return the make variables for the options and arguments of ``command``, keyed by variable name."""
-    found = [_variable(parameter) for parameter in command.params]
-    return {variable.name: variable for variable in found}
+    parsed = [_variable(parameter) for parameter in command.params]
+    return {variable.name: variable for variable in parsed}
 
 
 def _variable(parameter: Any) -> Variable:

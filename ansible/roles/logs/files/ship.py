@@ -84,7 +84,7 @@ def fields(message: str) -> dict[str, str]:
 
 def request(entries: Iterable[Entry], cluster: str) -> dict[str, Any]:
     """Build an OTLP request body from journal `entries`, grouped by service, app release and host."""
-    found = defaultdict(list)
+    by_resource = defaultdict(list)
     for entry in entries:
         # systemd's own messages about a service name it in UNIT.
         unit = text(entry.get("UNIT") or entry.get("_SYSTEMD_UNIT"))
@@ -101,7 +101,7 @@ def request(entries: Iterable[Entry], cluster: str) -> dict[str, Any]:
             "body": {"stringValue": parsed.pop("message")},
             "attributes": attributes({key: value for key, value in parsed.items() if key != "time"}),
         }
-        found[resource].append(record)
+        by_resource[resource].append(record)
     return {
         "resourceLogs": [
             {
@@ -119,7 +119,7 @@ def request(entries: Iterable[Entry], cluster: str) -> dict[str, Any]:
                 },
                 "scopeLogs": [{"logRecords": records}],
             }
-            for (service, release, host), records in found.items()
+            for (service, release, host), records in by_resource.items()
         ]
     }
 

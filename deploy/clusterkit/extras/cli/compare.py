@@ -62,17 +62,17 @@ def compare(
     wanted = runs.Wanted(work, names, repeats, calls, concurrency, function, arguments, keep)
     if cluster == "compare":
         _provide_inventory()
-    found, directory = runs.run(load(cluster), wanted, stderr)
+    comparison, directory = runs.run(load(cluster), wanted, stderr)
     if as_json:
-        print_json({**found.to_json(), "directory": str(directory)})
+        print_json({**comparison.to_json(), "directory": str(directory)})
     else:
-        tables.show(found, stdout)
+        tables.show(comparison, stdout)
         for file in (report.PAGE, report.PICTURE, report.TABLE):
             print_line(directory / file)
-    if found.problems:
+    if comparison.problems:
         raise ComparisonError(
-            f"{len(found.problems)} run(s) failed or returned different results than the plain loop:",
-            found.problems,
+            f"{len(comparison.problems)} run(s) failed or returned different results than the plain loop:",
+            comparison.problems,
             next_step=f"see {directory / report.PAGE} and clusterkit cluster logs --cluster {cluster}",
         )
 

@@ -65,16 +65,16 @@ def drill(
     runs.refuse_unless_marked(loaded)
     loaded = load_deployed(cluster)
     plan = Plan(tasks, rate, secrets.randbelow(10_000) if seed is None else seed, bulk)
-    found, directory = runs.run(loaded, name, plan, stderr)
+    run, directory = runs.run(loaded, name, plan, stderr)
     if as_json:
-        print_json({**found.to_json(), "report": str(directory / "report.html")})
+        print_json({**run.to_json(), "report": str(directory / "report.html")})
     else:
-        tables.show(found, stdout)
+        tables.show(run, stdout)
         print_line(f"report: {directory / 'report.html'}")
-    if not found.well:
-        lost = sum(len(outcome.ledger.lost) for outcome in found.outcomes)
-        unhealthy = (outcome.fault for outcome in found.outcomes if not outcome.well)
-        bad = [*unhealthy, *found.failed, *found.missing]
+    if not run.well:
+        lost = sum(len(outcome.ledger.lost) for outcome in run.outcomes)
+        unhealthy = (outcome.fault for outcome in run.outcomes if not outcome.well)
+        bad = [*unhealthy, *run.failed, *run.missing]
         raise ClusterUnhealthyError(
             f"{lost} tasks lost; failed drills: {', '.join(bad)}",
             next_step=f"see {directory / 'report.html'}",

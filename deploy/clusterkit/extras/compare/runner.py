@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 @contextlib.contextmanager
 def plain(job: dict[str, Any]) -> Iterator[Map]:
     """Yield a function that makes the job's calls one after another: the benchmark's baseline."""
-    found = comparison.resolve(job["function"])
-    yield lambda calls: [found(*arguments) for arguments in calls]
+    target = comparison.resolve(job["function"])
+    yield lambda calls: [target(*arguments) for arguments in calls]
 
 
 @contextlib.contextmanager

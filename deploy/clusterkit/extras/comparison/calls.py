@@ -66,12 +66,12 @@ async def read_page_async(url: str) -> dict[str, Any]:
 def resolve(name: str) -> Callable[..., Any]:
     """Import the function `name` (`module:function`). Raise `TypeError` if it is not callable."""
     module, _, path = name.partition(":")
-    found: Any = importlib.import_module(module)
+    target: Any = importlib.import_module(module)
     for attribute in path.split("."):
-        found = getattr(found, attribute)
-    if not callable(found):
+        target = getattr(target, attribute)
+    if not callable(target):
         raise TypeError(f"{name} is not a function")
-    return found  # type: ignore[no-any-return]
+    return target  # type: ignore[no-any-return]
 
 
 def invoke(name: str, arguments: Sequence[Any]) -> Any:

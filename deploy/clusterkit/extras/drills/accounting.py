@@ -177,12 +177,12 @@ def _is_right(number: int, result: Mapping[str, Any]) -> bool:
 def _delays(
     sent: Mapping[int, Sent], runs: Mapping[int, list[Execution]], window: Window
 ) -> dict[str, Delays]:
-    found: dict[str, list[float]] = {"before": [], "during": [], "after": []}
+    by_part: dict[str, list[float]] = {"before": [], "during": [], "after": []}
     for number, publish in sent.items():
         if runs[number]:
             first = min(run.start for run in runs[number])
-            found[_part(publish.sent, window)].append(max(first - publish.sent, 0))
-    return {part: _summary(values) for part, values in found.items()}
+            by_part[_part(publish.sent, window)].append(max(first - publish.sent, 0))
+    return {part: _summary(values) for part, values in by_part.items()}
 
 
 def _part(at: float, window: Window) -> str:

@@ -23,13 +23,13 @@ def take(cluster: Cluster, drill: str, *, keep: bool, queue: str = DEAD_LETTERS)
         BadInputError: another command is reading the queue.
         ClusterUnreachableError: the broker does not respond.
     """
-    found: set[str] = set()
+    task_ids: set[str] = set()
     prefix = id_prefix(drill)
     with connected(cluster) as connection, sole_reader(cluster, connection, queue) as reader:
         for message in reader.messages(reader.ready):
             task = DeadLetter.of(message).id
             if task.startswith(prefix):
-                found.add(task)
+                task_ids.add(task)
                 if not keep:
                     reader.remove(message)
-    return found
+    return task_ids

@@ -51,10 +51,10 @@ def obstacle(cluster: Cluster) -> str:
 
 
 def _may_mount() -> bool:
-    found = re.search(
+    match = re.search(
         r"^CapEff:\s*(\w+)", Path("/proc/self/status").read_text(encoding="utf-8"), re.MULTILINE
     )
-    return bool(found and int(found[1], 16) >> _CAP_SYS_ADMIN & 1)
+    return bool(match and int(match[1], 16) >> _CAP_SYS_ADMIN & 1)
 
 
 def hosts_of(cluster: Cluster, server: Server) -> tuple[str, ...]:

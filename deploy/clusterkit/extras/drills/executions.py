@@ -33,16 +33,16 @@ class Execution:
 
 def collect(records: Iterable[dict[str, Any]]) -> list[Execution]:
     """Combine the start and end record of each task run into an `Execution`; sort them by start time."""
-    found: dict[str, Execution] = {}
+    executions: dict[str, Execution] = {}
     for record in records:
-        known = found.get(record["run"])
+        known = executions.get(record["run"])
         if record["what"] == "end" and known:
-            found[record["run"]] = replace(known, end=record["at"])
+            executions[record["run"]] = replace(known, end=record["at"])
             continue
         # A failover may lose a start record, but not an end record.
         end = record["at"] if record["what"] == "end" else (known.end if known else None)
-        found[record["run"]] = Execution(record["number"], record["task"], record["at"], end)
-    return sorted(found.values(), key=lambda execution: execution.start)
+        executions[record["run"]] = Execution(record["number"], record["task"], record["at"], end)
+    return sorted(executions.values(), key=lambda execution: execution.start)
 
 
 class Store:
@@ -58,19 +58,19 @@ class Store:
         name = drill.key(self._drill)
         if self._client.llen(name) < len(self._records):
             self._records = []  # a new master lacks the last records, so reread all
-        while found := self._client.lrange(name, len(self._records), len(self._records) + _SLICE - 1):
-            self._records += [json.loads(record) for record in found]
+        while records := self._client.lrange(name, len(self._records), len(self._records) + _SLICE - 1):
+            self._records += [json.loads(record) for record in records]
         return collect(self._records)
 
     def results(self, tasks: list[str]) -> dict[str, dict[str, Any]]:
         """Return the stored Celery result of each task id in ``tasks``, omitting ids that have no result."""
-        found: dict[str, dict[str, Any]] = {}
+        metas: dict[str, dict[str, Any]] = {}
         for at in range(0, len(tasks), _SLICE):
             part = tasks[at : at + _SLICE]
             answers = self._client.mget([f"celery-task-meta-{task}" for task in part])
-            found |= {
+            metas |= {
                 task: stored_results.decode(answer)
                 for task, answer in zip(part, answers, strict=True)
                 if answer is not None
             }
-        return found
+        return metas

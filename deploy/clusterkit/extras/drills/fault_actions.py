@@ -150,10 +150,10 @@ def scale_down(context: FaultContext) -> Iterator[None]:
     context.mark_start()
     try:
         for size in (8, 1):
-            found = scale.resize(_with_size(context.cluster, node, size), node.name, size, timeout=120)
-            sizes = ", ".join(f"{worker.node}: {worker.processes}" for worker in found)
+            workers = scale.resize(_with_size(context.cluster, node, size), node.name, size, timeout=120)
+            sizes = ", ".join(f"{worker.node}: {worker.processes}" for worker in workers)
             context.log(f"worker node {node.name} scaled to {size}; processes {sizes}")
-            if not all(worker.done for worker in found):
+            if not all(worker.done for worker in workers):
                 raise DeployError(
                     f"worker node {node.name} did not scale to {size} processes; actual counts: {sizes}",
                     next_step=f"check the node's log with {context.cluster.command('cluster logs')}",

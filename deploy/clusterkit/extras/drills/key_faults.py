@@ -82,8 +82,8 @@ def unique(context: FaultContext) -> Iterator[None]:
         context.app.backend.client.set(drill.key(name), number, ex=round(2 * _TIMEOUT))
         expected[context.app.send_task(drill.UNIQUE, [name], queue=queue).id] = number
     _kill_and_wait(context, list(expected))
-    found = context.open_store().results(list(expected)).items()
-    results = {call: meta["result"] for call, meta in found if meta["status"] == "SUCCESS"}
+    metas = context.open_store().results(list(expected)).items()
+    results = {call: meta["result"] for call, meta in metas if meta["status"] == "SUCCESS"}
     context.log(f"{len(results)} calls succeeded, with {len(set(results.values()))} different results")
     if wrong := [call for call, number in expected.items() if results.get(call, -1) < number]:
         raise DeployError(

@@ -100,11 +100,11 @@ def _queue(context: FaultContext) -> str:
 def task_exits(context: FaultContext) -> Iterator[None]:
     """Send tasks that raise SystemExit or KeyboardInterrupt. Prefork also gets tasks that call `os._exit`."""
     raised: tuple[Kind, ...] = ("system_exit", "keyboard_interrupt")
-    found = [(queue, kind) for queue in pool_queues(context.cluster).values() for kind in raised]
+    cases = [(queue, kind) for queue in pool_queues(context.cluster).values() for kind in raised]
     if queue := prefork_queue(context.cluster):
-        found.append((queue, "os_exit"))
-    sent = found * _MESSAGES
-    context.log(f"{len(sent)} tasks that exit: {', '.join(f'{kind} to {queue}' for queue, kind in found)}")
+        cases.append((queue, "os_exit"))
+    sent = cases * _MESSAGES
+    context.log(f"{len(sent)} tasks that exit: {', '.join(f'{kind} to {queue}' for queue, kind in cases)}")
     context.mark_start()
     for number, (queue, kind) in enumerate(sent, SPECIAL):
         context.sender.send(number, queue, kind)

@@ -101,15 +101,15 @@ def unanswered(path: Path) -> set[int]:
 
 def read(path: Path) -> dict[int, Sent]:
     """Return the tasks in the publish log at ``path``, by task number. An incomplete last line is ignored."""
-    found: dict[int, Sent] = {}
+    publishes: dict[int, Sent] = {}
     for line in path.read_text(encoding="utf-8").split("\n")[:-1] if path.exists() else ():
         kind, number, at, *more = json.loads(line)
         if kind == "intent":
-            found[number] = Sent(number, more[0], at)
+            publishes[number] = Sent(number, more[0], at)
         elif kind == "revoked":
-            found[number] = replace(found[number], revoked=True)
+            publishes[number] = replace(publishes[number], revoked=True)
         else:
-            before = found[number]
+            before = publishes[number]
             error, message = more or ("", "")
-            found[number] = Sent(number, before.queue, before.sent, at, error, message)
-    return found
+            publishes[number] = Sent(number, before.queue, before.sent, at, error, message)
+    return publishes

@@ -212,8 +212,8 @@ def create(lab: Lab, host: str, ip: str, image: str, release: str) -> None:
 
 def _nameservers() -> list[str]:
     for file in (Path("/etc/resolv.conf"), Path("/run/systemd/resolve/resolv.conf")):
-        if file.exists() and (found := plan.nameservers(file.read_text(encoding="utf-8"))):
-            return found
+        if file.exists() and (servers := plan.nameservers(file.read_text(encoding="utf-8"))):
+            return servers
     return []
 
 

@@ -27,12 +27,12 @@ _DEPENDENCY: Final = re.compile(r"^Requires-Dist: (?!.*\bextra\b)(.*\S)", re.MUL
 def wheels(kit: Path) -> list[Path]:
     """Return the wheels of Flower, the metrics exporter and their dependencies from the folder ``kit``."""
     offered = {name_of(path): path for path in kit.glob("*.whl")}
-    found = [offered.pop(name) for name in _PACKAGES]
-    for wheel in found:  # dependencies are appended during the loop
+    wheels = [offered.pop(name) for name in _PACKAGES]
+    for wheel in wheels:  # dependencies are appended during the loop
         # The folder lacks the dependencies of other platforms, so markers need no evaluation.
         names = (canonicalize_name(Requirement(line).name) for line in _DEPENDENCY.findall(metadata(wheel)))
-        found += [offered.pop(name) for name in names if name in offered]
-    return sorted(found)
+        wheels += [offered.pop(name) for name in names if name in offered]
+    return sorted(wheels)
 
 
 def environment(archive: Path) -> str:

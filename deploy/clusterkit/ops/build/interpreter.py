@@ -94,8 +94,8 @@ def digest() -> str:
 def pinned(python: str, machine: str) -> Interpreter | None:
     """Return the build of version ``python`` (``3.13``) for ``machine`` (``x86_64``), if one is pinned."""
     packages = json.loads(LOCK.read_bytes()).get(python, {}).get(conda.PLATFORMS.get(machine), {})
-    found = (re.search(r"/python-([\d.]+)-", path) for path in packages)
-    return next((Interpreter(match[1], packages) for match in found if match), None)
+    matches = (re.search(r"/python-([\d.]+)-", path) for path in packages)
+    return next((Interpreter(match[1], packages) for match in matches if match), None)
 
 
 @functools.cache
@@ -106,9 +106,9 @@ def executable(python: str) -> str:
     build are compatible with the hosts. Raise `PreflightError` if a download has the wrong hash.
     """
     is_other = sys.platform == "linux" and not platform.python_version().startswith(f"{python}.")
-    if is_other and (found := pinned(python, platform.machine())):
+    if is_other and (interpreter := pinned(python, platform.machine())):
         with contextlib.suppress(ReleaseError):
-            return str(found.install())
+            return str(interpreter.install())
     return sys.executable
 
 

@@ -150,8 +150,8 @@ def _requires_python(cache: Path, requirement: str) -> str:
         command += ["--only-binary=:all:", "--ignore-installed", "--ignore-requires-python", "--retries=1"]
         try:
             with wheels.requirements_file([requirement]) as name:
-                found = json.loads(run([*command, "-r", name], ""))["install"]
+                installs = json.loads(run([*command, "-r", name], ""))["install"]
         except ReleaseError:  # the resolver reports the cause, or knows another index
             return ""
-        path.write_text("".join(item["metadata"].get("requires_python", "") for item in found))
+        path.write_text("".join(item["metadata"].get("requires_python", "") for item in installs))
     return path.read_text()

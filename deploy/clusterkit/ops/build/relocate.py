@@ -71,9 +71,9 @@ def main(prefix: Path) -> None:
             path.write_bytes(replace_prefix(old, placeholder.encode(), os.fsencode(prefix), binary=binary))
     # An administrator may have added or removed a CA. Without a system store, Mozilla's CAs stay.
     for name, places in _SYSTEM_DATA.items():
-        if found := next(filter(os.path.exists, places), None):
+        if target := next(filter(os.path.exists, places), None):
             (prefix / name).unlink(missing_ok=True)
-            (prefix / name).symlink_to(found)
+            (prefix / name).symlink_to(target)
     # Services cannot write bytecode here later. This also checks that the interpreter runs.
     library = next(prefix.glob("lib/python3.??"))
     subprocess.run([prefix / "bin/python3", "-I", "-m", "compileall", "-q", "-j0", library], check=True)

@@ -175,8 +175,8 @@ def complete(archive: Path, runtime: Path, kit: Path, target: Target) -> None:
 def shipped_python(archive: Path) -> str:
     """Return the version of the interpreter in a release's ``archive``, such as ``3.13``; "" for none."""
     with tarfile.open(archive) as tar:
-        found = (re.match(r"python/python-(\d+\.\d+)", name) for name in tar.getnames())
-    return next((match[1] for match in found if match), "")
+        matches = (re.match(r"python/python-(\d+\.\d+)", name) for name in tar.getnames())
+    return next((match[1] for match in matches if match), "")
 
 
 def versions(archive: Path) -> dict[str, str]:

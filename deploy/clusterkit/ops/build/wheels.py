@@ -113,11 +113,11 @@ def own_target() -> Target:
 def metadata(wheel: Path) -> str:
     """Return the header fields of a wheel's METADATA file, one per line."""
     with zipfile.ZipFile(wheel) as archive:
-        found = [
+        metadata_files = [
             member for member in archive.namelist() if re.fullmatch(r"[^/]+\.dist-info/METADATA", member)
         ]
         return "".join(
-            archive.read(member).partition(b"\n\n")[0].decode(errors="replace") for member in found
+            archive.read(member).partition(b"\n\n")[0].decode(errors="replace") for member in metadata_files
         )
 
 

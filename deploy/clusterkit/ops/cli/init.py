@@ -51,19 +51,19 @@ def init(
     root = directory.resolve()
     done = scaffold.init(root, app, github=github, existing=existing_servers, package=package)
     files = {os.path.relpath(path, root): action for path, action in done.files.items()}
-    found: dict[str, str | list[str]] = {}
+    details: dict[str, str | list[str]] = {}
     if detected := done.found:
-        found = {
+        details = {
             "app": detected.app,
             "queues": sorted(detected.queues + detected.sent_to),
             "python": detected.python_note,
         }
     print_warnings(*done.warnings)
     if as_json:
-        print_json({**found, "files": files, "warnings": done.warnings})
+        print_json({**details, "files": files, "warnings": done.warnings})
         return
     no_queues = "found when the app is imported" if package else "only the default queue"
-    for label, value in found.items():
+    for label, value in details.items():
         text = value if isinstance(value, str) else ", ".join(value) or no_queues
         print_line(f"{label:10}{text}")
     for name, action in files.items():

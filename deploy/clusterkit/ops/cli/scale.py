@@ -66,8 +66,8 @@ def discover(
     from clusterkit.ops.health import discover as discovery
 
     loaded = load(cluster)
-    found = discovery.discover(loaded, seconds)
-    print_result(loaded, found, discovery.show, as_json=as_json)
+    discovered = discovery.discover(loaded, seconds)
+    print_result(loaded, discovered, discovery.show, as_json=as_json)
 
 
 @locking
@@ -103,11 +103,11 @@ def tune(
     sample = tuning.Sample.of(app, task, arguments, number) if task else None
     if not as_json:
         stderr.print(f"measuring cluster {loaded.name} for {seconds:g} s", highlight=False)
-    found = tuning.tune(loaded, app, seconds=seconds, sample=sample)
-    better = [proposal for proposal in found.proposals if proposal.better]
-    print_result(loaded, found, tuning.show, as_json=as_json)
+    tuned = tuning.tune(loaded, app, seconds=seconds, sample=sample)
+    better = [proposal for proposal in tuned.proposals if proposal.better]
+    print_result(loaded, tuned, tuning.show, as_json=as_json)
     if apply and better:
-        tuning.apply(loaded, found)
+        tuning.apply(loaded, tuned)
     if as_json or not better:
         return
     again = loaded.command("cluster up")

@@ -23,10 +23,10 @@ def list_secrets(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) 
     from clusterkit.ops.state.credentials import variable_changes
 
     loaded = load(cluster, containers=True)
-    found = variable_changes.secrets_of(loaded)
+    secrets = variable_changes.secrets_of(loaded)
     if as_json:
-        print_json([secret.to_json() for secret in found])
-    elif found:
-        views.show_secrets(loaded, found, stdout)
+        print_json([secret.to_json() for secret in secrets])
+    elif secrets:
+        views.show_secrets(loaded, secrets, stdout)
     else:
         print_line(f"the app has no secrets on cluster {loaded.name}")

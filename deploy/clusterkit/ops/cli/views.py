@@ -101,14 +101,14 @@ def _print(console: Console, label: str, text: str, style: str = "bold") -> None
     console.print(Text.assemble((f"{label:9}", style), " ", text), soft_wrap=True)
 
 
-def leak_lines(found: Iterable[NodeStatus]) -> list[str]:
+def leak_lines(nodes: Iterable[NodeStatus]) -> list[str]:
     """Return a line for each worker node that has detected and repaired a leak.
 
     A leak is a message that was never acknowledged or rejected, or pool capacity that stayed reserved
     although no task was using it.
     """
     lines = []
-    for node in found:
+    for node in nodes:
         messages, slots = node.stuck.get("messages", 0), node.stuck.get("slots", 0)
         if messages or slots:
             last = [
@@ -121,9 +121,9 @@ def leak_lines(found: Iterable[NodeStatus]) -> list[str]:
     return lines
 
 
-def sizing_lines(found: Iterable[NodeStatus]) -> Iterator[str]:
+def sizing_lines(nodes: Iterable[NodeStatus]) -> Iterator[str]:
     """Yield a line for each autoscaling worker node: its concurrency, and when and why it last changed."""
-    for node in found:
+    for node in nodes:
         sizing = node.sizing
         if sizing and not node.retiring:
             needs = f", needs {sizing['need']}" if sizing["need"] > node.concurrency else ""
@@ -203,11 +203,11 @@ def _coloured(text: str, *, good: bool) -> str:
     return f"[green]{text}[/]" if good else f"[red]{text}[/]"
 
 
-def show_secrets(cluster: Cluster, found: Iterable[Secret], console: Console) -> None:
+def show_secrets(cluster: Cluster, secrets: Iterable[Secret], console: Console) -> None:
     """Print a table of the app's secrets: name, source, services and last change, but not the value."""
     columns = ("secret", "value from", "services", "last changed")
     table = new_table(f"Secrets of the app on cluster {cluster.name}", *columns, whole=("last changed",))
-    for secret in found:
+    for secret in secrets:
         when = secret.since[:19].replace("T", " ") or "not deployed yet"
         everybody = len(secret.services) == 1 + len(cluster.worker_nodes)
         services = "scheduler, all worker nodes" if everybody else ", ".join(secret.services)
@@ -233,12 +233,12 @@ def brief(seconds: float) -> str:
     return f"{seconds:.3g} s" if seconds < 100 else duration(int(seconds))  # noqa: PLR2004 - three digits
 
 
-def show_preflight(cluster: Cluster, found: dict[str, HostFacts], servers: Report, console: Console) -> None:
+def show_preflight(cluster: Cluster, hosts: dict[str, HostFacts], servers: Report, console: Console) -> None:
     """Print each host's groups, address, Python version and missing packages, then the servers' checks."""
     table = new_table(
         f"Hosts of cluster {cluster.name}", "host", "groups", "address", "Python", "machine", "to install"
     )
-    for name, facts in found.items():
+    for name, facts in hosts.items():
         missing = ", ".join(package for package, program in facts.programs.items() if not program)
         host = cluster.hosts[name]
         table.add_row(name, ", ".join(host.groups), host.address, facts.python, facts.machine, missing)
@@ -277,7 +277,7 @@ def show_certificates(expiry: dict[str, datetime], console: Console) -> None:
     console.print(table)
 
 
-def show_releases(cluster: Cluster, found: Iterable[KnownRelease], console: Console) -> None:
+def show_releases(cluster: Cluster, releases: Iterable[KnownRelease], console: Console) -> None:
     """Print a table of the app's releases: when and by whom each was deployed, and the hosts that run it."""
     table = new_table(
         f"Releases of cluster {cluster.name}",
@@ -291,7 +291,7 @@ def show_releases(cluster: Cluster, found: Iterable[KnownRelease], console: Cons
         right=("tasks",),
         whole=("release", "when (UTC)"),
     )
-    for known in found:
+    for known in releases:
         entry = known.entry
         mark = f" ({entry.outcome})" if entry.outcome else ""
         table.add_row(
@@ -306,9 +306,9 @@ def show_releases(cluster: Cluster, found: Iterable[KnownRelease], console: Cons
     console.print(table)
 
 
-def show_findings(found: Iterable[Finding], healthy: str, console: Console) -> None:
+def show_findings(findings: Iterable[Finding], healthy: str, console: Console) -> None:
     """Print each finding, with details if a doctor's rule made it, and then ``healthy`` if it is set."""
-    for risk in sorted(found, key=lambda finding: list(_STYLES).index(finding.severity)):
+    for risk in sorted(findings, key=lambda finding: list(_STYLES).index(finding.severity)):
         _print(console, risk.severity, risk.what if risk.rule else str(risk), _STYLES[risk.severity])
         for label in ("seen", "fix", "source") if risk.rule else ():
             _print(console, f"  {label}", getattr(risk, label), "dim")

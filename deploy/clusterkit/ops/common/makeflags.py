@@ -24,8 +24,8 @@ def command_line_variables(flags: str) -> dict[str, str]:
         raise BadInputError(
             "cannot read command-line variables under make -e", next_step="remove -e, also from $MAKEFLAGS"
         )
-    found: dict[str, str] = {}
+    variables: dict[str, str] = {}
     for word in re.findall(r"(?:\\.|[^\\ ])+", typed, re.DOTALL):
         name, _, value = re.sub(r"\\(.)", r"\1", word, flags=re.DOTALL).partition("=")
-        found[name.rstrip(":+?! ")] = value.replace("$$", "$")
-    return found
+        variables[name.rstrip(":+?! ")] = value.replace("$$", "$")
+    return variables

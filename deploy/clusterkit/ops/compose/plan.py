@@ -224,8 +224,8 @@ def _workers(app: App, cores: int) -> Iterator[Service]:
 def _containers(entries: dict[str, dict[str, Any]]) -> Iterator[Service]:
     """Yield a Compose service for each host of a role's ``entries``, named after the host."""
     for host, entry in entries.items():
-        found = entry["service_set"]
-        yield _container(host, Path(found["home"]), found["services"], found["files"])
+        service_set = entry["service_set"]
+        yield _container(host, Path(service_set["home"]), service_set["services"], service_set["files"])
 
 
 def _container(name: str, home: Path, services: list[shapes.Service], files: list[shapes.File]) -> Service:

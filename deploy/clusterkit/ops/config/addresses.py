@@ -43,11 +43,11 @@ def resolved(cluster: Cluster) -> Cluster:
 def _resolve(host: Host, problems: list[str]) -> Host:
     try:
         # IPv4 only: a dual-stack name often resolves to IPv6 first, which clusterkit's URLs do not support.
-        found = socket.getaddrinfo(host.address, None, family=socket.AF_INET, type=socket.SOCK_STREAM)
+        entries = socket.getaddrinfo(host.address, None, family=socket.AF_INET, type=socket.SOCK_STREAM)
     except OSError as error:
         problems.append(f"{host.name}: {host.address}: {error.strerror}")
         return host
-    return host.model_copy(update={"address": found[0][4][0]})
+    return host.model_copy(update={"address": entries[0][4][0]})
 
 
 def _shared(hosts: dict[str, Host]) -> list[str]:

@@ -80,7 +80,7 @@ def in_cluster(expression: str, cluster: str) -> str:
     """Add a `cluster` label matcher to every clusterkit metric in ``expression``."""
     of_cluster = f'cluster="{cluster}"'
     return _METRIC.sub(
-        lambda found: f"{found[1]}{{{', '.join(filter(None, (of_cluster, found[2])))}}}", expression
+        lambda match: f"{match[1]}{{{', '.join(filter(None, (of_cluster, match[2])))}}}", expression
     )
 
 

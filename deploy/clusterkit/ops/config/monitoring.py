@@ -64,7 +64,7 @@ def files(cluster: Cluster, secrets: Secrets, alert_secrets: Mapping[str, str]) 
     # Each Prometheus scrapes only its local exporter. All exporters report the same, so sums would double.
     own = job(cluster, f"http://{_LOOPBACK}:{ports.metrics}", {"password": secrets.metrics[METRICS_USER]})
     alertmanager = {"static_configs": [{"targets": [f"{_LOOPBACK}:{ports.alertmanager}"]}]}
-    found = {
+    texts = {
         "rules.yml": alerts.rules(cluster, job_name(cluster)),
         "prometheus.yml": {
             "rule_files": ["rules.yml"],
@@ -74,7 +74,7 @@ def files(cluster: Cluster, secrets: Secrets, alert_secrets: Mapping[str, str]) 
         },
         "alertmanager.yml": _alertmanager(cluster, alert_secrets),
     }
-    return {name: to_yaml(content) for name, content in found.items()}
+    return {name: to_yaml(content) for name, content in texts.items()}
 
 
 def _alertmanager(cluster: Cluster, alert_secrets: Mapping[str, str]) -> dict[str, Any]:

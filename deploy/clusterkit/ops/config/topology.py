@@ -280,7 +280,7 @@ def definitions(cluster: Cluster, secrets: Secrets) -> dict[str, Any]:
 
 def declared(cluster: Cluster, vhost: str = "/") -> dict[str, list[dict[str, Any]]]:
     """Return the cluster's exchanges, queues, bindings and policies in RabbitMQ's definitions format."""
-    found = {
+    sections = {
         "exchanges": [
             *(_exchange(name) for name in (EXCHANGE, DEAD_LETTERS, FAILED, *_delay_exchanges())),
             _exchange(inspection.REPLIES) | {"type": "direct"},
@@ -328,7 +328,7 @@ def declared(cluster: Cluster, vhost: str = "/") -> dict[str, list[dict[str, Any
             ),
         ],
     }
-    return {kind: [{**item, "vhost": vhost} for item in items] for kind, items in found.items()}
+    return {kind: [{**item, "vhost": vhost} for item in items] for kind, items in sections.items()}
 
 
 def members(cluster: Cluster) -> list[dict[str, str]]:

@@ -13,10 +13,10 @@ if TYPE_CHECKING:
 
 def pages(cluster: Cluster) -> dict[str, str]:
     """Return the URLs of the web UIs, by name."""
-    found = {"flower": flower_pages(cluster)["admin"], "rabbitmq": brokers(cluster)[0]}
+    urls = {"flower": flower_pages(cluster)["admin"], "rabbitmq": brokers(cluster)[0]}
     if cluster.prometheus:
-        found["metrics"] = f"{flower_pages(cluster)['viewer']}prometheus/"
-    return found
+        urls["metrics"] = f"{flower_pages(cluster)['viewer']}prometheus/"
+    return urls
 
 
 def flower_pages(cluster: Cluster) -> dict[str, str]:

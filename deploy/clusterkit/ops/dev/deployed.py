@@ -125,10 +125,10 @@ class Supervisor:
 
     def kill_if_stopping(self, program: str) -> None:
         """Kill ``program`` and its pool processes if the program is in a warm shutdown."""
-        found = self._call("getProcessInfo", program)
-        if found["statename"] == "STOPPING" and found["pid"]:
+        info = self._call("getProcessInfo", program)
+        if info["statename"] == "STOPPING" and info["pid"]:
             with contextlib.suppress(ProcessLookupError):
-                os.killpg(found["pid"], signal.SIGKILL)
+                os.killpg(info["pid"], signal.SIGKILL)
 
     def start(self, program: str) -> None:
         """Start ``program``, without waiting until the program is running."""

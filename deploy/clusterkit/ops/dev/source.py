@@ -67,9 +67,9 @@ class Source:
 
     def dependency_files(self) -> set[Path]:
         """Return the existing files that declare or pin the app's dependencies."""
-        found = {path for pattern in _DEPENDENCY_FILES for path in self.folder.glob(pattern)}
+        paths = {path for pattern in _DEPENDENCY_FILES for path in self.folder.glob(pattern)}
         outside = (app_wheel.lock(self.folder), python_version.version_file(self.folder))
-        return found | {path for path in outside if path}
+        return paths | {path for path in outside if path}
 
 
 @dataclass(frozen=True)
@@ -80,12 +80,12 @@ class _Snapshot:
 
 
 def _scan(folders: Iterable[Path]) -> _Snapshot:
-    found = _Snapshot(set(), {})
+    snapshot = _Snapshot(set(), {})
     for folder in folders:
         ignored = plain_folder.ignored(folder)
         for top, directories, files in os.walk(folder):
             place = Path(top)
-            found.directories.add(place)
+            snapshot.directories.add(place)
             skipped = {name for name in directories + files if _IGNORED.fullmatch(name)}
             skipped |= {name for name in directories + files if place / name in ignored}
             with contextlib.suppress(PermissionError):
@@ -94,8 +94,8 @@ def _scan(folders: Iterable[Path]) -> _Snapshot:
             for name in set(files) - skipped:
                 with contextlib.suppress(OSError):  # deleted meanwhile, or a dangling link
                     status = (place / name).stat()
-                    found.files[place / name] = (status.st_ino, status.st_size, status.st_mtime_ns)
-    return found
+                    snapshot.files[place / name] = (status.st_ino, status.st_size, status.st_mtime_ns)
+    return snapshot
 
 
 def changes(*folders: Path) -> Generator[set[Path]]:

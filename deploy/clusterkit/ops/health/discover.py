@@ -61,24 +61,24 @@ class HostResources:
     end: float
 
     @classmethod
-    def of(cls, cluster: Cluster, name: str, found: dict[str, Any]) -> Self:
-        """Create an instance from the `discover` playbook's result ``found`` for the host ``name``."""
-        used = {service.partition(".")[0]: use for service, use in found["used"].items()}
+    def of(cls, cluster: Cluster, name: str, measured: dict[str, Any]) -> Self:
+        """Create an instance from the `discover` playbook's result ``measured`` for the host ``name``."""
+        used = {service.partition(".")[0]: use for service, use in measured["used"].items()}
         nodes = []
         for node in cluster.nodes_on(name):
             use = used.get(f"worker-{node.name}", {"cores": 0.0, "memory": 0, "processes": 0})
-            nodes.append(NodeUse(node.name, node.pool, node.concurrency_on(found["cores"]), **use))
+            nodes.append(NodeUse(node.name, node.pool, node.concurrency_on(measured["cores"]), **use))
         return cls(
             name,
-            found["cores"],
-            found["host_cores"],
-            found["memory"],
-            found["memory_available"],
-            found["busy"],
-            found["load"][0],
+            measured["cores"],
+            measured["host_cores"],
+            measured["memory"],
+            measured["memory_available"],
+            measured["busy"],
+            measured["load"][0],
             tuple(nodes),
-            found["start"],
-            found["end"],
+            measured["start"],
+            measured["end"],
         )
 
     @property
@@ -123,10 +123,10 @@ def discover(cluster: Cluster, seconds: float = SECONDS) -> Found:
     )
 
 
-def advice(cluster: Cluster, found: Found) -> Iterator[str]:
+def advice(cluster: Cluster, discovered: Found) -> Iterator[str]:
     """Yield a message for each host that is underused, oversubscribed, low on memory or unreachable."""
     workers = cluster.group("workers")
-    for host in found.hosts:
+    for host in discovered.hosts:
         if host.cores < host.host_cores:
             yield f"{host.name} has {host.host_cores} cores, of which worker nodes may use {host.cores}"
         if host.name not in workers:
@@ -145,15 +145,15 @@ def advice(cluster: Cluster, found: Found) -> Iterator[str]:
             )
         if host.memory_available < PROCESS_MEMORY:
             yield f"{host.name} has {host.memory_available} MiB of memory left"
-    for name, why in found.away.items():
+    for name, why in discovered.away.items():
         yield f"{name} does not answer: {why}"
 
 
-def show(cluster: Cluster, found: Found, console: Console) -> None:
+def show(cluster: Cluster, discovered: Found, console: Console) -> None:
     """Print tables of the hosts and their worker nodes, followed by advice."""
     columns = ("cores", "busy", "memory, MiB", "available", "load", "unused cores")
     hosts = new_table(f"Hosts of cluster {cluster.name}", "host", *columns, right=columns)
-    for host in found.hosts:
+    for host in discovered.hosts:
         unused = str(host.unused) if host.name in cluster.group("workers") else "-"
         hosts.add_row(
             host.name,
@@ -167,7 +167,7 @@ def show(cluster: Cluster, found: Found, console: Console) -> None:
     console.print(hosts)
     numbers = ("slots", "processes", "cores used", "memory used, MiB")
     nodes = new_table("Worker nodes", "node", "pool", *numbers, right=numbers)
-    for host in found.hosts:
+    for host in discovered.hosts:
         for node in host.nodes:
             nodes.add_row(
                 f"{node.name}@{host.name}",
@@ -178,5 +178,5 @@ def show(cluster: Cluster, found: Found, console: Console) -> None:
                 str(node.memory),
             )
     console.print(nodes)
-    for line in advice(cluster, found):
+    for line in advice(cluster, discovered):
         console.print(f"[yellow]note[/]      {line}", highlight=False, soft_wrap=True)

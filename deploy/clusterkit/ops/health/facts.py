@@ -193,22 +193,22 @@ def query(
     about that. Worker nodes that run but do not reply get one more attempt.
     """
     ends, seconds, hosts = time.monotonic() + deadline, _FIRST_ATTEMPT, cache(query_hosts)
-    found = _attempt(cluster, hosts, seconds, doctor=doctor)
-    again = found.slow or _has_silent_node(found)
+    facts = _attempt(cluster, hosts, seconds, doctor=doctor)
+    again = facts.slow or _has_silent_node(facts)
     if again and time.monotonic() < ends:
         report(f"a part of the cluster has not answered yet; trying again for up to {deadline:g} s")
     while again and (left := ends - time.monotonic()) > 0:
         seconds = max(min(2 * seconds, left), _FIRST_ATTEMPT)
-        was_slow, found = found.slow, _attempt(cluster, hosts, seconds, doctor=doctor)
+        was_slow, facts = facts.slow, _attempt(cluster, hosts, seconds, doctor=doctor)
         # A query that was waiting may fail at once when the brokers give up on a frozen peer.
-        again = found.slow or (was_slow and bool(found.errors))
-    if doctor or found.errors or found.unknown:  # the other services cannot work without the servers
-        return found
-    services = found.hosts.services
-    if found.write_error or any(service.state not in {"running", RETIRING} for service in services):
+        again = facts.slow or (was_slow and bool(facts.errors))
+    if doctor or facts.errors or facts.unknown:  # the other services cannot work without the servers
+        return facts
+    services = facts.hosts.services
+    if facts.write_error or any(service.state not in {"running", RETIRING} for service in services):
         # Unhealthy anyway, so do not wait. But the operator must know which replicas have the results.
         ends, services = 0, tuple(service for service in services if service.name == "valkey")
-    return replace(found, failed_jobs=jobs.check(cluster, services, ends - time.monotonic(), report))
+    return replace(facts, failed_jobs=jobs.check(cluster, services, ends - time.monotonic(), report))
 
 
 def _has_silent_node(found: Facts) -> bool:
@@ -234,9 +234,9 @@ def _attempt(cluster: Cluster, query_hosts: Callable[[], Hosts], seconds: float,
         broker.timeout = max(broker.timeout, seconds)
         store = store_client(file, retry_for=0, timeout=STORE_TIMEOUT * seconds / _FIRST_ATTEMPT)
     with contextlib.closing(store):
-        found = collect(cluster, app, broker, store, query_hosts, doctor=doctor, seconds=seconds)
-    rotations = () if doctor else rotation.remarks(cluster, None if "brokers" in found.unknown else broker)
-    return replace(found, tasks=file.tasks, rotations=tuple(rotations))
+        facts = collect(cluster, app, broker, store, query_hosts, doctor=doctor, seconds=seconds)
+    rotations = () if doctor else rotation.remarks(cluster, None if "brokers" in facts.unknown else broker)
+    return replace(facts, tasks=file.tasks, rotations=tuple(rotations))
 
 
 def collect(  # noqa: PLR0913 - one client for each component

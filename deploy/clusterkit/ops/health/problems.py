@@ -171,14 +171,14 @@ def of_safeguards(cluster: Cluster, nodes: tuple[NodeStatus, ...]) -> list[Findi
 
 def of_incompatible(cluster: Cluster, nodes: tuple[NodeStatus, ...]) -> list[Finding]:
     """Return a remark for each task whose messages one of ``nodes`` defers, because it cannot run them."""
-    found = {task: (node.name, why) for node in nodes for task, why in node.incompatible.items()}
+    incompatible = {task: (node.name, why) for node in nodes for task, why in node.incompatible.items()}
     return [
         Finding(
             f"worker node {node} defers calls of {task!r} ({why!r})",
             f"deploy a release that can run them, or they fail after {cluster.unknown_task_timeout} s",
             Severity.REMARK,
         )
-        for task, (node, why) in sorted(found.items())
+        for task, (node, why) in sorted(incompatible.items())
     ]
 
 

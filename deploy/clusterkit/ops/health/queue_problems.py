@@ -83,12 +83,12 @@ def check(facts: Facts, consumed: Collection[str]) -> Iterator[Finding]:
 
 def _accept_longer_timeouts(wanted: Declared, declared: Declared) -> None:
     """Raise the wanted consumer timeouts to the broker's. A release may need less, but changes no policy."""
-    found = {
+    policies = {
         policy["name"]: policy["definition"].get("consumer-timeout", 0) for policy in declared["policies"]
     }
     for policy in wanted["policies"]:
         if needed := policy["definition"].get("consumer-timeout"):
-            policy["definition"]["consumer-timeout"] = max(needed, found.get(policy["name"], 0))
+            policy["definition"]["consumer-timeout"] = max(needed, policies.get(policy["name"], 0))
 
 
 def _missing(

@@ -29,27 +29,27 @@ def check(cluster: Cluster, store: Any) -> list[Finding]:
     Raises:
         redis.exceptions.RedisError: ``store`` does not answer.
     """
-    now, found = datetime.now(UTC), []
+    now, findings = datetime.now(UTC), []
     # Entries with a custom schedule class always have the due time EPOCH.
     late = store.zrangebyscore(DUE, f"({EPOCH.timestamp()}", (now - _OVERDUE).timestamp(), withscores=True)
     if crash := store.get(CRASH):
         what = f"the scheduler has crashed with {bytes_to_str(crash)}, so no periodic task is sent"
-        found.append(Finding(what, restart(cluster, "scheduler"), in_app=True))
+        findings.append(Finding(what, restart(cluster, "scheduler"), in_app=True))
     elif late and not store.exists(LOCK):
         names = list_names([bytes_to_str(key).removeprefix(PREFIX) for key, _ in late])
         minutes = (now.timestamp() - late[0][1]) / 60
         what = f"the schedule is overdue by {minutes:.0f} min ({names}), and no scheduler is active"
-        found.append(Finding(what, restart(cluster, "scheduler"), in_app=True))
+        findings.append(Finding(what, restart(cluster, "scheduler"), in_app=True))
     elif not (cluster.group("schedulers") or store.exists(LOCK)):  # no host reports an external scheduler
         advice = f"if this lasts more than a minute, {restart(cluster, 'scheduler')}"
-        found.append(Finding("no scheduler is active", advice, in_app=True))
+        findings.append(Finding("no scheduler is active", advice, in_app=True))
     if future := last_run_in_future(store, now):
         what = (
             f"the schedule has last runs in the future ({list_names(future)}), so these entries are not sent"
         )
         advice = "correct the clocks of the scheduler hosts; the schedule then recovers within a minute"
-        found.append(Finding(what, advice))
-    return found
+        findings.append(Finding(what, advice))
+    return findings
 
 
 def of_failures(cluster: Cluster, failures: dict[str, int]) -> list[Finding]:

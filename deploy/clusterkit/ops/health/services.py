@@ -253,7 +253,7 @@ def _programs(socket: str) -> dict[str, dict[str, Any]]:
         answer = supervisor.post(
             "http://localhost/RPC2", content=call, headers={"Content-Type": "text/xml"}, timeout=TIMEOUT
         )
-    found: Any = xmlrpc.client.loads(answer.raise_for_status().content)[0][0]
+    programs: Any = xmlrpc.client.loads(answer.raise_for_status().content)[0][0]
     return {
         program["name"]: {
             "state": program["statename"],
@@ -262,7 +262,7 @@ def _programs(socket: str) -> dict[str, dict[str, Any]]:
             if program["statename"] in {"STARTING", "RUNNING"}
             else 0,
         }
-        for program in found
+        for program in programs
     }
 
 

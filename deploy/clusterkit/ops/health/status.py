@@ -111,8 +111,8 @@ class Status:
 def judge(facts: Facts) -> Status:
     """Compare ``facts`` with the inventory."""
     cluster, hosts, paused = facts.cluster, facts.hosts, facts.paused
-    found = _nodes(cluster, facts.workers) if facts.workers else ()
-    consumed = {queue for node in found if not node.problem and not node.retiring for queue in node.queues}
+    statuses = _nodes(cluster, facts.workers) if facts.workers else ()
+    consumed = {queue for node in statuses if not node.problem and not node.retiring for queue in node.queues}
     elsewhere = {
         node: clock for node, clock in facts.clocks.items() if node.partition("@")[2] not in hosts.clocks
     }
@@ -122,10 +122,10 @@ def judge(facts: Facts) -> Status:
     findings = [
         *problems.of_unreachable(cluster, hosts.services, facts.errors),
         *(() if "brokers" in facts.unknown else problems.of_brokers(cluster, facts.brokers, hosts.services)),
-        *(problems.of_node(cluster, node) for node in found if node.problem),
-        *problems.of_safeguards(cluster, found),
-        *problems.of_incompatible(cluster, found),
-        *problems.of_pauses(cluster, found, paused),
+        *(problems.of_node(cluster, node) for node in statuses if node.problem),
+        *problems.of_safeguards(cluster, statuses),
+        *problems.of_incompatible(cluster, statuses),
+        *problems.of_pauses(cluster, statuses, paused),
         *problems.of_services(cluster, hosts.services),
         *facts.failed_jobs,
         *problems.of_edited(cluster, hosts.edited),
@@ -136,7 +136,7 @@ def judge(facts: Facts) -> Status:
         *(() if "queues" in facts.unknown else queue_problems.check(facts, {*consumed, *paused})),
         *facts.findings(Verdict.REFUSED, Verdict.WEAKER, Verdict.UNKNOWN),
         *(problems.of_release(cluster) or problems.of_deployment(cluster)),
-        *problems.of_skipped(cluster, found),
+        *problems.of_skipped(cluster, statuses),
         *problems.of_store(facts.write_error),
         *(() if "results" in facts.errors else problems.of_outbox(cluster, facts.outbox)),
         *(() if facts.write_error else facts.schedule_problems),
@@ -145,7 +145,7 @@ def judge(facts: Facts) -> Status:
         *problems.of_exports(cluster, exports | {"scheduler": facts.scheduler_export}),
         *facts.rotations,
         *problems.of_dev(hosts.dev_source),
-        *dict.fromkeys(problem for node in found for problem in problems.of_degraded(node.degraded)),
+        *dict.fromkeys(problem for node in statuses for problem in problems.of_degraded(node.degraded)),
     ]
     if hosts.dev_source:
         findings = [problems.under_dev(cluster, finding) for finding in findings]
@@ -155,7 +155,7 @@ def judge(facts: Facts) -> Status:
         cluster.name,
         facts.version,
         facts.brokers,
-        found,
+        statuses,
         tuple(
             # A worker consumes it, so the broker's statistics predate a change of the queue's leader.
             replace(queue, counted=False)
@@ -185,8 +185,8 @@ def nodes(cluster: Cluster, app: Celery) -> tuple[NodeStatus, ...]:
     Raises:
         ClusterUnreachableError: the broker does not answer.
     """
-    found = _nodes(cluster, from_all(cluster, partial(query_workers, app), itemgetter("stats")))
-    return tuple(node for node in found if node.problem != STRAY)
+    statuses = _nodes(cluster, from_all(cluster, partial(query_workers, app), itemgetter("stats")))
+    return tuple(node for node in statuses if node.problem != STRAY)
 
 
 def _nodes(cluster: Cluster, workers: Replies) -> tuple[NodeStatus, ...]:

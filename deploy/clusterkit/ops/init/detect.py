@@ -132,8 +132,8 @@ def _named_app(app: str, files: list[Path], root: Path) -> tuple[str, Path]:
     except ValidationError as error:
         raise BadInputError(str(error.errors()[0]["ctx"]["error"])) from None
     module = app.partition(":")[0].replace(".", "/")
-    found = [path for path in files if path.match(f"{module}.py") or path.match(f"{module}/__init__.py")]
-    return app, _project_of(min(found, key=lambda path: len(path.parts)), root) if found else root
+    candidates = [path for path in files if path.match(f"{module}.py") or path.match(f"{module}/__init__.py")]
+    return app, _project_of(min(candidates, key=lambda path: len(path.parts)), root) if candidates else root
 
 
 def _only_app(modules: Modules, root: Path) -> tuple[str, Path]:

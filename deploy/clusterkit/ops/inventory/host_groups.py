@@ -190,10 +190,10 @@ class _Reader:
         if group in parents:
             self._report(self.places[group], "is a child of itself")
             return ()
-        found = dict(self.direct.get(group, {}))
+        members = dict(self.direct.get(group, {}))
         for child in self.children.get(group, {}):
-            found |= dict.fromkeys(self._members(child, (*parents, group)))
-        return tuple(found)
+            members |= dict.fromkeys(self._members(child, (*parents, group)))
+        return tuple(members)
 
     def _check_size(self, group: str, hosts: tuple[str, ...]) -> None:
         if group not in self.places:

@@ -166,13 +166,13 @@ class _Loader:
 
     def _all_files(self) -> list[Path]:
         folder = self.directory / "group_vars"
-        found = [path for suffix in _VARIABLE_FILE_SUFFIXES if (path := folder / f"all{suffix}").exists()]
-        if not found:
+        files = [path for suffix in _VARIABLE_FILE_SUFFIXES if (path := folder / f"all{suffix}").exists()]
+        if not files:
             self._report(folder / "all.yml", "file not found: create it with the cluster's settings")
             return []
-        for path in found[1:]:
-            self._report(path, f"is ignored because group_vars/{found[0].name} exists: merge the two")
-        return self._files_below(found[0]) if found[0].is_dir() else [found[0]]
+        for path in files[1:]:
+            self._report(path, f"is ignored because group_vars/{files[0].name} exists: merge the two")
+        return self._files_below(files[0]) if files[0].is_dir() else [files[0]]
 
     def _files_below(self, folder: Path) -> list[Path]:
         files = []

@@ -22,10 +22,10 @@ def rebase(raw: dict[str, Any], inventory: Path, root: Path) -> None:
     ``raw`` holds the unvalidated settings, and is changed in place. Invalid values are left unchanged.
     """
     source = joined(raw.get("app_source"))
-    found = locations(source) if isinstance(source, str) else []
-    if len(found) == 1 and found[0] and ":" not in found[0]:
+    folders = locations(source) if isinstance(source, str) else []
+    if len(folders) == 1 and folders[0] and ":" not in folders[0]:
         parsed = app_source(source, root)
-        written = found[0].removesuffix(parsed.extras)
+        written = folders[0].removesuffix(parsed.extras)
         if (path := _from_root(written, inventory, root, PROJECT_FILES)) != written:
             raw["app_source"] = [*parsed.requirements, path + parsed.extras]
     packages = raw.get("rabbitmq_packages")

@@ -457,15 +457,15 @@ def _stock_settings_are_for_drills(written: RawSettings) -> Iterator[Finding]:
 
 def _app_source_exists(written: RawSettings) -> Iterator[Finding]:
     value = joined(written.raw.get("app_source"))
-    found = locations(value) if isinstance(value, str) else []
-    source = found[0] if len(found) == 1 else ""
+    folders = locations(value) if isinstance(value, str) else []
+    source = folders[0] if len(folders) == 1 else ""
     if not source or ":" in source:  # URLs and the number of entries are validated by the model.
         return
     location = Path(app_source(source, written.root).location)
     if not location.exists():
         if source.startswith("../../"):  # probably meant to lead out of the inventory
             location = Path(app_source(source, written.directory).location)
-        yield ("app_source",), f"{source!r} not found: {location} does not exist{version_hint(found)}"
+        yield ("app_source",), f"{source!r} not found: {location} does not exist{version_hint(folders)}"
     elif location.is_file() and location.suffix != ".whl":
         yield ("app_source",), f"{source!r} must be a project directory or a wheel (.whl)"
 

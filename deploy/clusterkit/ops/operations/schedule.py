@@ -109,5 +109,5 @@ def _copy_last_run(store: redis.Redis, entry: ScheduleEntry) -> None:
 
 def _last_run(meta: str) -> float:
     """Return the last run time in RedBeat's ``meta`` JSON as a Unix timestamp, or 0 if it never ran."""
-    found = json.loads(meta, cls=RedBeatJSONDecoder)
-    return float(found["last_run_at"].timestamp()) if found.get("total_run_count") else 0.0
+    decoded = json.loads(meta, cls=RedBeatJSONDecoder)
+    return float(decoded["last_run_at"].timestamp()) if decoded.get("total_run_count") else 0.0

@@ -148,9 +148,9 @@ def _parsed(cluster: Cluster, reader: Reader, selection: Selection) -> Iterator[
     def refuse(problem: str) -> None:
         raise ClusterUnreachableError(problem, next_step="try again later, or select by ID, task or time")
 
-    found = map(DeadLetter.of, reader.messages(reader.ready))
+    letters = map(DeadLetter.of, reader.messages(reader.ready))
     needs_reasons = selection.kind or selection.error or selection.search
-    return with_reasons(_file(cluster), found, refuse) if needs_reasons else found
+    return with_reasons(_file(cluster), letters, refuse) if needs_reasons else letters
 
 
 def survey(
@@ -165,7 +165,7 @@ def survey(
         ClusterUnreachableError: the broker is unreachable or stopped delivering.
     """
     with connected(cluster) as connection, sole_reader(cluster, connection, selection.source.queue) as reader:
-        found = Survey(reader.ready)
+        surveyed = Survey(reader.ready)
         names: set[str] = set()
         for number, dead in enumerate(_parsed(cluster, reader, selection), 1):
             if number % _REPORT_EVERY == 0:
@@ -174,12 +174,12 @@ def survey(
                 continue
             if selection.names:
                 names.add(dead.name)
-            found.matched += 1
+            surveyed.matched += 1
             if destination and (reason := destination.skip_reason(dead)):
-                found.skipped[reason] += 1
+                surveyed.skipped[reason] += 1
     selection.check(names)
-    found.names = selection.exact(names)
-    return found
+    surveyed.names = selection.exact(names)
+    return surveyed
 
 
 def replay(  # noqa: PLR0913
@@ -207,9 +207,9 @@ def replay(  # noqa: PLR0913
     check_destination(cluster, to)
     file = _file(cluster)
     destination = Destination(file.tasks, cluster.queues, to, force)
-    found = survey(cluster, selection, report, destination)
-    if found.matched and found.matched == found.skipped.total():
-        raise _AllSkippedError(found.skipped, selection.source)
+    surveyed = survey(cluster, selection, report, destination)
+    if surveyed.matched and surveyed.matched == surveyed.skipped.total():
+        raise _AllSkippedError(surveyed.skipped, selection.source)
     replayed = Replayed()
     with (
         _advising_until(selection, replayed),
@@ -227,13 +227,13 @@ def replay(  # noqa: PLR0913
             for dead in _parsed(cluster, reader, selection):
                 if interrupted():
                     raise InterruptedByUserError(
-                        f"interrupted: replayed {replayed.number} of {found.matched}"
+                        f"interrupted: replayed {replayed.number} of {surveyed.matched}"
                         f" {selection.source.noun}s; the rest are still in the queue",
                         next_step="run the same command to resume",
                     )
-                if _is_selected(dead, selection, found):
+                if _is_selected(dead, selection, surveyed):
                     results.replay(dead, destination, publisher, reader, replayed)
-                    report(f"{replayed.number} of {found.matched} replayed")
+                    report(f"{replayed.number} of {surveyed.matched} replayed")
     if replayed.left and not (replayed.queues or replayed.succeeded):
         raise _AllSkippedError(replayed.left, selection.source)
     return replayed
@@ -367,10 +367,10 @@ def show(cluster: Cluster, selection: Selection, warn: Report) -> list[DeadLette
     Raises:
         BadInputError: a name matches no dead letter, or is a prefix of several different ids.
     """
-    found = [dead for _, dead in read(cluster, selection, warn)]
-    selection.check(dead.name for dead in found)
-    exact = selection.exact(dead.name for dead in found)
-    return [dead for dead in found if dead.name in exact]
+    letters = [dead for _, dead in read(cluster, selection, warn)]
+    selection.check(dead.name for dead in letters)
+    exact = selection.exact(dead.name for dead in letters)
+    return [dead for dead in letters if dead.name in exact]
 
 
 def pauses_of(cluster: Cluster, queues: Collection[str]) -> list[pauses.Pause]:

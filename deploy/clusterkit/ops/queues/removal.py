@@ -45,13 +45,13 @@ def remove(cluster: Cluster, queue: str, to: str, report: Callable[[str], None])
     _check_not_paused(cluster, queue, to)
     broker = session.administrator(cluster)
     with connected(cluster) as connection:
-        found, bindings = broker.queues().get(queue), broker.declared()["bindings"]
-        if found and queue_problems.belongs_to_app(cluster, found):
+        existing, bindings = broker.queues().get(queue), broker.declared()["bindings"]
+        if existing and queue_problems.belongs_to_app(cluster, existing):
             raise BadInputError(
                 f"cannot remove queue {queue!r}: it is the app's own, and its messages are not tasks",
                 next_step="let the app delete the queue, or remove it from `app_queues` first",
             )
-        exists = found is not None
+        exists = existing is not None
         if not exists and queue not in queue_problems.unbound_delay_targets(bindings):
             raise BadInputError(
                 f"there is no queue {queue!r}",
@@ -156,12 +156,12 @@ def _wait_until_empty(cluster: Cluster, broker: Broker, queue: str) -> None:
     """Wait until ``queue`` is empty, because deleting a quorum queue discards its messages."""
     deadline = time.monotonic() + shovel.STATS_TIMEOUT
     time.sleep(STATS_DELAY)
-    while (found := broker.queues()[queue]).messages:
+    while (current := broker.queues()[queue]).messages:
         if time.monotonic() > deadline:
-            left = found.ready + found.unacknowledged
+            left = current.ready + current.unacknowledged
             raise BadInputError(
                 f"queue {queue} was not deleted, because it is not empty: it still has {left} messages,"
-                f" plus {found.held} that are waiting to move to the dead-letter queue",
+                f" plus {current.held} that are waiting to move to the dead-letter queue",
                 next_step="repeat this command; if it fails again, check whether the dead-letter queue is"
                 f" full or missing: {cluster.command('cluster status')}",
             )

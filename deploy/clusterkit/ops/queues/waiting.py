@@ -98,12 +98,12 @@ def in_workers(cluster: Cluster) -> Counter[Call]:
         raise ClusterUnreachableError(
             f"cannot query the worker nodes: {error}", next_step=cluster.command("cluster status")
         ) from error
-    found: Counter[Call] = Counter()
+    counts: Counter[Call] = Counter()
     reply: HeldCalls
     for reply in (reply for answer in answers for reply in answer.values()):
         for (task, positional, keywords), number in reply.get("calls", ()):
-            found[Call(task, positional, tuple(keywords))] += number
-    return found
+            counts[Call(task, positional, tuple(keywords))] += number
+    return counts
 
 
 def kept(cluster: Cluster, queue: str) -> Counter[Call]:
@@ -112,18 +112,18 @@ def kept(cluster: Cluster, queue: str) -> Counter[Call]:
     Raises:
         ClusterkitError: the queue cannot be read completely.
     """
-    found: Counter[Call] = Counter()
+    counts: Counter[Call] = Counter()
     with connected(cluster) as connection, dead_letters.sole_reader(cluster, connection, queue) as reader:
         read = 0
         for dead in map(DeadLetter.of, reader.messages(reader.ready)):
-            found.update(calls.of_message(dead.task, decoded(dead.message)))
+            counts.update(calls.of_message(dead.task, decoded(dead.message)))
             read += 1
     if read < reader.ready:
         raise ClusterkitError(
             f"queue {queue} holds {reader.ready:,} messages, too many to read",
             next_step="retry or drop some of them",
         )
-    return found
+    return counts
 
 
 def decoded(message: Message) -> Any:

@@ -45,15 +45,15 @@ def show(  # noqa: PLR0913 - options by name
     """
     fetch = fetch or _fetch
     outcome = fetch(cluster, service, lines, {}, "")
-    found = _checked(cluster, outcome, service, console)
+    results = _checked(cluster, outcome, service, console)
     printer = Printer(console)
-    printer.show(_logs(cluster, found))
-    cursors = _cursors(found)
+    printer.show(_logs(cluster, results))
+    cursors = _cursors(results)
     while follow:
         time.sleep(_POLL_INTERVAL)
-        found = fetch(cluster, service, _BURST, cursors, "").of(playbook.Task.READ_LOGS)
-        printer.show(_logs(cluster, found))
-        cursors |= {host: cursors.get(host, {}) | new for host, new in _cursors(found).items()}
+        results = fetch(cluster, service, _BURST, cursors, "").of(playbook.Task.READ_LOGS)
+        printer.show(_logs(cluster, results))
+        cursors |= {host: cursors.get(host, {}) | new for host, new in _cursors(results).items()}
     _raise_if_incomplete(cluster, outcome)
 
 
@@ -77,10 +77,10 @@ def show_task(  # noqa: PLR0913 - options by name
     from clusterkit.runtime._store import task_info  # noqa: PLC0415 - imports redis-py
 
     outcome = (fetch or _fetch)(cluster, service, entries, {}, task_id)
-    found = _checked(cluster, outcome, service, console)
+    results = _checked(cluster, outcome, service, console)
     logged = [
         (entry["time"], _name(cluster, host, log), entry["lines"])
-        for host, result in found.items()
+        for host, result in results.items()
         for log in result["logs"]
         for entry in log["entries"]
     ]
@@ -124,8 +124,8 @@ def _checked(
         console.print(
             Text(f"cannot read the logs of {failure.host}: {failure.message}", style="yellow"), soft_wrap=True
         )
-    found = outcome.of(playbook.Task.READ_LOGS)
-    slots = {name for result in found.values() for name in result["services"]}
+    results = outcome.of(playbook.Task.READ_LOGS)
+    slots = {name for result in results.values() for name in result["services"]}
     # worker-cpu.b is the second slot of the service worker-cpu.
     known = sorted({name.partition(".")[0] for name in slots})
     if service and service not in slots.union(known):
@@ -136,20 +136,20 @@ def _checked(
             if known
             else "no logs were found at all; check that the cluster is deployed and reachable",
         )
-    return found
+    return results
 
 
-def _cursors(found: dict[str, dict[str, Any]]) -> dict[str, dict[str, str]]:
+def _cursors(results: dict[str, dict[str, Any]]) -> dict[str, dict[str, str]]:
     return {
         host: {log["service"]: log["cursor"] for log in result["logs"] if log["cursor"]}
-        for host, result in found.items()
+        for host, result in results.items()
     }
 
 
-def _logs(cluster: Cluster, found: dict[str, dict[str, Any]]) -> list[tuple[str, list[str]]]:
+def _logs(cluster: Cluster, results: dict[str, dict[str, Any]]) -> list[tuple[str, list[str]]]:
     return [
         (_name(cluster, host, log), log["lines"])
-        for host, result in sorted(found.items())
+        for host, result in sorted(results.items())
         for log in result["logs"]
     ]
 

@@ -103,8 +103,8 @@ class Broker:
 
     def queues(self) -> dict[str, Queue]:
         """Return every queue of the virtual host by name."""
-        found = self.get(f"{self.scoped('queues')}?disable_stats=false&enable_queue_totals=true")
-        return {item["name"]: Queue.from_api(item) for item in found}
+        items = self.get(f"{self.scoped('queues')}?disable_stats=false&enable_queue_totals=true")
+        return {item["name"]: Queue.from_api(item) for item in items}
 
     def nodes(self) -> tuple[Node, ...]:
         """Return all broker nodes, preferably as reported by a node that sees a majority of them running.
@@ -114,24 +114,24 @@ class Broker:
         """
         if self._access == "policymaker":
             return tuple(map(Node.from_api, self._listed_nodes()))
-        found: tuple[Node, ...] = ()
+        nodes: tuple[Node, ...] = ()
         errors = []
         pool = ThreadPoolExecutor(len(self._nodes))
         requests = {pool.submit(api.request, "GET", "nodes", None, self._limit()): api for api in self._nodes}
         for future in as_completed(requests):
             try:
-                found = tuple(Node.from_api(item) for item in future.result())
+                nodes = tuple(Node.from_api(item) for item in future.result())
             except ERRORS as error:
                 errors.append(f"{requests[future].url}: {error}")
                 continue
             self._nodes.remove(requests[future])
             self._nodes.insert(0, requests[future])
-            if 2 * sum(node.running for node in found) > len(found):
+            if 2 * sum(node.running for node in nodes) > len(nodes):
                 break
         pool.shutdown(wait=False)
         if len(errors) == len(requests):
             raise self._failure(errors)
-        return found
+        return nodes
 
     def _listed_nodes(self) -> list[dict[str, Any]]:
         if self._access != "policymaker":
@@ -174,8 +174,8 @@ class Broker:
 
     def items(self, path: str, *names: str) -> list[dict[str, Any]]:
         """GET the list at the API endpoint ``path``, requesting only the fields in ``names``."""
-        found: list[dict[str, Any]] = self.get(f"{path}?columns={','.join(names)}")
-        return found
+        items: list[dict[str, Any]] = self.get(f"{path}?columns={','.join(names)}")
+        return items
 
     def declared(self) -> dict[str, list[dict[str, Any]]]:
         """Return the exchanges, bindings and policies of the virtual host, in definitions format."""
@@ -188,10 +188,10 @@ class Broker:
         """
         if self._access == "own":
             return dict(self.get("definitions"))
-        found = self.declared() | {"queues": self.get(self.scoped("queues"))}
+        definitions = self.declared() | {"queues": self.get(self.scoped("queues"))}
         if self._access == "policymaker":
-            return found | {"users": [], "permissions": [], "topic_permissions": []}
-        return found | {
+            return definitions | {"users": [], "permissions": [], "topic_permissions": []}
+        return definitions | {
             "users": self.get("users"),
             "permissions": self.get(f"{self.scoped('vhosts')}/permissions"),
             "topic_permissions": self.get(f"{self.scoped('vhosts')}/topic-permissions"),

@@ -157,8 +157,8 @@ class Outcome:
 
     def manifest(self) -> Manifest:
         """Return the app's manifest (its tasks, queues and settings), as the install task reported it."""
-        found = next(iter(self.of(Task.INSTALL_RELEASE).values()))
-        manifest: Manifest = found["manifest"]
+        result = next(iter(self.of(Task.INSTALL_RELEASE).values()))
+        manifest: Manifest = result["manifest"]
         return manifest
 
     def manifests(self) -> dict[str, Manifest]:
@@ -377,10 +377,10 @@ def _run(  # noqa: PLR0913 - options by name
         progress.idle()
     if runner.status != "successful" and not (partial and outcome.failures):
         raise _error(cluster, outcome, runner, playbook, app_secrets(cluster, variables))
-    if found := outcome.of(Task.READ_CA):
-        identity.check_hosts(cluster, {host: result["stdout"] for host, result in found.items()})
-    elif cluster.on_hosts and (found := outcome.of(Task.FIND_PROBLEMS)):
-        identity.check_hosts(cluster, {host: result["ca"] for host, result in found.items()})
+    if results := outcome.of(Task.READ_CA):
+        identity.check_hosts(cluster, {host: result["stdout"] for host, result in results.items()})
+    elif cluster.on_hosts and (results := outcome.of(Task.FIND_PROBLEMS)):
+        identity.check_hosts(cluster, {host: result["ca"] for host, result in results.items()})
     return outcome
 
 

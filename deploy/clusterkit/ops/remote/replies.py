@@ -48,9 +48,9 @@ def from_all(cluster: Cluster, ask: Callable[[int], T], senders: Callable[[T], C
     wanted = dict(expected(cluster)).keys()
     count = len(wanted) or 1
     while True:
-        found = ask(count)
-        names = senders(found)
+        replies = ask(count)
+        names = senders(replies)
         missing = wanted - set(map(logical, names))
         if len(names) < count or not missing:  # it timed out, or all have replied
-            return found
+            return replies
         count = len(names) + len(missing)

@@ -186,13 +186,13 @@ def _adapter() -> TypeAdapter[AuditEntry]:
 
 def merge(cluster: Cluster, others: Iterable[str]) -> None:
     """Append the valid lines of ``others`` that the local audit log lacks, oldest first."""
-    found = {
+    times = {
         line: datetime.fromisoformat(entry.since).timestamp() for line in others if (entry := validated(line))
     }
-    if found:
+    if times:
         with _appending(cluster) as file:
             known = set(lines(cluster))
-            file.writelines(f"{line}\n" for line in sorted(found, key=found.__getitem__) if line not in known)
+            file.writelines(f"{line}\n" for line in sorted(times, key=times.__getitem__) if line not in known)
 
 
 def record_killed(cluster: Cluster, earlier: AuditEntry | None) -> None:

@@ -115,9 +115,9 @@ def accepts(cluster: Cluster, host_ca: str) -> bool:
 
     Also return True if the host has no CA yet, or if no check is needed (see `needs_host_check`).
     """
-    pki, found = cluster.state_dir / "pki", _digests(host_ca)
+    pki, digests = cluster.state_dir / "pki", _digests(host_ca)
     known = {*_read(pki / _CA_DIGESTS_FILE).split(), *_digests(_read(pki / "ca.pem"))}
-    return not found or bool(found & known) or not needs_host_check(cluster)
+    return not digests or bool(digests & known) or not needs_host_check(cluster)
 
 
 def needs_host_check(cluster: Cluster) -> bool:

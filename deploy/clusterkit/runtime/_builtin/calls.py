@@ -134,10 +134,10 @@ def resolve(app: Celery, function: str) -> Callable[..., Any]:
     check(app, function)
     module, _, name = function.partition(":")
     # Not getattr: that would run a module's __getattr__ with a name from the message.
-    found = vars(importlib.import_module(module)).get(name)
-    if found is None:
+    target = vars(importlib.import_module(module)).get(name)
+    if target is None:
         raise ImportError(f"the deployed app has no function {function}; deploy a version that defines it")
-    plain = _plain(found)
+    plain = _plain(target)
     if not callable(plain) or (getattr(plain, "__module__", None), getattr(plain, "__qualname__", None)) != (
         module,
         name,
@@ -146,7 +146,7 @@ def resolve(app: Celery, function: str) -> Callable[..., Any]:
             f"workers do not call {function}: it is not a function, or is not defined in {module} itself."
             " Pass a function, named by the module that defines it and not by one that imports it"
         )
-    call: Callable[..., Any] = maybe_evaluate(found)
+    call: Callable[..., Any] = maybe_evaluate(target)
     if isinstance(call, celery.Task) and (options := task_keys.enforced(call)):
         raise NotCallableError(
             f"workers do not call {function}: the executor would ignore the task's {', '.join(options)}."

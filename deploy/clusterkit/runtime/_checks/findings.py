@@ -87,7 +87,7 @@ def rule(severity: Severity, title: str, *, fix: str, acceptable: bool = False) 
 
 def defect(manifest: Manifest, kind: DefectKind) -> Iterator[str | Fix]:
     """Yield the subjects of a defect that the import has found, and its own fix if it has one."""
-    if found := manifest.get("defects", {}).get(kind):
-        yield from found["subjects"]
-        if found["fix"]:
-            yield Fix(found["fix"])
+    if defect := manifest.get("defects", {}).get(kind):
+        yield from defect["subjects"]
+        if defect["fix"]:
+            yield Fix(defect["fix"])

@@ -83,30 +83,30 @@ def newly_named(old: Signatures | None, new: Signatures | None) -> Iterator[str]
             )
 
 
-def scheduled(found: Signatures | None) -> dict[str, Call]:
+def scheduled(recorded: Signatures | None) -> dict[str, Call]:
     """Return the call of each schedule entry, by the entry's name."""
-    return {name: Call(*call) for name, call in found["schedule"].items()} if found else {}
+    return {name: Call(*call) for name, call in recorded["schedule"].items()} if recorded else {}
 
 
-def of_schedule(found: Signatures | None) -> tuple[list[str], list[str]]:
+def of_schedule(recorded: Signatures | None) -> tuple[list[str], list[str]]:
     """Describe the schedule entries whose task cannot take their arguments: for certain, and probably."""
     certain: list[str] = []
     probable: list[str] = []
-    for name, call in scheduled(found).items():
-        if found and (text := found["parameters"].get(call.task)):
+    for name, call in scheduled(recorded).items():
+        if recorded and (text := recorded["parameters"].get(call.task)):
             problems = Parameters.parse(text).problems(call.positional, call.keywords)
             reasons = ", ".join(problem.text for problem in problems)
             line = f"schedule entry {name!r}: {call.task}{text} {reasons}"
-            (probable if call.task in found["wrapped"] else certain).extend([line] if problems else [])
+            (probable if call.task in recorded["wrapped"] else certain).extend([line] if problems else [])
     return certain, probable
 
 
 def of(app: Celery, names: Iterable[str], entries: Mapping[str, Mapping[str, Any]]) -> Signatures:
     """Return the parameters of the tasks ``names``, and the calls of the schedule's ``entries``."""
-    found = {name: of_task(app.tasks[name]) for name in required_tasks(names)}
+    described = {name: of_task(app.tasks[name]) for name in required_tasks(names)}
     return {
-        "parameters": {name: text for name, (text, _) in found.items()},
-        "wrapped": [name for name, (_, is_wrapped) in found.items() if is_wrapped],
+        "parameters": {name: text for name, (text, _) in described.items()},
+        "wrapped": [name for name, (_, is_wrapped) in described.items() if is_wrapped],
         "schedule": {
             name: calls.own(entry["task"], entry.get("args"), entry.get("kwargs"))
             for name, entry in entries.items()

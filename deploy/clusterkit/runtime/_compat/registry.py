@@ -343,13 +343,13 @@ def apply(role: Role) -> None:
 def _is_met(requirement: str) -> bool:
     name, _, parameters = requirement.removesuffix(")").partition("(")
     try:
-        found = resolve_name(name)
+        target = resolve_name(name)
     except (ImportError, AttributeError):
         return False
-    if not parameters or str(found.__module__).startswith(__package__):  # a test applied it directly
+    if not parameters or str(target.__module__).startswith(__package__):  # a test applied it directly
         return True
     expected = parameters.split(", ")
-    actual = inspect.signature(found).parameters
+    actual = inspect.signature(target).parameters
     # Instrumentation (Sentry, OpenTelemetry) may have wrapped the function with *args.
     is_wrapped = any(parameter.kind is parameter.VAR_POSITIONAL for parameter in actual.values())
     return is_wrapped or list(actual)[: len(expected)] == expected

@@ -75,7 +75,7 @@ TABLE: tuple[tuple[tuple[int, int, int], Capabilities], ...] = (
 def of(version: str) -> Capabilities:
     """Return the capabilities of a RabbitMQ ``version``. Raise ValueError if the version cannot be parsed."""
     numbers = parts(version)
-    return next(found for since, found in TABLE if numbers >= since)
+    return next(capabilities for since, capabilities in TABLE if numbers >= since)
 
 
 def fitted(definitions: dict[str, Any], version: str) -> dict[str, Any]:

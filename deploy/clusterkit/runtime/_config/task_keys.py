@@ -151,7 +151,7 @@ def rules_of(tasks: Mapping[str, Any]) -> dict[str, Rules]:
     Raises:
         BadInputError: an option is invalid or misspelled. The error names every such task.
     """
-    found = {
+    by_task = {
         name: Rules(inspect.signature(task.run), *(_option(task, option) for option in OPTIONS))
         for name, task in sorted(tasks.items())
         if any(_option(task, option) is not None for option in OPTIONS)
@@ -163,17 +163,17 @@ def rules_of(tasks: Mapping[str, Any]) -> dict[str, Rules]:
     )
     problems = [f"{name}: {problem}" for name, task in sorted(tasks.items()) for problem in _misspelled(task)]
     problems += [
-        f"{name}: {problem}" for name, rules in found.items() for problem in _problems(tasks[name], rules)
+        f"{name}: {problem}" for name, rules in by_task.items() for problem in _problems(tasks[name], rules)
     ]
     first_with_quota: dict[str, str] = {}
-    for name, rules in found.items():
+    for name, rules in by_task.items():
         first = first_with_quota.setdefault(rules.quota, name)
         if rules.quota and not math.isclose(rate(tasks[name].rate_limit), rate(tasks[first].rate_limit)):
             problems.append(
                 f"{name}: shares the quota {rules.quota!r} with {first}, whose rate_limit differs"
             )
     _refuse(problems)
-    return found
+    return by_task
 
 
 def _refuse(problems: Iterable[str]) -> None:

@@ -55,18 +55,18 @@ def main() -> None:
     except (OSError, ValueError, KeyError, TypeError) as error:
         parser.error(f"{options.previous} is not the output of check --json: {error!r}")
     with manifest.own_output() as output:
-        found = manifest.load_or_exit(
+        app_manifest = manifest.load_or_exit(
             os.environ["CLUSTERKIT_APP"], node.outbox, with_schedule=not node.settings
         )
         file = ClusterFile.load(os.environ[CONFIG_VARIABLE])
-        judged = _compatibility(file, node, found)
+        judged = _compatibility(file, node, app_manifest)
         text = f"{judged.text(everything=options.all)}\n\n{judged.summary()}; see {REFERENCE}\n"
         sys.stderr.write(f"{text.lstrip()}every app: {GENERAL}\n")
         if previous["tasks"] and "signatures" not in previous:
             sys.stderr.write("warning: the tasks' parameters were not compared, as --previous lacks them\n")
-        for warning in signatures.newly_named(previous.get("signatures"), found["signatures"]):
+        for warning in signatures.newly_named(previous.get("signatures"), app_manifest["signatures"]):
             sys.stderr.write(f"warning: {warning}\n")
-        changes = _changes(file, node, found, previous, advice=not options.allow_missing)
+        changes = _changes(file, node, app_manifest, previous, advice=not options.allow_missing)
         if changes and not options.allow_missing:
             step = (
                 f"make each change in two releases ({signatures.GUIDE}). Once no such call is sent or waiting"
@@ -76,7 +76,7 @@ def main() -> None:
             sys.stderr.write(f"warning: {changes}\n")
         if judged.errors:
             sys.exit(1)
-        described = json.dumps({**found, "findings": judged.to_json()}, indent=1)
+        described = json.dumps({**app_manifest, "findings": judged.to_json()}, indent=1)
         output.write(f"{described if options.json else f'ok: node {node.name} can run the app'}\n")
 
 

@@ -292,18 +292,18 @@ def _inspect_app(name: str, outbox: str, *, with_schedule: bool) -> Manifest:
     app = load(name)
     if not app.conf.get("clusterkit_cluster_file"):  # as in an image
         protect(app)
-    found = manifest(app, with_schedule=with_schedule, outbox=outbox)
+    described = manifest(app, with_schedule=with_schedule, outbox=outbox)
     if (queue := apps.own(app).task_default_queue) != DEFAULTS["task_default_queue"]:
-        found["named"]["task_default_queue"] = queue
-    found["source"] = source.of([name.partition(":")[0], *_modules(app)])
+        described["named"]["task_default_queue"] = queue
+    described["source"] = source.of([name.partition(":")[0], *_modules(app)])
     queues_of = (
-        found["tasks"].values(),
-        found["schedule"].values(),
-        found["named"].values(),
-        found["declared"],
+        described["tasks"].values(),
+        described["schedule"].values(),
+        described["named"].values(),
+        described["declared"],
     )
-    found |= access.of(app, itertools.chain(*queues_of))
-    return found | settings.of(app, found["tasks"])
+    described |= access.of(app, itertools.chain(*queues_of))
+    return described | settings.of(app, described["tasks"])
 
 
 def load_or_exit(name: str, outbox: str, *, with_schedule: bool = True) -> Manifest:
@@ -312,12 +312,12 @@ def load_or_exit(name: str, outbox: str, *, with_schedule: bool = True) -> Manif
     os.environ.setdefault("HOME", os.path.expanduser("~"))  # noqa: PTH111 - Path needs a passwd entry
     NO_LOSS["task_default_queue"] = DEFAULT  # where there is no cluster file, as in an image
     try:
-        found = _inspect_app(name, outbox, with_schedule=with_schedule)
+        described = _inspect_app(name, outbox, with_schedule=with_schedule)
     except ClusterkitError as error:
         sys.exit(report(error))
     except Exception as error:  # noqa: BLE001 - the app's code may raise anything
         sys.exit("".join(traceback.format_exception(error)) + import_error.summary(error))
-    return found
+    return described
 
 
 def own_output() -> TextIO:

@@ -91,12 +91,12 @@ def check_cluster_version(app: Celery) -> None:
         with contextlib.closing(
             store_client(app.conf.clusterkit_cluster_file, retry_for=0, timeout=2)
         ) as store:
-            found = bytes_to_str(store.get(store_keys.VERSION) or own)
+            deployed = bytes_to_str(store.get(store_keys.VERSION) or own)
     except (RedisError, OSError, ClusterkitError) as error:
         logging.getLogger(__name__).warning("cannot check the cluster's version: %s", error)
         return
-    if found != own:
-        problem = f"the cluster has contract version {found}, but this node has {own}"
+    if deployed != own:
+        problem = f"the cluster has contract version {deployed}, but this node has {own}"
         sys.exit(report(BadInputError(problem, next_step=EXPORT_AGAIN)))
 
 

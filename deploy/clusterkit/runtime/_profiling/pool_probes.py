@@ -135,8 +135,8 @@ def explain_exit(pid: int, error: BaseException) -> str:
     """Return how the process ``pid`` ended, from the ``error`` of its job, and its last memory size."""
     cause = "exited"
     # `SystemExit` has a negative status for a signal, and `Terminated` a positive one.
-    if found := re.search(r"^-(\d+)" if isinstance(error, SystemExit) else r"(?:^|signal )(\d+)", str(error)):
-        number = int(found[1])  # billiard's handler of a signal exits with the status -(256 - signal)
+    if match := re.search(r"^-(\d+)" if isinstance(error, SystemExit) else r"(?:^|signal )(\d+)", str(error)):
+        number = int(match[1])  # billiard's handler of a signal exits with the status -(256 - signal)
         with contextlib.suppress(ValueError):
             cause = f"was killed by {signal.Signals(min(number, 256 - number)).name}"
     size = f"was {sizes[pid] // 1024:,} MiB" if pid in sizes else "is unknown"

@@ -75,11 +75,11 @@ class Message:
     @classmethod
     def received(cls, message: amqp.Message) -> Self:
         """Create a message from a py-amqp delivery."""
-        found = dict(message.properties)
-        headers = found.pop("application_headers", None) or {}
+        properties = dict(message.properties)
+        headers = properties.pop("application_headers", None) or {}
         info = message.delivery_info
         body = message.body.encode() if isinstance(message.body, str) else bytes(message.body or b"")
-        return cls(body, found, headers, info["exchange"], info["routing_key"], info["delivery_tag"])
+        return cls(body, properties, headers, info["exchange"], info["routing_key"], info["delivery_tag"])
 
     def without_deaths(self) -> Message:
         """Return a copy without RabbitMQ's dead-letter headers."""
@@ -246,10 +246,10 @@ def check_delivery_limit(get: Callable[[str], Any], vhost: str, queue: str) -> N
 
     ``get`` requests a path of RabbitMQ's HTTP API. Nothing is raised if it has no statistics of the queue.
     """
-    found = get(f"queues/{quote(vhost, safe='')}/{queue}?columns=state,effective_policy_definition") or {}
-    if found.get("state") != "running" or "effective_policy_definition" not in found:
+    details = get(f"queues/{quote(vhost, safe='')}/{queue}?columns=state,effective_policy_definition") or {}
+    if details.get("state") != "running" or "effective_policy_definition" not in details:
         return
-    limit = dict(found["effective_policy_definition"]).get("delivery-limit", _DEFAULT_DELIVERY_LIMIT)
+    limit = dict(details["effective_policy_definition"]).get("delivery-limit", _DEFAULT_DELIVERY_LIMIT)
     if 0 <= limit < UNLIMITED_DELIVERIES:
         raise ClusterkitError(
             f"cannot read queue {queue}: its policy is missing or overridden, so RabbitMQ would delete each"

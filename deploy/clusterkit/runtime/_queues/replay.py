@@ -67,14 +67,14 @@ def announce(file: ClusterFile, queue: str) -> None:
         store.set(store_keys.READERS + queue, uuid.uuid4().hex)
 
 
-def with_reasons(file: ClusterFile, found: Iterator[DeadLetter], warn: Report) -> Iterator[DeadLetter]:
-    """Yield each dead letter in ``found``, adding the worker's reason for rejecting it if one is stored.
+def with_reasons(file: ClusterFile, letters: Iterator[DeadLetter], warn: Report) -> Iterator[DeadLetter]:
+    """Yield each dead letter in ``letters``, adding the worker's reason for rejecting it if one is stored.
 
     If the result store is unreachable, call ``warn`` once and continue without the reasons.
     """
     available = True
     with store_client(file, retry_for=0, timeout=_STORE_TIMEOUT) as store:
-        while batch := list(islice(found, _BATCH)):
+        while batch := list(islice(letters, _BATCH)):
             records: dict[str, rejections.Rejection] = {}
             if available and not all(dead.failure for dead in batch):
                 try:

@@ -70,12 +70,12 @@ def stack(app: Celery, store: Any, task_id: str, seconds: float = 0) -> Json:
         BadInputError: no node runs the task.
         ClusterUnreachableError: a node that may run the task does not answer, or cannot read the stack.
     """
-    found = read(app, store, task_id)
-    task_id = task_ids.expand(task_id, (task["id"] for task in found["tasks"]))
-    runs = [task for task in found["tasks"] if task["id"] == task_id]
-    if not runs and found["unknown"]:
+    report = read(app, store, task_id)
+    task_id = task_ids.expand(task_id, (task["id"] for task in report["tasks"]))
+    runs = [task for task in report["tasks"] if task["id"] == task_id]
+    if not runs and report["unknown"]:
         raise ClusterUnreachableError(
-            f"task {task_id} was not found, but {'; '.join(found['unknown'])}", next_step=_STATUS
+            f"task {task_id} was not found, but {'; '.join(report['unknown'])}", next_step=_STATUS
         )
     if not runs:
         raise BadInputError(f"task {task_id} is not running", next_step="see clusterkit task list")

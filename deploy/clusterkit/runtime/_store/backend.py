@@ -294,12 +294,12 @@ class Backend(EncodingBackend):
 
     def _set_unless_succeeded(self, key: Any, value: Any, request: Any, expires: int) -> None:
         while True:
-            found = self.client.get(key)
-            before = self.decode(found) if found else {"status": states.PENDING}
+            stored = self.client.get(key)
+            before = self.decode(stored) if stored else {"status": states.PENDING}
             if before["status"] == states.SUCCESS and not publish_ids.supersedes(request, before):
                 return
             with self.client.pipeline(transaction=False) as pipe:
-                pipe.eval(COMPARE_AND_SET, 1, key, found or b"", value, expires)
+                pipe.eval(COMPARE_AND_SET, 1, key, stored or b"", value, expires)
                 self.request_confirmation(pipe)
                 replies = pipe.execute()
             if replies[0]:
@@ -310,11 +310,11 @@ class Backend(EncodingBackend):
     def write_progress(self, client: Any, request: Context, progress: dict[str, Any]) -> None:
         """Store the state `PROGRESS` through ``client``, unless this call of the task has a final state."""
         key = self.get_key_for_task(request.id)
-        found = client.get(key) or b""
-        before = self.decode(found) if found else {"status": states.PENDING}
+        stored = client.get(key) or b""
+        before = self.decode(stored) if stored else {"status": states.PENDING}
         if before["status"] not in states.READY_STATES or publish_ids.supersedes(request, before):
             value = self.encode(self.result_meta(progress, PROGRESS, None, request) | {"task_id": request.id})
-            if client.eval(COMPARE_AND_SET, 1, key, found, value, self.expires or 0):
+            if client.eval(COMPARE_AND_SET, 1, key, stored, value, self.expires or 0):
                 client.publish(key, value)
 
     def result_meta(
@@ -363,16 +363,16 @@ class Backend(EncodingBackend):
         """Read the states of ``results`` in bulk, and return the ids of those that have not finished."""
         unfinished: set[str] = set()
         for start in range(0, len(results), revokes.BATCH):
-            batch, found = results[start : start + revokes.BATCH], {}
+            batch, statuses = results[start : start + revokes.BATCH], {}
             values = self.client.mget([self.get_key_for_task(member.id) for member in batch])
             for member, stored in zip(batch, values, strict=True):
                 meta = self.decode_result(stored) if stored else {"status": states.PENDING}
                 if meta["status"] in states.READY_STATES:
                     remember(member, meta)
                 else:
-                    found[member.id] = meta["status"]
-            revoked = self.ensure(lambda found: [*self.revoked_of(found)], (found,))
-            unfinished |= found.keys() - {meta["task_id"] for meta in revoked}
+                    statuses[member.id] = meta["status"]
+            revoked = self.ensure(lambda statuses: [*self.revoked_of(statuses)], (statuses,))
+            unfinished |= statuses.keys() - {meta["task_id"] for meta in revoked}
         return unfinished
 
     def revoked_of(self, unfinished: dict[str, str]) -> Iterator[dict[str, Any]]:

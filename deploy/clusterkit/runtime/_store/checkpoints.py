@@ -422,5 +422,5 @@ def current() -> Run:
 
 def latest() -> TaskRun | None:
     """Return the run of the task that the worker last started in this context, if it has used a step."""
-    found = attempt.get(None)
-    return found.run if found else None
+    latest_attempt = attempt.get(None)
+    return latest_attempt.run if latest_attempt else None

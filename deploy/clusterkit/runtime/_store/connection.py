@@ -257,8 +257,8 @@ class _Sentinels(Sentinel):
             )
         if all(isinstance(error, redis.exceptions.AuthenticationError) for error in errors.values()):
             raise next(iter(errors.values()))
-        found = "; ".join(f"{address}: {error}" for address, error in errors.items())
-        raise MasterNotFoundError(f"cannot connect to any Sentinel: {found}")
+        reasons = "; ".join(f"{address}: {error}" for address, error in errors.items())
+        raise MasterNotFoundError(f"cannot connect to any Sentinel: {reasons}")
 
 
 def store_client(

@@ -164,9 +164,9 @@ def recorder(app: Celery, node: str) -> Recorder:
 def read(store: redis.Redis, fingerprints: Iterable[str]) -> dict[str, Rejection]:
     """Return the stored `Rejection` for each message fingerprint, omitting fingerprints that have none."""
     wanted = list(fingerprints)
-    found: list[Any] = store.mget([PREFIX + task_id for task_id in wanted]) if wanted else []
+    records: list[Any] = store.mget([PREFIX + task_id for task_id in wanted]) if wanted else []
     return {
         task_id: Rejection(**json.loads(record))
-        for task_id, record in zip(wanted, found, strict=True)
+        for task_id, record in zip(wanted, records, strict=True)
         if record
     }

@@ -71,14 +71,14 @@ def forget(store: Any) -> None:
 
 def names(store: Any, cursor: int) -> tuple[int, list[bytes]]:
     """Return the next cursor (0 when done) and a page of revoked ids and stamps. Start with cursor 0."""
-    cursor, found = store.zscan(KEY, cursor, count=BATCH)
-    return cursor, [member.removeprefix(_LONG.encode()) for member, _ in found]
+    cursor, members = store.zscan(KEY, cursor, count=BATCH)
+    return cursor, [member.removeprefix(_LONG.encode()) for member, _ in members]
 
 
 def has(store: Any, wanted: list[str]) -> bool:
     """Return whether any of the ``wanted`` ids or stamps is revoked."""
-    found = store.zmscore(KEY, [prefix + name for name in wanted for prefix in ("", _LONG)])
-    return any(at is not None for at in found)
+    scores = store.zmscore(KEY, [prefix + name for name in wanted for prefix in ("", _LONG)])
+    return any(at is not None for at in scores)
 
 
 def members_of(task_id: str) -> list[str]:

@@ -70,11 +70,11 @@ def store_outcome(store: redis.Redis, death: Death, value: Any, expires: int | N
     """
     key, number = _key(death.task_id), death.number
     while True:
-        found: Any = store.get(key) or b""
-        if found and _is_final(found, number) and not publish_ids.supersedes(decode(value), decode(found)):
-            return _death_number(found) == number
+        stored: Any = store.get(key) or b""
+        if stored and _is_final(stored, number) and not publish_ids.supersedes(decode(value), decode(stored)):
+            return _death_number(stored) == number
         reply = store.eval(
-            _STORE_OUTCOME, 2, key, PREFIX + death.identity, found, value, number, expires or 0
+            _STORE_OUTCOME, 2, key, PREFIX + death.identity, stored, value, number, expires or 0
         )
         if reply != _CHANGED:
             return bool(reply == _STORED)
@@ -82,8 +82,8 @@ def store_outcome(store: redis.Redis, death: Death, value: Any, expires: int | N
 
 def result(store: redis.Redis, task_id: str) -> bytes | None:
     """Return a task's stored result as raw bytes, or None."""
-    found: Any = store.get(_key(task_id))
-    return found  # type: ignore[no-any-return]
+    stored: Any = store.get(_key(task_id))
+    return stored  # type: ignore[no-any-return]
 
 
 def has_succeeded(headers: dict[str, Any], value: bytes | None) -> bool:
@@ -97,11 +97,11 @@ def replayed(store: redis.Redis, death: Death, before: bytes | None = None) -> N
     Pass the task's stored result from just before the resend as ``before``. The resent task may already have
     failed again, and comparing with ``before`` keeps that new failure from being deleted.
     """
-    found = result(store, death.task_id) or b""
-    is_stale = _death_number(found) or (
-        found == before and decode(found).get("status") in states.EXCEPTION_STATES
+    stored = result(store, death.task_id) or b""
+    is_stale = _death_number(stored) or (
+        stored == before and decode(stored).get("status") in states.EXCEPTION_STATES
     )
-    old = found if found and is_stale else b""
+    old = stored if stored and is_stale else b""
     store.eval(_REPLAYED, 2, _key(death.task_id), PREFIX + death.identity, death.number, KEEP, old)
 
 

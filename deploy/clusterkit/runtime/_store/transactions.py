@@ -73,10 +73,10 @@ def _listen(module: str, name: str, event: str, listener: Any) -> None:
 
 
 def _own_sessions() -> WeakSet[Any]:
-    if (found := sessions.get()) is None:
-        found = WeakSet()
-        sessions.set(found)
-    return found
+    if (known := sessions.get()) is None:
+        known = WeakSet()
+        sessions.set(known)
+    return known
 
 
 def _note_session(session: Any, _transaction: Any) -> None:

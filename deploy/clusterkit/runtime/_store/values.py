@@ -81,6 +81,6 @@ def _unpack(value: Any) -> Any:
 def _enum(name: str) -> Any:
     """Return the enum class ``module:name``, or None. A message may name it, so nothing is imported."""
     module, _, path = name.partition(":")
-    found: Any = sys.modules.get(module)
-    found = functools.reduce(lambda owner, part: getattr(owner, part, None), path.split("."), found)
-    return found if isinstance(found, type) and issubclass(found, Enum) else None
+    target: Any = sys.modules.get(module)
+    target = functools.reduce(lambda owner, part: getattr(owner, part, None), path.split("."), target)
+    return target if isinstance(target, type) and issubclass(target, Enum) else None

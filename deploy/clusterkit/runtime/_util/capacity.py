@@ -37,7 +37,7 @@ def memory_of(root: Path) -> tuple[int, int]:
 
 def _groups(root: Path, controller: str) -> list[Path]:
     """Return the directories of this process's cgroup (v1 or v2) and of all its parent cgroups."""
-    found = []
+    folders = []
     for line in read_text(root / "proc/self/cgroup").splitlines():
         _, controllers, path = line.split(":", 2)
         if controllers and controller not in controllers.split(","):
@@ -45,8 +45,8 @@ def _groups(root: Path, controller: str) -> list[Path]:
         # v1 is mounted as `cpu` or `cpu,cpuacct`, possibly through a symlink. v2 has no controller name.
         top = root / "sys/fs/cgroup" / controllers
         inside = top / path.lstrip("/")
-        found += [inside, *(above for above in inside.parents if above == top or top in above.parents)]
-    return found
+        folders += [inside, *(above for above in inside.parents if above == top or top in above.parents)]
+    return folders
 
 
 def _quota(group: Path) -> float | None:

@@ -37,13 +37,13 @@ def digest(items: Sequence[Any]) -> str:
     Raises:
         TypeError: An item has no value that could be compared between processes. The text is its type.
     """
-    found = hashlib.blake2b(digest_size=8)
+    hasher = hashlib.blake2b(digest_size=8)
     try:
         for item in [items] if isinstance(items, range) else items:
-            found.update(_text(item).encode() + b"\n")
+            hasher.update(_text(item).encode() + b"\n")
     except RecursionError:
         raise TypeError(type(item).__name__) from None
-    return found.hexdigest()
+    return hasher.hexdigest()
 
 
 def _text(value: Any) -> str:

@@ -78,10 +78,10 @@ def probe(kind: str) -> None:
     """Exit with a message unless the node is ``alive`` or ``ready``, as ``kind`` says."""
     start = "@" + prefix(os.environ.get("CLUSTERKIT_CONFIG", ""))
     with open("/proc/net/unix", errors="replace") as sockets:  # noqa: PTH123 - as above
-        found = [line.strip().split("/")[-3:] for line in sockets if start in line]
-    if not found:
+        rows = [line.strip().split("/")[-3:] for line in sockets if start in line]
+    if not rows:
         sys.exit("no clusterkit-worker runs here with this $CLUSTERKIT_CONFIG")
-    when, timeout, shown = max(found, key=lambda fields: float(fields[0]))
+    when, timeout, shown = max(rows, key=lambda fields: float(fields[0]))
     state, *fault = shown.split(":")
     silent = time.monotonic() - float(when)
     if 0 < float(timeout) < silent:

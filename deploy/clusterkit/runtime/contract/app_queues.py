@@ -37,15 +37,15 @@ def grants(names: Iterable[str], name: str, task_queues: Iterable[str] = ()) -> 
 
 def explained(refusal: str) -> str:
     """Return the broker's error text ``refusal``, with the inventory key that would grant the access."""
-    found = _REFUSAL.search(refusal)
-    if found and found[2] == "amq.default":
+    match = _REFUSAL.search(refusal)
+    if match and match[2] == "amq.default":
         return (
             f"{refusal}. The default exchange reaches every queue, so clusterkit does not grant it: publish"
             " through an exchange that `app_exchanges` lists in the inventory"
         )
-    if not (found and grants(["*"], found[2])):
+    if not (match and grants(["*"], match[2])):
         return refusal
     return (
-        f"{refusal}. If this is the app's own {found[1]}, add it to `app_{found[1]}s` in clusterkit's"
+        f"{refusal}. If this is the app's own {match[1]}, add it to `app_{match[1]}s` in clusterkit's"
         " inventory; a producer also needs `app_queues: true`"
     )

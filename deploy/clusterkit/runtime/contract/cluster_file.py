@@ -128,8 +128,8 @@ class ClusterFile:
         """
         try:
             content: dict[str, Any] = json.loads(Path(path).read_text(encoding="utf-8"))
-            if (found := content.get("format")) != FORMAT:
-                written = "no format version" if found is None else f"format {found!r}"
+            if (version := content.get("format")) != FORMAT:
+                written = "no format version" if version is None else f"format {version!r}"
                 raise BadInputError(
                     f"the cluster file {path} has {written},"
                     f" but clusterkit {__version__} reads only format {FORMAT}",

@@ -229,15 +229,15 @@ class Counters:
     def store_failures(self, store: redis.Redis, queue_of: Callable[[str], str | None], now: float) -> None:
         """Add the new failures to those of the minute of ``now``. ``queue_of`` takes a consumer tag."""
         with self._lock:
-            found = self._unstored.copy()
+            unstored = self._unstored.copy()
         with store.pipeline() as commands:
-            for (tag, routing_key), number in found.items():
+            for (tag, routing_key), number in unstored.items():
                 key = f"{_FAILURES}{queue_of(tag) or routing_key}:{int(now // 60)}"
                 commands.incrby(key, number)
                 commands.expire(key, _FAILURES_KEPT)
             commands.execute()
         with self._lock:
-            self._unstored -= found
+            self._unstored -= unstored
 
     def sent_by(self, sender: str | None, task: str, *outcomes: str, number: int = 1) -> None:
         """Count the ``outcomes`` of ``number`` runs once more, for their ``sender`` (`sender_of`)."""
@@ -283,12 +283,12 @@ class Counters:
 
     def still_deferred(self) -> dict[str, int]:
         """Return the number of messages that this node has deferred and that have not returned, by queue."""
-        now, found = time.monotonic(), Counter[str]()
+        now, counts = time.monotonic(), Counter[str]()
         with self._lock:
             self._returning = Counter({key: count for key, count in self._returning.items() if key[1] > now})
             for (queue, _), count in self._returning.items():
-                found[queue] += count
-        return dict(found)
+                counts[queue] += count
+        return dict(counts)
 
     def deduplicated(self, task: str) -> None:
         """Count a call of ``task`` that was skipped because it duplicates another call."""
@@ -463,15 +463,15 @@ def read(store: redis.Redis) -> dict[str, Report]:
     """Return the latest report of each node that reported in the last minute, by Celery node name."""
     index: Any = store.zrange(INDEX, 0, -1)
     nodes = [node.decode() for node in index]
-    found: list[Any] = store.mget([PREFIX + node for node in nodes]) if nodes else []
+    values: list[Any] = store.mget([PREFIX + node for node in nodes]) if nodes else []
     return {
         node: Report.from_json(json.loads(encoded))
-        for node, encoded in zip(nodes, found, strict=True)
+        for node, encoded in zip(nodes, values, strict=True)
         if encoded
     }
 
 
 def failures(store: redis.Redis, queue: str, minutes: Iterable[int]) -> list[int]:
     """Return the number of tasks of ``queue`` that failed in each of ``minutes`` (Unix time / 60)."""
-    found: Any = store.mget([f"{_FAILURES}{queue}:{minute}" for minute in minutes])
-    return [int(number or 0) for number in found]
+    values: Any = store.mget([f"{_FAILURES}{queue}:{minute}" for minute in minutes])
+    return [int(number or 0) for number in values]

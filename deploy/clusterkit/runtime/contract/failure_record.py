@@ -60,10 +60,10 @@ class Failure:
 
         Also return None if there is an `x-death` header, which means that RabbitMQ dead-lettered the message.
         """
-        found = headers.get(FAILURE)
-        if not isinstance(found, dict) or "x-death" in headers:
+        record = headers.get(FAILURE)
+        if not isinstance(record, dict) or "x-death" in headers:
             return None
-        return cls(**{field.name: str(found.get(field.name) or "") for field in fields(cls)})
+        return cls(**{field.name: str(record.get(field.name) or "") for field in fields(cls)})
 
 
 def capacity(policy: Mapping[str, Any], messages: int, size: int) -> int:

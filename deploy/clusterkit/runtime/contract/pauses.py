@@ -51,10 +51,10 @@ def read(store: redis.Redis, queues: Iterable[str], host: str = "") -> dict[str,
     """
     names = list(queues)
     keys = [PREFIX + name for name in (*names, *([of_host(host)] if host else []))]
-    found: Any = store.mget(keys) if keys else []
+    records: Any = store.mget(keys) if keys else []
     if host:
-        found = [record or found[-1] for record in found[:-1]]
-    return {name: _parsed(name, record) for name, record in zip(names, found, strict=True) if record}
+        records = [record or records[-1] for record in records[:-1]]
+    return {name: _parsed(name, record) for name, record in zip(names, records, strict=True) if record}
 
 
 def _parsed(queue: str, record: bytes | str) -> Pause:

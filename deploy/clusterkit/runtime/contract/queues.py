@@ -55,8 +55,8 @@ def named(options: Mapping[str, Any] | str) -> str | None:
         return options
     queue, key, exchange = (options.get(name) for name in ("queue", "routing_key", "exchange"))
     if queue or not key:
-        found = queue or exchange
-        return getattr(found, "name", found) or None
+        entity = queue or exchange
+        return getattr(entity, "name", entity) or None
     return DELAY.sub("", key, count=1)
 
 

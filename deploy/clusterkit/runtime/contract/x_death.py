@@ -30,9 +30,9 @@ def last_death(headers: dict[str, Any]) -> dict[str, Any]:
     Passing through a delay queue also adds an entry. RabbitMQ lists the newest entry first.
     """
     deaths = headers.get("x-death")
-    found = [death for death in deaths if isinstance(death, dict)] if isinstance(deaths, list) else []
+    valid = [death for death in deaths if isinstance(death, dict)] if isinstance(deaths, list) else []
     last = headers.get("x-last-death-queue")
-    return next((death for death in found if death.get("queue") == last), found[0] if found else {})
+    return next((death for death in valid if death.get("queue") == last), valid[0] if valid else {})
 
 
 def times(headers: dict[str, Any]) -> int:

@@ -52,5 +52,5 @@ def report(cluster: ClusterFile, using: Any, stop: threading.Event) -> None:
 
 def read(store: Any) -> Backlog | None:
     """Return the latest outbox backlog report from the result store, or None if it is over a minute old."""
-    found = store.get(OUTBOX)
-    return Backlog(**json.loads(found)) if found else None
+    stored = store.get(OUTBOX)
+    return Backlog(**json.loads(stored)) if stored else None

@@ -74,19 +74,19 @@ def find(location: str) -> Any:
             )
         return name or "default"
     try:
-        found = symbol_by_name(location)
+        target = symbol_by_name(location)
     except (ImportError, AttributeError, ValueError) as error:
         raise BadInputError(
             f"the outbox has no database at {location!r}: {error}",
             next_step="set `outbox` in the inventory to a SQLAlchemy engine (module:name) or to django",
         ) from error
-    if not hasattr(found, "begin") or hasattr(found, "sync_engine"):
+    if not hasattr(target, "begin") or hasattr(target, "sync_engine"):
         raise BadInputError(
-            f"{location!r} is a {type(found).__name__}, and the outbox needs an engine",
+            f"{location!r} is a {type(target).__name__}, and the outbox needs an engine",
             next_step="set `outbox` in the inventory to an engine from sqlalchemy.create_engine();"
             " async engines are not supported",
         )
-    return found
+    return target
 
 
 def run(using: Any, sql: str, **values: Any) -> Any:

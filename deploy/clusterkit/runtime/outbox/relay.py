@@ -116,11 +116,11 @@ class Lease:
         run(self._using, f"UPDATE {RELAY} SET holder = '' WHERE holder = :name", name=self._name)
 
     def _is_free(self) -> bool:
-        found = run(self._using, f"SELECT holder, counter FROM {RELAY}")
-        if not found:  # if relays race, the primary key lets only one insert succeed
+        rows = run(self._using, f"SELECT holder, counter FROM {RELAY}")
+        if not rows:  # if relays race, the primary key lets only one insert succeed
             run(self._using, f"INSERT INTO {RELAY} (id, holder, counter) VALUES (1, '', 0)")
             return False
-        seen = tuple(found[0])
+        seen = tuple(rows[0])
         if seen != self._seen:
             self._seen, self._seen_at = seen, time.monotonic()
         return seen[0] in {"", self._name} or time.monotonic() - self._seen_at > _LEASE_TIMEOUT

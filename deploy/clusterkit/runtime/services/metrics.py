@@ -291,12 +291,12 @@ class Metrics:
         queues: dict[str, Queue] = {}
         for source, values in (("broker", self._of_broker), ("results", self.of_store)):
             try:
-                found, up = list(values(queues)), 1
+                samples, up = list(values(queues)), 1
             except Exception as error:  # noqa: BLE001 - the other source is still exported
                 logger.warning("cannot read metrics from the %s: %r", SOURCES[source], error)
-                found, up = [], 0
+                samples, up = [], 0
             yield "clusterkit_source_up", (source,), (up,)
-            yield from found
+            yield from samples
 
     def of_store(self, queues: Mapping[str, Queue]) -> Iterator[Value]:
         """Yield the store's samples, and which ``queues`` have stalled. Raise `RedisError` if it is down."""

@@ -70,11 +70,11 @@ def provided(kind: str, config: pytest.Config, settings: dict[str, Any]) -> Iter
 
 
 def _executable() -> str:
-    found = shutil.which("clusterkit", path=sysconfig.get_path("scripts")) or shutil.which("clusterkit")
-    if not found:
+    program = shutil.which("clusterkit", path=sysconfig.get_path("scripts")) or shutil.which("clusterkit")
+    if not program:
         pytest.fail(
             "this fixture needs the `clusterkit` command, which is neither in this environment nor on PATH:"
             " install it as described in clusterkit's docs/howto/install.md",
             pytrace=False,
         )
-    return found
+    return program

@@ -124,12 +124,12 @@ def restore(
             " taken over or created again",
             next_step="--force restores the backup with these later secrets",
         )
-    found = backups.conflicts(content, described, directory, keep_inventory=keep_inventory)
-    if found and not force:
+    conflicts = backups.conflicts(content, described, directory, keep_inventory=keep_inventory)
+    if conflicts and not force:
         raise BadInputError(
             "\n  ".join(
                 [f"cluster {content.cluster!r} already exists here, and these files differ from the backup:"]
-                + [str(path) for path in found]
+                + [str(path) for path in conflicts]
             ),
             next_step="--force moves them aside; --keep keeps the existing inventory",
         )
@@ -199,8 +199,8 @@ def _vault(password_file: Path | None, *, new: bool) -> Vault:
 
     if password_file:
         return vault.Vault(password_file)
-    if found := vault.from_environment():
-        return found
+    if given := vault.from_environment():
+        return given
     if not sys.stdin.isatty():
         raise BadInputError(
             "cannot prompt for the backup password: standard input is not a terminal",

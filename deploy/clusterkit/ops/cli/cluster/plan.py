@@ -30,20 +30,20 @@ def plan(
     from clusterkit.ops.operations.deploy import plan
 
     loaded = load(cluster)
-    found = plan.plan(loaded, stderr, allow_missing=allow_missing)
+    planned = plan.plan(loaded, stderr, allow_missing=allow_missing)
     if as_json:
-        print_json(found.to_json())
+        print_json(planned.to_json())
     else:
-        verdict = f"no changes: cluster {loaded.name} is up to date, with release {found.release}"
-        if found.changes:
+        verdict = f"no changes: cluster {loaded.name} is up to date, with release {planned.release}"
+        if planned.changes:
             columns = ("action", "kind", "name", "hosts", "detail")
             table = new_table(f"Plan for cluster {loaded.name}", *columns, whole=columns[:2])
-            for change in found.changes:
+            for change in planned.changes:
                 cells = (change.kind, change.name, ", ".join(change.hosts), change.detail)
                 table.add_row(Text(change.action, _STYLES.get(change.action, "")), *map(Text, cells))
             stdout.print(table)
-            verdict = f"{len(found.changes)} change(s) pending. To apply: {loaded.command('cluster up')}"
-        for line in (*(f"note: {note}" for note in found.notes), verdict):
+            verdict = f"{len(planned.changes)} change(s) pending. To apply: {loaded.command('cluster up')}"
+        for line in (*(f"note: {note}" for note in planned.notes), verdict):
             print_line(line)
-    if found.changes:
+    if planned.changes:
         raise typer.Exit(ChangesPendingError.exit_code)  # a result, so no error message

@@ -118,11 +118,11 @@ def releases(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> N
     from clusterkit.ops.operations.release import rollout
 
     loaded = load_deployed(cluster)
-    found = rollout.known(loaded)
+    releases = rollout.known(loaded)
     if as_json:
-        print_json([asdict(release) for release in found])
+        print_json([asdict(release) for release in releases])
     else:
-        views.show_releases(loaded, found, stdout)
+        views.show_releases(loaded, releases, stdout)
 
 
 def _show(rolled: RolloutResult, *, as_json: bool) -> None:

@@ -53,14 +53,14 @@ def watch(load: Callable[[], Cluster], status_of: Callable[[Cluster], Status], *
 
     def update() -> None:
         cluster = load()
-        found = status_of(cluster)
+        status = status_of(cluster)
         if as_json:
-            print_json(found.to_json())
+            print_json(status.to_json())
             return
         failures.read(cluster)
         with stdout:  # one write, so that the screen does not flicker
             stdout.clear()
-            views.show(found, stdout)
+            views.show(status, stdout)
             views.show_failures(failures.lines(), since, stdout)
 
     with suppress(KeyboardInterrupt, InterruptedByUserError):

@@ -40,14 +40,14 @@ def costs(
     from clusterkit.runtime.contract import counters
 
     with session.store(load_deployed(cluster, containers=True)) as store:
-        found = table(counters.read(store), sort)
+        report = table(counters.read(store), sort)
     if as_json:
-        print_json(found)
+        print_json(report)
         return
     rows = new_table("Costs", "task", "pool", *NUMBERS.values(), right=(*NUMBERS.values(),), whole=("pool",))
-    for task in found["tasks"]:
+    for task in report["tasks"]:
         names = (Text(readable(task[key])) for key in ("task", "pool"))
         rows.add_row(*names, *(shown(key, task[key]) for key in NUMBERS))
     stdout.print(rows)
-    for note in found["notes"]:
+    for note in report["notes"]:
         print_line(readable(note))

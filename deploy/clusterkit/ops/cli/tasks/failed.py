@@ -159,13 +159,13 @@ def show(
 
     loaded, selection = _select(cluster, Selection((name,)), dead=dead)
     _warn_of_gap(loaded, selection.source)
-    found = [
+    letters = [
         letter.to_json(redact=redact, whole=True) for letter in dead_letters.show(loaded, selection, _warn)
     ]
     if as_json:
-        print_json({"failed": found})
+        print_json({"failed": letters})
         return
-    for fields in found:
+    for fields in letters:
         _show(fields)
 
 
@@ -306,16 +306,16 @@ def drop(
     loaded, selection = _select(cluster, wanted.between(since, until), dead=dead, every=every)
     source = selection.source
     gap = _warn_of_gap(loaded, source)
-    found = dead_letters.survey(loaded, selection, lambda _: None)
-    if found.matched:
-        _confirm_drop(loaded, found, source, yes=yes)
+    surveyed = dead_letters.survey(loaded, selection, lambda _: None)
+    if surveyed.matched:
+        _confirm_drop(loaded, surveyed, source, yes=yes)
     # Microseconds, because a script may run this command twice within a second.
     path = loaded.state_dir / "dropped" / f"{datetime.now(UTC):%Y%m%d-%H%M%S-%f}.jsonl"
     dropped = 0
-    if found.matched:
+    if surveyed.matched:
         title = f"cluster {loaded.name}: drop {source.noun}s"
         with audited(loaded), single_phase(title, "Drop") as doing:
-            dropped = dead_letters.drop(loaded, selection, found, path, doing)
+            dropped = dead_letters.drop(loaded, selection, surveyed, path, doing)
     if as_json:
         print_json({"dropped": dropped, "file": str(path) if dropped else None})
     elif dropped:

@@ -35,17 +35,17 @@ def list_queues(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -
     loaded = load_deployed(cluster, containers=True)
     with session.store(loaded) as store:
         broker = session.monitor(loaded)
-        found = read(broker.get, store, [*loaded.queues], broker.vhost)
+        overview = read(broker.get, store, [*loaded.queues], broker.vhost)
     if as_json:
-        print_json(found)
+        print_json(overview)
         return
     table = new_table("Queues", "queue", *NUMBERS.values(), right=(*NUMBERS.values(),), whole=("queue",))
-    for queue in found["queues"]:
+    for queue in overview["queues"]:
         table.add_row(queue["name"], *(shown(key, queue[key]) for key in NUMBERS))
-    stdout.print(table, f"delayed tasks of all queues: {found['delayed']:,}")
+    stdout.print(table, f"delayed tasks of all queues: {overview['delayed']:,}")
     for note in (
-        *found["problems"],
-        *(Pause(**queue["paused"]) for queue in found["queues"] if queue["paused"]),
+        *overview["problems"],
+        *(Pause(**queue["paused"]) for queue in overview["queues"] if queue["paused"]),
     ):
         stdout.print(str(note), markup=False, highlight=False, soft_wrap=True)
 

@@ -28,13 +28,13 @@ def list_entries(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) 
     from clusterkit.runtime._store.timetable import read, relative
 
     with session.store(load_deployed(cluster, containers=True)) as store:
-        found = read(store)
+        schedule = read(store)
     if as_json:
-        print_json(found)
+        print_json(schedule)
         return
     columns = ("name", "task", "rule", "time zone", "last run", "outcome", "next run")
     table = new_table("Periodic tasks", *columns, whole=("name",))
-    for entry in found["entries"]:
+    for entry in schedule["entries"]:
         last = relative(entry["last_run"]) if entry["last_run"] else "never"
         due = (
             relative(entry["next_run"])
@@ -45,8 +45,8 @@ def list_entries(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) 
         )
         cells = (entry["name"], entry["task"], entry["rule"], entry["timezone"], last, entry["outcome"], due)
         table.add_row(*(Text(readable(cell)) for cell in cells))
-    stdout.print(table if found["entries"] else "no periodic tasks")
-    for line in (f"active scheduler: {found['scheduler'] or 'none'}", *found["notes"]):
+    stdout.print(table if schedule["entries"] else "no periodic tasks")
+    for line in (f"active scheduler: {schedule['scheduler'] or 'none'}", *schedule["notes"]):
         print_line(readable(line))
 
 

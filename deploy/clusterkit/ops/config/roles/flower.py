@@ -112,7 +112,7 @@ def services_in(
         "path": f"{directory}/metrics.json",
         "content": json.dumps(options, indent=4, sort_keys=True),
     }
-    found = [service("metrics", f"python -m clusterkit.runtime.services.exporter {file['path']}", file)]
+    services = [service("metrics", f"python -m clusterkit.runtime.services.exporter {file['path']}", file)]
     files = [own, retry, file]
     (admin,) = (instance for instance in instances(cluster) if not instance.read_only)
     page = {
@@ -130,7 +130,7 @@ def services_in(
         ]
         content = render("flower", "flower.py.j2", instance=instance, logins=logins, **page, **shared)
         file = {"path": f"{directory}/{instance.name}.py", "content": content, "validate": _CHECK_SYNTAX}
-        found.append(
+        services.append(
             service(
                 instance.name,
                 f"celery --app clusterkit.runtime.app:app flower --conf={file['path']}",
@@ -142,7 +142,7 @@ def services_in(
     return service_set(
         cluster,
         "flower",
-        found,
+        services,
         user="clusterkit-flower",
         directories=[{"path": directory}, {"path": f"{directory}/state"}],
         files=files,

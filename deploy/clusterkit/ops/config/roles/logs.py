@@ -15,8 +15,8 @@ if TYPE_CHECKING:
 
 def entries(cluster: Cluster, environment: AppEnvironment) -> dict[str, dict[str, Any]]:
     """Return the role's data by host. Without a collector, the data removes the service."""
-    found = _shipper(cluster, environment) if cluster.logs else service_set(cluster, "logs", [])
-    return {host: {"service_set": found} for host in cluster.hosts if cluster.systemd}
+    services = _shipper(cluster, environment) if cluster.logs else service_set(cluster, "logs", [])
+    return {host: {"service_set": services} for host in cluster.hosts if cluster.systemd}
 
 
 def _shipper(cluster: Cluster, environment: AppEnvironment) -> ServiceSet:

@@ -71,9 +71,9 @@ def _on_host(app: App, node: WorkerNode, host: str, cores: int) -> Service:
     if node.pool not in RESIZED_POOLS:
         return service(app, node, host, f"{pool} --concurrency {node.concurrency_on(cores)}")
     # The concurrency is not in the command, so that a change does not replace the node.
-    found = service(app, node, host, pool)
-    found["environment"]["CLUSTERKIT_NODE_FILE"] = _size_file(app.cluster, node, cores)["path"]
-    return found
+    definition = service(app, node, host, pool)
+    definition["environment"]["CLUSTERKIT_NODE_FILE"] = _size_file(app.cluster, node, cores)["path"]
+    return definition
 
 
 def celery_pool(node: WorkerNode) -> str:
@@ -132,23 +132,23 @@ def service(app: App, node: WorkerNode, host: str, pool_options: str, slot: str 
 
 
 def _variables(cluster: Cluster, node: WorkerNode) -> dict[str, str]:
-    found = {profiles.PROFILE_VARIABLE: str(cluster.profile_of(node))}
-    found[profiles.HOLD_VARIABLE] = str(max(node.longest_hold, profiles.MIN_HOLD))
+    variables = {profiles.PROFILE_VARIABLE: str(cluster.profile_of(node))}
+    variables[profiles.HOLD_VARIABLE] = str(max(node.longest_hold, profiles.MIN_HOLD))
     if node.pool == "asyncio":
-        found["CELERY_CUSTOM_WORKER_POOL"] = _ASYNCIO_POOL
+        variables["CELERY_CUSTOM_WORKER_POOL"] = _ASYNCIO_POOL
     if node.gpus and node.pool == "prefork":
-        found[profiles.GPUS_VARIABLE] = str(node.gpus)
+        variables[profiles.GPUS_VARIABLE] = str(node.gpus)
     if node.max_wait:
-        found[profiles.WAIT_VARIABLE] = str(node.max_wait)
+        variables[profiles.WAIT_VARIABLE] = str(node.max_wait)
     if not node.task_events:
-        found[profiles.NO_EVENTS_VARIABLE] = "1"
+        variables[profiles.NO_EVENTS_VARIABLE] = "1"
     if any(cluster.queues[queue].delivery_limit < profiles.MIN_DELIVERY_LIMIT for queue in node.queues):
-        found[profiles.FIXED_VARIABLE] = "1"
+        variables[profiles.FIXED_VARIABLE] = "1"
     # The solo pool's main process runs the tasks, and stock Celery sends no keep-alives.
     if node.pool != "solo" and not cluster.stock:
-        found[watchdog.VARIABLE] = str(_WATCHDOG)
-        found[watchdog.STOP_VARIABLE] = str(cluster.stop_timeout_of(node))
-    return found
+        variables[watchdog.VARIABLE] = str(_WATCHDOG)
+        variables[watchdog.STOP_VARIABLE] = str(cluster.stop_timeout_of(node))
+    return variables
 
 
 def _size_file(cluster: Cluster, node: WorkerNode, cores: int) -> File:

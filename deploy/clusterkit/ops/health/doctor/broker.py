@@ -152,14 +152,14 @@ def foreign_permissions(facts: Facts) -> Iterator[Finding]:
     if not facts.expected_access["users"]:  # all roles share the login of broker_url
         return
     vhost = _vhost(facts)
-    found, wanted = _by_user(facts.access, vhost), _by_user(facts.expected_access, vhost)
+    actual, wanted = _by_user(facts.access, vhost), _by_user(facts.expected_access, vhost)
     tenants = {permission["user"] for permission in facts.access["permissions"]}
     tenants -= {
         permission["user"] for permission in facts.access["permissions"] if permission["vhost"] == vhost
     }
     up = facts.cluster.command("cluster up")
-    for name in sorted(found.keys() | wanted.keys()):
-        have, want = found.get(name, {}), wanted.get(name, {})
+    for name in sorted(actual.keys() | wanted.keys()):
+        have, want = actual.get(name, {}), wanted.get(name, {})
         other = [
             f"{key} {'differs' if key == 'password' else _short(have.get(key))}"
             for key in sorted(have.keys() | want.keys())
@@ -244,7 +244,7 @@ def _vhost(facts: Facts) -> str:
 
 def _by_user(access: dict[str, list[dict[str, Any]]], vhost: str) -> dict[str, dict[str, Any]]:
     """Return each user's tags, password hash and permissions in ``vhost`` (keys such as `configure /`)."""
-    found: dict[str, dict[str, Any]] = {
+    by_user: dict[str, dict[str, Any]] = {
         user["name"]: {"tags": sorted(user["tags"]), "password": user["password_hash"]}
         for user in access["users"]
     }
@@ -255,5 +255,5 @@ def _by_user(access: dict[str, list[dict[str, Any]]], vhost: str) -> dict[str, d
         may = {
             f"{key} {place}": permission[key] for key in ("configure", "write", "read") if key in permission
         }
-        found.setdefault(permission["user"], {}).update(may)
-    return found
+        by_user.setdefault(permission["user"], {}).update(may)
+    return by_user

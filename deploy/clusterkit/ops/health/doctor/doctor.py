@@ -41,13 +41,13 @@ def collect(
     Raises:
         ClusterUnreachableError: The broker or the result store does not respond.
     """
-    found = facts.query(
+    collected = facts.query(
         cluster, lambda: replace(_checked(preflight), drift=drift(), edited=edited()), doctor=True
     )
-    if error := next(iter(found.errors.values()), found.unchecked):
+    if error := next(iter(collected.errors.values()), collected.unchecked):
         raise ClusterUnreachableError(str(error), next_step=cluster.command("cluster status")) from error
     return replace(
-        found,
+        collected,
         cluster=loader.load(str(cluster.directory), cluster.root),
         expected_access=topology.definitions(cluster, secrets.of(cluster)),
         backed_up=audit.last_backup(cluster),
@@ -64,10 +64,10 @@ def _checked(preflight: _Preflight) -> Hosts:
         return Hosts((), refused=(str(error).splitlines()[0],))
 
 
-def judge(found: facts.Facts) -> list[Finding]:
-    """Apply all rules to ``found``. Return the findings, most severe first."""
+def judge(collected: facts.Facts) -> list[Finding]:
+    """Apply all rules to ``collected``. Return the findings, most severe first."""
     return [
         replace(finding, rule=rule.name, severity=rule.severity, source=rule.source)
         for rule in RULES
-        for finding in rule.check(found)
+        for finding in rule.check(collected)
     ]

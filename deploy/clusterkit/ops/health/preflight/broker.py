@@ -107,13 +107,13 @@ def of_policies(
     RabbitMQ applies the matching policy of each kind with the highest priority, and any one of a tie.
     """
     declared = topology.declared(cluster)
-    found: list[Check] = []
+    checks: list[Check] = []
     names = [queue["name"] for queue in declared["queues"]]
     ours = {policy["name"]: policy for policy in declared["policies"]}
     for kind, policies in (("policy", user), ("operator policy", operator)):
         if policies is None:
             what = f"the broker did not say whether any {kind} removes messages"
-            found.append(Check("policies", Verdict.UNKNOWN, what, _PERMISSION))
+            checks.append(Check("policies", Verdict.UNKNOWN, what, _PERMISSION))
             continue
         own = ours if kind == "policy" else {}
         foreign = [
@@ -141,12 +141,12 @@ def of_policies(
                 and policy["priority"] >= ranks.get(name, policy["priority"])
             ]
             fix = _policy_fix(cluster, vhost, kind, policy)
-            found += (
+            checks += (
                 Check("policies", verdict, f"the {kind} {policy['name']!r} {what}", fix)
                 for verdict, what in _effects(policy, wins, [name for name in wins if name in own], ours)
             )
     what = f"no policy or operator policy removes messages from the {len(names)} queues"
-    return found or [Check("policies", Verdict.HOLDS, what)]
+    return checks or [Check("policies", Verdict.HOLDS, what)]
 
 
 def _matches(policy: Policy, name: str, queue: Queue | None, kind: str) -> bool | None:
@@ -241,7 +241,7 @@ def _budget(cluster: Cluster, existing: Iterable[str], limits: Mapping[str, int]
 
 
 def _of_limits(cluster: Cluster, vhost: str, budget: tuple[Need, ...]) -> list[Check]:
-    found = []
+    checks = []
     for need in budget:
         if need.limit is None or need.limit >= need.peak:
             continue
@@ -260,5 +260,5 @@ def _of_limits(cluster: Cluster, vhost: str, budget: tuple[Need, ...]) -> list[C
         fix = f"ask the broker's operator to raise it to at least {need.peak}"
         if cluster.own_broker:
             fix = problems.on_host(cluster, "brokers", f"rabbitmqctl clear_vhost_limits -p {vhost}")
-        found.append(Check("limits", verdict, what, fix))
-    return found or [Check("limits", Verdict.HOLDS, "the virtual host's limits allow the cluster's budget")]
+        checks.append(Check("limits", verdict, what, fix))
+    return checks or [Check("limits", Verdict.HOLDS, "the virtual host's limits allow the cluster's budget")]

@@ -47,5 +47,5 @@ class Alerts(Model):
     @property
     def secrets(self) -> dict[str, SecretSource]:
         """Where to read the `webhook` and `mail_password` secrets from, by key. Unset keys are omitted."""
-        found = {"webhook": self.webhook, "mail_password": self.mail_password}
-        return {key: source for key, source in found.items() if source}
+        sources = {"webhook": self.webhook, "mail_password": self.mail_password}
+        return {key: source for key, source in sources.items() if source}

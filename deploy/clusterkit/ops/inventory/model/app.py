@@ -45,9 +45,9 @@ def checked_source(source: str) -> str:
     """Return the value ``source`` of `app_source`, or raise ValueError if its syntax is invalid."""
     for entry in source.split(_SEPARATOR):
         (_requirement if _REQUIREMENT.match(entry) else _location)(entry)
-    if len(found := locations(source)) > 1:
+    if len(folders := locations(source)) > 1:
         raise ValueError(
-            f"can have only one path, wheel or git URL, but has {', '.join(found)}{version_hint(found)}"
+            f"can have only one path, wheel or git URL, but has {', '.join(folders)}{version_hint(folders)}"
         )
     return source
 
@@ -112,9 +112,9 @@ class AppSource(Model):
 def app_source(source: str, root: Path) -> AppSource:
     """Parse an `app_source` setting. A relative path is resolved against ``root`` and need not exist."""
     requirements = tuple(filter(_REQUIREMENT.match, source.split(_SEPARATOR)))
-    if not (found := locations(source)):
+    if not (folders := locations(source)):
         return AppSource(kind="index", location="", requirements=requirements)
-    source = found[0]
+    source = folders[0]
     where, bracket, extras = source.partition("[") if source.endswith("]") else (source, "", "")
     if where.startswith("git+"):
         return AppSource(kind="git", location=where, extras=bracket + extras, requirements=requirements)

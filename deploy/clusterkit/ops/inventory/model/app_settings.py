@@ -36,18 +36,18 @@ class AppSettings(Model):
 
     def for_node(self, node: WorkerNode, omitted: dict[str, Any], default_queue: str) -> WorkerNode:
         """Return ``node`` with these values for the keys of ``omitted``, which has clusterkit's defaults."""
-        found = omitted | {key: own for key in omitted if (own := getattr(self, key)) is not None}
+        merged = omitted | {key: own for key in omitted if (own := getattr(self, key)) is not None}
         size = "auto" if "concurrency" in omitted else node.concurrency
         if "pool" in omitted and (
             isinstance(size, Model) or (self.pool == "solo" and size not in ("auto", 1))
         ):
-            found["pool"] = omitted["pool"]  # the app's pool cannot have the inventory's concurrency
-        pool = found.get("pool", node.pool)
+            merged["pool"] = omitted["pool"]  # the app's pool cannot have the inventory's concurrency
+        pool = merged.get("pool", node.pool)
         unused = {*(PREFORK_KEYS if pool != "prefork" else ()), *(["concurrency"] if pool == "solo" else ())}
-        found |= {key: None if key in PREFORK_KEYS else "auto" for key in unused & found.keys()}
-        if not self.time_limit and (self.soft_time_limit or 0) >= found.get("time_limit", float("inf")):
-            found["time_limit"] = (self.soft_time_limit or 0) + _CLEAN_UP
-        if "prefetch_multiplier" in found:
+        merged |= {key: None if key in PREFORK_KEYS else "auto" for key in unused & merged.keys()}
+        if not self.time_limit and (self.soft_time_limit or 0) >= merged.get("time_limit", float("inf")):
+            merged["time_limit"] = (self.soft_time_limit or 0) + _CLEAN_UP
+        if "prefetch_multiplier" in merged:
             needed = batch(self.batched, node.queues, default_queue)
-            found["prefetch_multiplier"] = max(found["prefetch_multiplier"], needed)
-        return node.model_copy(update=found)
+            merged["prefetch_multiplier"] = max(merged["prefetch_multiplier"], needed)
+        return node.model_copy(update=merged)

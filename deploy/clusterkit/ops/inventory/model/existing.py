@@ -99,8 +99,8 @@ class Existing:
     @property
     def passwords(self) -> set[str]:
         """The passwords, as they are and as they appear in a URL."""
-        found = [parse(key, url).password for key in URL_KEYS.values() if (url := getattr(self, key))]
-        return {*found, *(quote(part, safe="") for part in found)} - {""}
+        passwords = [parse(key, url).password for key in URL_KEYS.values() if (url := getattr(self, key))]
+        return {*passwords, *(quote(part, safe="") for part in passwords)} - {""}
 
 
 def parse(key: str, text: str) -> Url:

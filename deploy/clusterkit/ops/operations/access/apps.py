@@ -33,10 +33,10 @@ _STORE_TIMEOUT: Final = 30  # seconds
 
 def find(cluster: Cluster, name: str) -> GuestApp:
     """Return the app ``name``. If there is none, raise `BadInputError` and suggest a similar name."""
-    found = {app.name: app for app in cluster.apps}
-    if name in found:
-        return found[name]
-    hint = did_you_mean(name, found, otherwise="It has") if found else ""
+    by_name = {app.name: app for app in cluster.apps}
+    if name in by_name:
+        return by_name[name]
+    hint = did_you_mean(name, by_name, otherwise="It has") if by_name else ""
     raise BadInputError(
         f"cluster {cluster.name!r} has no app {name!r}. {hint}".rstrip(),
         next_step="to add it, edit `apps` in the inventory; see docs/howto/existing-servers.md",
@@ -130,13 +130,13 @@ def refuse_destroy(cluster: Cluster) -> None:
     with contextlib.suppress(PreflightError):  # a local cluster whose vault is lost can only be destroyed
         names.update(secrets.apps(cluster))
     try:
-        found = [held for name in sorted(names) if (held := _held(cluster, name))]
+        holdings = [held for name in sorted(names) if (held := _held(cluster, name))]
     except (ClusterUnreachableError, PreflightError) as error:
-        found = [f"cannot count the tasks of {', '.join(sorted(names))}: {error}"]
-    if found:
+        holdings = [f"cannot count the tasks of {', '.join(sorted(names))}: {error}"]
+    if holdings:
         raise PreflightError(
             f"nothing was removed: other apps keep their tasks on the servers of cluster {cluster.name!r}:",
-            found,
+            holdings,
             next_step="run `clusterkit cluster destroy` with each app's inventory first, or add --with-apps"
             " to delete their tasks too",
         )

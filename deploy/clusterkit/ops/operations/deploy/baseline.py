@@ -72,7 +72,7 @@ class Baseline:
         """Return the saved baseline, or None if it is missing or unreadable."""
         try:
             content = json.loads(_path(cluster).read_text(encoding="utf-8"))
-            facts = {name: HostFacts(**found) for name, found in content.pop("facts").items()}
+            facts = {name: HostFacts(**facts) for name, facts in content.pop("facts").items()}
             return cls(facts=facts, **content)
         except (OSError, ValueError, KeyError, TypeError):  # missing, or written by another version
             return None
@@ -93,14 +93,14 @@ class Baseline:
 
     def changes(self, hosts: Hosts, files: State) -> dict[str, str]:
         """Compare with the result of `query_hosts`. Return the first difference on each host that has one."""
-        found = {host: difference(lines, files.get(host, ())) for host, lines in self.hosts.items()}
+        differences = {host: difference(lines, files.get(host, ())) for host, lines in self.hosts.items()}
         for (host, name), paths in hosts.edited.items():
-            if host in found:
-                found[host] = f"service {name} was started with an edited {paths[0]}"
+            if host in differences:
+                differences[host] = f"service {name} was started with an edited {paths[0]}"
         for service in hosts.services:
-            if service.host in found and service.state not in {"running", RETIRING}:
-                found[service.host] = f"service {service.name}: {service.state}"
-        return {host: what for host, what in found.items() if what}
+            if service.host in differences and service.state not in {"running", RETIRING}:
+                differences[service.host] = f"service {service.name}: {service.state}"
+        return {host: what for host, what in differences.items() if what}
 
     def outdated(self, roles: Digests) -> Plays:
         """Return the hosts on which each role must run to apply ``roles``. Other roles are left out."""
@@ -275,17 +275,17 @@ def _broker_state(cluster: Cluster) -> list[str]:
         return ["broker: every deployment compares it with the inventory"]
     broker = session.administrator(cluster)
     version = broker.version()  # a new version has feature flags that a full run must enable
-    found = broker.definitions()
+    actual = broker.definitions()
     definitions = {
-        section: [item for item in found[section] if item.get("vhost") == broker.vhost]
+        section: [item for item in actual[section] if item.get("vhost") == broker.vhost]
         for section in (*_SECTIONS, "bindings")
     }
     of_apps = {apps.vhost(cluster, app.name) for app in cluster.apps}
     definitions["permissions"] += [
-        permission for permission in found["permissions"] if permission["vhost"] in of_apps
+        permission for permission in actual["permissions"] if permission["vhost"] in of_apps
     ]
     users = {permission["user"] for permission in definitions["permissions"]}
-    definitions["users"] = [user for user in found["users"] if user["name"] in users]
+    definitions["users"] = [user for user in actual["users"] if user["name"] in users]
     nodes = broker.items("nodes", "name", "being_drained")
     queues = broker.items(broker.scoped("queues"), "name", "type", "arguments", "leader", "members", "online")
     declared = topology.declared(cluster)

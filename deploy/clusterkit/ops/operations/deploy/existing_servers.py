@@ -59,15 +59,15 @@ def resolved(cluster: Cluster, *, force: bool = False) -> Cluster:
             raise _moved(cluster, f"the inventory no longer has the {key} that the cluster was deployed with")
     if cluster.own_broker and cluster.own_store:
         return cluster
-    found = replace(existing.read(cluster), store_replicas=before.store_replicas)
-    cluster = cluster.model_copy(update={"existing": found})
+    current = replace(existing.read(cluster), store_replicas=before.store_replicas)
+    cluster = cluster.model_copy(update={"existing": current})
     reachability.check(cluster)
     with vault.read_only():
         if not cluster.own_broker:
             cluster = cluster.with_existing(administrator=_is_administrator(cluster))
         unclaimed = _unclaimed(_servers(cluster))
         for key in unclaimed:
-            old, new = (_place(record, key) for record in (before, found))
+            old, new = (_place(record, key) for record in (before, current))
             if is_deployed and old == new:  # the server has lost its data
                 continue
             if is_deployed and not (force and old):
@@ -258,12 +258,12 @@ def _is_administrator(cluster: Cluster) -> bool:
 def _refuse_used_vhost(servers: Servers) -> None:
     vhost = _vhost(servers)
     classic, others = vhost.contents() if vhost.exists() else ([], [])
-    if found := [*(f"classic queue {name}" for name in classic), *others]:
+    if obstacles := [*(f"classic queue {name}" for name in classic), *others]:
         move = servers.cluster.command("cluster import", "--from", "URL")
-        more = f" and {len(found) - _EXAMPLES} more" if found[_EXAMPLES:] else ""
+        more = f" and {len(obstacles) - _EXAMPLES} more" if obstacles[_EXAMPLES:] else ""
         raise PreflightError(
             f"broker_url: the virtual host {servers.secrets.existing.broker.place} is in use; it has"
-            f" {', '.join(found[:_EXAMPLES])}{more}",
+            f" {', '.join(obstacles[:_EXAMPLES])}{more}",
             next_step="give the cluster an empty virtual host"
             + (f", deploy it, and move the waiting tasks with {move}" if classic else ""),
         )
@@ -284,8 +284,8 @@ def _refuse_used_database(servers: Servers) -> None:
 def _keys(cluster: Cluster, store: Any) -> Iterator[bytes]:
     """Yield the keys with names like the cluster's, except the marker."""
     prefixes = OWN_PREFIXES + (RESULT_PREFIXES if cluster.result_backend == "cluster" else ())
-    found = store.scan_iter(count=_BATCH)
-    return (key for key in found if key.startswith(prefixes) and key != OWNER.encode())
+    keys = store.scan_iter(count=_BATCH)
+    return (key for key in keys if key.startswith(prefixes) and key != OWNER.encode())
 
 
 def _moved(cluster: Cluster, what: str, *, can_force: bool = False) -> PreflightError:

@@ -73,13 +73,13 @@ class VirtualHost:
 
     def contents(self) -> tuple[list[str], list[str]]:
         """Return the classic queues, and the other objects that would get in the way of a new cluster."""
-        found, wanted = self.broker.definitions(), self._wanted()
-        classic = [queue["name"] for queue in found["queues"] if queue.get("type") == "classic"]
-        others = [f"queue {queue['name']}" for queue in found["queues"] if queue["name"] not in classic]
+        actual, wanted = self.broker.definitions(), self._wanted()
+        classic = [queue["name"] for queue in actual["queues"] if queue.get("type") == "classic"]
+        others = [f"queue {queue['name']}" for queue in actual["queues"] if queue["name"] not in classic]
         for section in ("exchanges", "policies"):
             names = {item["name"] for item in wanted[section]}
             others += [
-                title(section, {"name": item["name"]}) for item in found[section] if item["name"] in names
+                title(section, {"name": item["name"]}) for item in actual[section] if item["name"] in names
             ]
         return classic, others
 
@@ -97,11 +97,11 @@ class VirtualHost:
         Raises:
             PreflightError: an object has the name of one of the cluster's, but other properties.
         """
-        found, wanted = self.broker.definitions() if self.exists() else {}, self._wanted()
-        found = {section: found.get(section, []) for section in _SECTIONS}
-        steps, conflicts = list(self._obsolete(found, wanted)), []
+        actual, wanted = self.broker.definitions() if self.exists() else {}, self._wanted()
+        actual = {section: actual.get(section, []) for section in _SECTIONS}
+        steps, conflicts = list(self._obsolete(actual, wanted)), []
         for section in _SECTIONS:
-            present = {identity(section, item): item for item in found[section]}
+            present = {identity(section, item): item for item in actual[section]}
             for item in wanted[section]:
                 old = present.get(identity(section, item))
                 keys = [key for key in item if old is not None and not _has(section, old, key, item[key])]
@@ -135,11 +135,11 @@ class VirtualHost:
 
     def remove(self) -> list[str]:
         """Delete the cluster's objects, with their messages. Return the names of the queues that stay."""
-        found, wanted, created = self.broker.definitions(), self._wanted(), self.owner().get("created")
+        actual, wanted, created = self.broker.definitions(), self._wanted(), self.owner().get("created")
         # A queue that has left the inventory still has its policy.
         old = {
             policy["name"]
-            for policy in found["policies"]
+            for policy in actual["policies"]
             if policy["definition"].get("dead-letter-exchange") == DEAD_LETTERS
             and policy["pattern"] == topology.pattern_of(policy["name"])
         }
@@ -147,12 +147,12 @@ class VirtualHost:
         own["policies"] = old | {policy["name"] for policy in wanted["policies"]}
         own["queues"] |= old
         own["exchanges"].add(COMMANDS_EXCHANGE)
-        for user in found["users"]:  # first, which disconnects them
+        for user in actual["users"]:  # first, which disconnects them
             if re.fullmatch(self.servers.owned_users, user["name"]):
                 self._send(Step(title("users", user), "DELETE", f"users/{quote(user['name'], safe='')}"))
         others = []
         for section, names in own.items():
-            for item in found[section]:
+            for item in actual[section]:
                 name = item["name"]
                 if name in names or (section != "policies" and _OF_CELERY.fullmatch(name)):
                     if not item.get("exclusive"):  # it ends with its connection

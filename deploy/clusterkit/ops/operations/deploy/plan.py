@@ -173,10 +173,10 @@ def _manifest(
     """
     progress.doing("finding the app's queues")
     hosts = list(variables["cluster_roles"]["release"])
-    found = _cached_manifest(
+    cached = _cached_manifest(
         playbook.check(cluster, "install", playbook.limited(variables, {"release": hosts}))
     )
-    return found or (import_here() if import_here else None)
+    return cached or (import_here() if import_here else None)
 
 
 def _import_here(

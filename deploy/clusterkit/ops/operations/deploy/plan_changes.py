@@ -48,8 +48,8 @@ def merged(changes: Iterable[Change]) -> list[Change]:
     hosts: dict[Change, set[str]] = {}
     for change in changes:
         hosts.setdefault(replace(change, hosts=()), set()).update(change.hosts)
-    found = (replace(change, hosts=tuple(sorted(names))) for change, names in hosts.items())
-    return sorted(found, key=lambda change: (KINDS.index(change.kind), change.name, change.action))
+    merged = (replace(change, hosts=tuple(sorted(names))) for change, names in hosts.items())
+    return sorted(merged, key=lambda change: (KINDS.index(change.kind), change.name, change.action))
 
 
 def compared_definitions(outcome: Outcome) -> bool:
@@ -127,10 +127,10 @@ def _files(cluster: Cluster, step: Step) -> Iterator[Change]:
 
 def definitions(cluster: Cluster, lines: Iterable[str]) -> Iterator[Change]:
     """Convert the output ``lines`` of the Ansible module `rabbitmq_definitions` into `Change` objects."""
-    found = [_definition(cluster, line) for line in lines]
-    added = {(change.kind, change.name) for change in found if change.action == "add"}
+    changes = [_definition(cluster, line) for line in lines]
+    added = {(change.kind, change.name) for change in changes if change.action == "add"}
     yield from (
-        change for change in found if change.action == "add" or (change.kind, change.name) not in added
+        change for change in changes if change.action == "add" or (change.kind, change.name) not in added
     )
 
 

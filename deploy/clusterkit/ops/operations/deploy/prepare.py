@@ -217,10 +217,10 @@ def preflight(cluster: Cluster, console: Console) -> tuple[dict[str, HostFacts],
 
 
 def _warn_of_advisories(cluster: Cluster, hosts: Mapping[str, HostFacts], progress: Progress) -> None:
-    found = list(advisories.of_installed(cluster, hosts))
+    warnings = list(advisories.of_installed(cluster, hosts))
     for package, version in servers.conda_versions(cluster).items():
-        found += advisories.of_version(cluster, package, version, {})
-    progress.notify(*map(str, found))
+        warnings += advisories.of_version(cluster, package, version, {})
+    progress.notify(*map(str, warnings))
 
 
 def check_hosts(
@@ -243,9 +243,9 @@ def check_hosts(
         "cluster_roles": {"preflight": preflight_role.entries(cluster)},
     }
     outcome = playbook.run(cluster, "preflight", variables, progress)
-    found = outcome.of(playbook.Task.FIND_PROBLEMS)
-    proxied = host_ssh.proxied(cluster, list(found)) if cluster.on_hosts else set()
-    hosts = {name: HostFacts.of(result, proxied=name in proxied) for name, result in found.items()}
+    results = outcome.of(playbook.Task.FIND_PROBLEMS)
+    proxied = host_ssh.proxied(cluster, list(results)) if cluster.on_hosts else set()
+    hosts = {name: HostFacts.of(result, proxied=name in proxied) for name, result in results.items()}
     reachability.preflight(cluster, hosts)
     # Without this file, the cluster was deployed from another machine and we cannot log in to its broker.
     can_log_in = not taking_over and cluster.operator_file.exists()
@@ -268,9 +268,9 @@ def _check_offers(cluster: Cluster, hosts: dict[str, HostFacts], progress: Progr
         "broker_hosts": new,
         "broker_bundle": broker_packages.pack(cluster),
     }
-    found = playbook.run(cluster, "broker_offers", variables).of(playbook.Task.QUERY_PACKAGE)
+    results = playbook.run(cluster, "broker_offers", variables).of(playbook.Task.QUERY_PACKAGE)
     others = _running_version(cluster)
-    offers = [Offer.of_new(host, package, others) for host, package in found.items()]
+    offers = [Offer.of_new(host, package, others) for host, package in results.items()]
     progress.notify(*broker_versions.validate(offers, allow_untested=cluster.allow_untested))
 
 

@@ -309,8 +309,8 @@ def _plays(cluster: Cluster, ready: Prepared, known: Baseline, queried: Hosts, p
     plays = known.outdated(wanted)
     if not plays:
         ready.keys.write_operator_file(cluster)
-        if found := checks.status_of(cluster, lambda: queried).blockers:
-            progress.done(f"checking everything, because of a problem: {found[0]}")
+        if blockers := checks.status_of(cluster, lambda: queried).blockers:
+            progress.done(f"checking everything, because of a problem: {blockers[0]}")
             plays = Baseline().outdated(wanted)
     for host in set(plays.get("packages", ())) - known.facts.keys():
         # The preflight has just looked for the same packages, except for a local cluster's servers.

@@ -134,9 +134,9 @@ class Backup:
             ) from None
 
 
-def _check_format(found: str) -> None:
-    if found != FORMAT:
-        raise ValueError(f"the file's format is {found!r}, not {FORMAT!r}")
+def _check_format(version: str) -> None:
+    if version != FORMAT:
+        raise ValueError(f"the file's format is {version!r}, not {FORMAT!r}")
 
 
 def _encode(files: Files) -> dict[str, str]:
@@ -171,9 +171,9 @@ def create(cluster: Cluster, path: Path, vault: Vault, console: Console) -> Back
     with locked_progress(cluster, "backup", phases, console) as progress:
         progress.start("Definitions")
         # An existing broker's definitions belong to its operator, and include other tenants' passwords.
-        found = session.administrator(cluster).definitions() if cluster.own_broker else {}
+        exported = session.administrator(cluster).definitions() if cluster.own_broker else {}
         # A restore must not put back queues and policies that a further app has changed since.
-        found = apps.removed(found, cluster, secrets.of(cluster))
+        exported = apps.removed(exported, cluster, secrets.of(cluster))
         progress.start("Schedule")
         with _result_store(cluster) as store:
             entries = tuple(schedule.read(store))
@@ -190,7 +190,7 @@ def create(cluster: Cluster, path: Path, vault: Vault, console: Console) -> Back
             datetime.now(UTC),
             files,
             _state_files(cluster.state_dir),
-            found,
+            exported,
             entries,
             {name: (cluster.directory / name).stat().st_mode & _PERMISSIONS for name in files},
             {shared.name: shared.read_bytes()} if (shared := cluster.shared_file) else {},
@@ -384,11 +384,11 @@ def restore_files(backup: Backup, cluster: Cluster, directory: Path, *, keep_inv
     cluster = cluster.model_copy(update={"directory": directory})
     with cluster_lock(cluster, state_only=True, local_only=True):
         present = compare_secrets(backup, cluster, directory)
-        found = conflicts(backup, cluster, directory, keep_inventory=keep_inventory)
-        if found:
+        conflicting = conflicts(backup, cluster, directory, keep_inventory=keep_inventory)
+        if conflicting:
             aside = cluster.state_dir / time.strftime("replaced-%Y%m%d-%H%M%S", time.gmtime())
             aside.mkdir(mode=0o700)
-            for path in found:
+            for path in conflicting:
                 _move_aside(path, aside, is_inventory=path == directory)
         if not keep_inventory:
             _write_inventory(backup, directory)

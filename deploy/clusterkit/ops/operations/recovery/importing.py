@@ -182,7 +182,7 @@ class Import:
                 limit = 0 if queue in unread else min(count, _SAMPLE)
                 sample = self._source.read(queue, limit)
                 report.waiting[queue] += count - limit
-                for message in filter(None, (self._inspect(queue, found, report) for found in sample)):
+                for message in filter(None, (self._inspect(queue, item, report) for item in sample)):
                     (report.delayed if _delay(message) else report.waiting)[queue] += 1
                     in_groups |= bool(message.headers.get("group"))
                     report.add(self._reviewer.review(message))
@@ -325,10 +325,10 @@ class Import:
         progress: Progress,
         interrupted: Callable[[], bool],
     ) -> None:
-        for queue, found in batch:
+        for queue, item in batch:
             if interrupted():
                 return
-            message, target = self._inspect(queue, found, report), self._request.queues.get(queue, queue)
+            message, target = self._inspect(queue, item, report), self._request.queues.get(queue, queue)
             lacks = self._reviewer.review(message) if message else Lacks()
             report.add(lacks)
             # The survey has not seen every message.
@@ -339,7 +339,7 @@ class Import:
                 if self._file.priority_order != "redis":  # the app's numbers are RabbitMQ's
                     message.headers.pop(priority_order.HEADER, None)
                 delay = _delay(message)
-                remove = self._request.broker.errors()(found.remove)
+                remove = self._request.broker.errors()(item.remove)
                 publisher.move(replace(message, properties=properties), target, remove, delay=delay)
                 (report.delayed if delay else report.waiting)[queue] += 1
                 progress.doing(f"{report.total:,} tasks forwarded")
@@ -363,9 +363,9 @@ class Import:
         for queue, count in sorted(self._unselected.items()):
             yield f"{count:,} messages stay in the old queue {readable(queue)}: no --queue option names it"
 
-    def _inspect(self, queue: str, found: sources.Found, report: Report) -> Message | None:
+    def _inspect(self, queue: str, item: sources.Found, report: Report) -> Message | None:
         """Note whether the cluster lacks a message's queue, and return the message if AMQP can carry it."""
-        message = found.message and found.message.without_deaths()
+        message = item.message and item.message.without_deaths()
         if (
             not message
             or UNREADABLE in message.headers

@@ -65,10 +65,10 @@ def _fetch(store: redis.Redis, keys: list[bytes]) -> list[_Entry]:
         for key, kind in kinds.items():
             _read(reading, key, kind)
             reading.pttl(key)
-        found = reading.execute()
+        replies = reading.execute()
     return [
         _Entry(key, kinds[key], value, None if left == _NO_EXPIRY else max(left, 1))
-        for key, value, left in zip(kinds, found[::2], found[1::2], strict=True)
+        for key, value, left in zip(kinds, replies[::2], replies[1::2], strict=True)
         if left != _MISSING and value not in (None, [], set())
     ]
 
@@ -209,13 +209,13 @@ class Copier:
 
     def obstacles(self) -> list[str]:
         """Describe the open chords that the cluster could not finish, because it cannot read their state."""
-        found = sorted(self.sized & self._unreadable_groups)
+        groups = sorted(self.sized & self._unreadable_groups)
         text = (
-            f"{len(found):,} open chords have results that are not JSON and cannot be copied, so they would"
+            f"{len(groups):,} open chords have results that are not JSON and cannot be copied, so they would"
             " never finish: let the old workers finish them, or set `result_backend: app` in the inventory."
-            f" Group ids: {', '.join(map(readable, found[:_SHOWN]))}"
+            f" Group ids: {', '.join(map(readable, groups[:_SHOWN]))}"
         )
-        return [text] if found else []
+        return [text] if groups else []
 
     def problems(self) -> Iterator[str]:
         """Describe what the cluster did not get, or cannot finish."""

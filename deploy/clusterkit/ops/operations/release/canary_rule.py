@@ -183,9 +183,9 @@ class Trial:
             place = key, SLOW in outcomes
             earlier = self._unmatched.pop(place, None)
             ours, theirs = (earlier[0] + new, earlier[1] + old) if earlier else (new, old)
-            found = [(outcome, _sample(ours, outcome), _sample(theirs, outcome)) for outcome in outcomes]
-            if any(a.runs for _, a, _ in found) and any(b.runs for _, _, b in found):
-                yield from found
+            samples = [(outcome, _sample(ours, outcome), _sample(theirs, outcome)) for outcome in outcomes]
+            if any(a.runs for _, a, _ in samples) and any(b.runs for _, _, b in samples):
+                yield from samples
             else:
                 self._unmatched[place] = ours, theirs
 

@@ -168,10 +168,10 @@ class Comparison:
         sides.new = new
 
     def _new_runs(self, before: Outcomes, after: Outcomes) -> dict[str, Runs]:
-        found = _between(before, after)
-        for runs in found.values() if self._releases.may_break_calls else ():
+        counts = _between(before, after)
+        for runs in counts.values() if self._releases.may_break_calls else ():
             del runs[INCOMPATIBLE]
-        return found
+        return counts
 
     def _add_node(self, look: Look, node: str, reply: Outcomes, *, is_new: bool) -> None:
         """Count a node's failures, and its runs by the release that sent them."""
@@ -201,11 +201,11 @@ class Comparison:
 
     def successes(self, name: str = "") -> Counter[str]:
         """Return the new release's successes by task, on the worker nodes called ``name`` or on all."""
-        found = Counter[str]()
+        counts = Counter[str]()
         for (node, task), (new, _) in self._trial.totals.items():
             if node != BY_SENDER and name in ("", node):
-                found[task] += new["succeeded"]
-        return +found
+                counts[task] += new["succeeded"]
+        return +counts
 
     def longest(self, pair: Pair) -> float | None:
         """Return the longest of the latest run times on the old node of ``pair``, in seconds, if known."""
@@ -324,9 +324,9 @@ def name_of(pair: Pair) -> str:
 
 def listed(names: Iterable[str]) -> str:
     """Return the first 20 of ``names`` in alphabetical order, and the number of the others."""
-    found = sorted(names)
-    return ", ".join(found[:_MAX_LISTED]) + (
-        f" and {len(found) - _MAX_LISTED} more" if found[_MAX_LISTED:] else ""
+    ordered = sorted(names)
+    return ", ".join(ordered[:_MAX_LISTED]) + (
+        f" and {len(ordered) - _MAX_LISTED} more" if ordered[_MAX_LISTED:] else ""
     )
 
 

@@ -102,8 +102,8 @@ class _Nodes:
         # Expect replies from the full inventory: nodes on partly drained hosts reply too.
         inventory = loader.load(cluster.directory, cluster.root)
         inspect = partial(self._control.inspect, timeout=_DISCOVERY_TIMEOUT)
-        found = from_all(inventory, lambda limit: inspect(limit=limit).active_queues() or {}, list)
-        consumed = {node: {queue["name"] for queue in queues or ()} for node, queues in found.items()}
+        replies = from_all(inventory, lambda limit: inspect(limit=limit).active_queues() or {}, list)
+        consumed = {node: {queue["name"] for queue in queues or ()} for node, queues in replies.items()}
         self.names = tuple(node for node in consumed if node.partition("@")[2] == host)
         others = [queues for node, queues in consumed.items() if node not in self.names]
         configured = {queue for node in cluster.nodes_on(host) for queue in node.queues}
@@ -138,13 +138,13 @@ class _Nodes:
         answers = [self._inspect("active"), self._inspect("reserved")]
         unresponsive = [node for node in self.names if not all(node in answer for answer in answers)]
         now = time.time()
-        found = [
+        running = [
             RunningTask(node, task["name"], task["id"], max(now - (task.get("time_start") or now), 0))
             for answer in answers
             for node, tasks in answer.items()
             for task in tasks
         ]
-        return sorted(found, key=lambda task: -task.seconds), unresponsive
+        return sorted(running, key=lambda task: -task.seconds), unresponsive
 
     def _inspect(self, what: str) -> dict[str, Any]:
         return getattr(self._control.inspect(**self._options()), what)() or {} if self.names else {}

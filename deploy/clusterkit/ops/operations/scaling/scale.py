@@ -74,8 +74,8 @@ def scale(cluster: Cluster, node: str, size: int, console: Console, *, timeout: 
     phases = [*playbook.phases(cluster, "scale"), _WAIT]
     with locked_progress(cluster, f"scale {node} to {size}", phases, console) as progress:
         resized = scale_marks.set_concurrency(cluster, node, size)
-        found = resize(resized, node, size, timeout=timeout, progress=progress)
-        return Scaled(size, found, round(progress.seconds, 1))
+        workers = resize(resized, node, size, timeout=timeout, progress=progress)
+        return Scaled(size, workers, round(progress.seconds, 1))
 
 
 def resize(
@@ -92,10 +92,10 @@ def resize(
         progress.start(_WAIT)
     deadline = time.monotonic() + timeout
     while True:
-        found = tuple(_sized(status, before, size) for status in _statuses(cluster, node))
-        waiting = [worker for worker in found if not worker.done]
+        workers = tuple(_sized(status, before, size) for status in _statuses(cluster, node))
+        waiting = [worker for worker in workers if not worker.done]
         if not waiting or time.monotonic() >= deadline:
-            return found
+            return workers
         if progress:
             progress.doing("; ".join(map(_describe, waiting)))
         time.sleep(_POLL_INTERVAL)
@@ -149,8 +149,8 @@ def _check_resizable(cluster: Cluster, name: str) -> None:
 
 
 def _statuses(cluster: Cluster, node: str) -> list[NodeStatus]:
-    found = status.nodes(cluster, operator_app(cluster))
-    return [worker for worker in found if worker.name.partition("@")[0] == node and not worker.retiring]
+    statuses = status.nodes(cluster, operator_app(cluster))
+    return [worker for worker in statuses if worker.name.partition("@")[0] == node and not worker.retiring]
 
 
 def _sized(found: NodeStatus, before: dict[str, int], size: int) -> Sized:

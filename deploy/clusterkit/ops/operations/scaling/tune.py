@@ -157,7 +157,7 @@ def tune(cluster: Cluster, app: Celery, *, seconds: float, sample: Sample | None
         if sample:
             futures.append(pool.submit(feed, app, sample, watch))
         try:
-            found = discover.discover(cluster, seconds)
+            discovered = discover.discover(cluster, seconds)
         finally:
             watch.stopped.set()
         for future in futures:
@@ -166,7 +166,7 @@ def tune(cluster: Cluster, app: Celery, *, seconds: float, sample: Sample | None
     for node in cluster.worker_nodes:
         measured = [
             (watch.durations(node.name, host), use, host)
-            for host in found.hosts
+            for host in discovered.hosts
             for use in host.nodes
             if use.name == node.name
         ]
@@ -177,7 +177,7 @@ def tune(cluster: Cluster, app: Celery, *, seconds: float, sample: Sample | None
             proposals.append(
                 propose(node, measured, PROFILES[cluster.profile_of(node)], cluster.batch_of(node))
             )
-    elapsed = max((host.seconds for host in found.hosts), default=0.0)
+    elapsed = max((host.seconds for host in discovered.hosts), default=0.0)
     nodes = app.control.inspect(limit=len(expected(cluster)), timeout=_INSPECT_TIMEOUT)
     slow = _slow_path(cast("dict[str, Stats]", nodes.stats() or {}))
     return Tuning(tuple(proposals), unknown, round(elapsed, 1), tuple(effects(cluster, proposals)), slow)

@@ -81,7 +81,7 @@ def load(cluster: Cluster) -> AppEnvironment:
         PreflightError: secrets cannot be read; each is listed with its inventory location and a fix.
     """
     reader = _Reader(cluster)
-    found = AppEnvironment(
+    resolved = AppEnvironment(
         {
             service: {name: reader.value(name, variable) for name, variable in variables.items()}
             for service, variables in declared(cluster).items()
@@ -94,7 +94,7 @@ def load(cluster: Cluster) -> AppEnvironment:
     reader.problems += [
         f"the variables of {service} exceed {_MAX_LENGTH:,} characters in total, secret files included:"
         " let the app read large values from another place"
-        for service, text in found.to_ansible().items()
+        for service, text in resolved.to_ansible().items()
         if len(text) > _MAX_LENGTH
     ]
     reader.problems += [
@@ -109,7 +109,7 @@ def load(cluster: Cluster) -> AppEnvironment:
             reader.problems,
             next_step="fix these problems and run the command again",
         )
-    return found
+    return resolved
 
 
 def top_level(cluster: Cluster, keys: Iterable[str]) -> tuple[dict[str, str], list[str]]:

@@ -39,14 +39,14 @@ def recorded(cluster: Cluster) -> Existing:
 
 def of(cluster: Cluster) -> Existing:
     """Return what this command has read, or else the record. Raise `NoClusterError` if that lacks a URL."""
-    found = cluster.existing or recorded(cluster)
+    urls = cluster.existing or recorded(cluster)
     for key in ("broker_url", "result_url"):
-        if getattr(cluster, key) and not getattr(found, key):
+        if getattr(cluster, key) and not getattr(urls, key):
             raise NoClusterError(
                 f"cluster {cluster.name!r} has not been deployed with its {key}",
                 next_step=cluster.command("cluster up"),
             )
-    return found
+    return urls
 
 
 def is_store_replicated(cluster: Cluster) -> bool:

@@ -56,17 +56,17 @@ def marks(cluster: Cluster) -> tuple[DrainMark, ...]:
 
 def mark(cluster: Cluster, host: str, reason: str) -> DrainMark:
     """Record ``host`` as drained and return the record; keep an existing record. Needs the cluster lock."""
-    found = {mark.host: mark for mark in marks(cluster)}
+    by_host = {mark.host: mark for mark in marks(cluster)}
     new = DrainMark(host, datetime.now().astimezone().isoformat(timespec="seconds"), audit.person(), reason)
-    found.setdefault(host, new)
-    _write(cluster, found.values())
-    return found[host]
+    by_host.setdefault(host, new)
+    _write(cluster, by_host.values())
+    return by_host[host]
 
 
 def restore(cluster: Cluster, saved: Iterable[DrainMark]) -> None:
     """Add the ``saved`` records of the inventory's worker hosts. The caller must hold the cluster lock."""
-    if found := {mark.host: mark for mark in saved if mark.host in cluster.group("workers")}:
-        _write(cluster, (found | {mark.host: mark for mark in marks(cluster)}).values())
+    if by_host := {mark.host: mark for mark in saved if mark.host in cluster.group("workers")}:
+        _write(cluster, (by_host | {mark.host: mark for mark in marks(cluster)}).values())
 
 
 def unmark(cluster: Cluster, host: str) -> None:

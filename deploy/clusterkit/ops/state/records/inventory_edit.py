@@ -56,8 +56,8 @@ def set_of_node(cluster: Cluster, node: str, key: str, value: int) -> Cluster:
 
 def _files(cluster: Cluster) -> list[Path]:
     folder = cluster.directory / "group_vars"
-    found = [path for path in (folder / "all", *folder.glob("all.*")) if path.exists()]
-    return sorted(file for path in found for file in (path.iterdir() if path.is_dir() else [path]))
+    files = [path for path in (folder / "all", *folder.glob("all.*")) if path.exists()]
+    return sorted(file for path in files for file in (path.iterdir() if path.is_dir() else [path]))
 
 
 def _entry(text: str, node: str) -> CommentedMap | None:

@@ -40,9 +40,9 @@ class Repository:
     def __init__(self, folder: Path) -> None:
         self._program = shutil.which("git")
         self._folder: Path | None = folder
-        found = self._git("rev-parse", "--show-cdup", "HEAD")
-        up, _, self._head = (found or "").removesuffix("\n").partition("\n")
-        has_files = found and self._git("ls-files", "--cached", "--others", "--exclude-standard", "--", ".")
+        output = self._git("rev-parse", "--show-cdup", "HEAD")
+        up, _, self._head = (output or "").removesuffix("\n").partition("\n")
+        has_files = output and self._git("ls-files", "--cached", "--others", "--exclude-standard", "--", ".")
         self.top = self._folder = (folder / up).resolve() if has_files else None
 
     def revision(self, counts: Callable[[Path], bool], *, untracked: bool) -> Revision | None:

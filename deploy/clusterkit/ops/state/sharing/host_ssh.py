@@ -128,16 +128,16 @@ def _query(cluster: Cluster, hosts: Sequence[str]) -> list[Any]:
             text=True,
             check=False,
         )
-    found = [
+    decoded = [
         json.loads(base64.b64decode(encoded)) for encoded in re.findall(r"settings:([\w+/=]+)", done.stdout)
     ]
-    if {item[0] for item in found} != set(hosts):
+    if {item[0] for item in decoded} != set(hosts):
         raise InventoryError(
             f"Ansible cannot evaluate the SSH settings of {', '.join(hosts)} in {cluster.directory}:",
             [line for line in (done.stderr + done.stdout).splitlines() if line and "settings:" not in line],
             next_step="correct the inventory's ansible_* variables",
         )
-    return found
+    return decoded
 
 
 def _command(connection: str, python: str, values: list[Any]) -> list[str]:

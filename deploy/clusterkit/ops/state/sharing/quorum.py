@@ -106,8 +106,8 @@ class View:
     @property
     def holder(self) -> audit.AuditEntry | None:
         """The audit entry of the other command that holds the cluster lock on the most hosts, or None."""
-        found = [reply.holder for reply in self.replies.values() if reply.holder]
-        return audit.validated(max(found, key=found.count, default=""))
+        holders = [reply.holder for reply in self.replies.values() if reply.holder]
+        return audit.validated(max(holders, key=holders.count, default=""))
 
     def reasons(self) -> list[str]:
         """Return a `host: problem` line for each host that gave no usable reply."""

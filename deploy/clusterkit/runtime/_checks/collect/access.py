@@ -27,14 +27,14 @@ def of(app: Celery, task_queues: Iterable[str | None]) -> Manifest:
     own = apps.own(app)
     defaults = (own.task_default_queue, own.task_default_exchange, WORKER_DIRECT_EXCHANGE.name)
     taken = {name for name in (*task_queues, *app.amqp.queues, *defaults) if name}
-    if any(found := _entities(taken)):
+    if any(entities := _entities(taken)):
         gc.collect()  # only now, because it is slow
-        found = _entities(taken)
+        entities = _entities(taken)
     # A process that has joined a cluster has a client in any case.
     early = "clusterkit_early_redbeat" if app.conf.get("clusterkit_cluster_file") else "redbeat_redis"
     return {
-        "own_queues": found[0],
-        "own_exchanges": found[1],
+        "own_queues": entities[0],
+        "own_exchanges": entities[1],
         "locks": list(_locks(app)),
         "early_redbeat": bool(vars(app).get(early)),
     }
@@ -43,15 +43,15 @@ def of(app: Celery, task_queues: Iterable[str | None]) -> Manifest:
 def _entities(taken: Collection[str]) -> tuple[list[str], list[str]]:
     """Return the names of this process's kombu queues and exchanges, except those of the queues ``taken``."""
     # Not `isinstance`, which would evaluate lazy objects.
-    found = [instance for instance in gc.get_objects() if issubclass(type(instance), (Queue, Exchange))]
-    queues: list[Any] = [instance for instance in found if isinstance(instance, Queue)]
+    instances = [instance for instance in gc.get_objects() if issubclass(type(instance), (Queue, Exchange))]
+    queues: list[Any] = [instance for instance in instances if isinstance(instance, Queue)]
     for_tasks: list[Any] = [queue for queue in queues if queue.name in taken or isinstance(queue, Broadcast)]
     exchanges = [part.exchange for task in for_tasks for part in (task, *task.bindings)]
     skipped = {*taken, *(getattr(entity, "name", entity) for entity in (*for_tasks, *exchanges))}
 
     def names(kind: type[Queue | Exchange]) -> list[str]:
         given = {
-            str(instance.name) for instance in found if isinstance(instance, kind) and instance.name
+            str(instance.name) for instance in instances if isinstance(instance, kind) and instance.name
         } - skipped
         return sorted(name for name in given if app_queues.grants(["*"], name))
 

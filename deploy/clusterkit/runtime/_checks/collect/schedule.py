@@ -37,10 +37,10 @@ def check(app: Celery, choice: str) -> None:
         return
     for name in schedulers(choice):
         kind = _scheduler(app, name)
-        if not beat.converts_entries(kind) and (found := _refused(app, kind, is_own=bool(name))):
+        if not beat.converts_entries(kind) and (problems := _refused(app, kind, is_own=bool(name))):
             title = f"the scheduler {kind.__module__}:{kind.__name__} cannot load these schedule entries:"
             raise BadInputError(
-                "\n  ".join([title, *found]),
+                "\n  ".join([title, *problems]),
                 next_step="correct the entries. If the app runs beat with --scheduler, set that class in the"
                 " inventory, as in `beat_scheduler: module:Class`. Celery's default class, which stores any"
                 f" Python object, is celery.beat:PersistentScheduler; see {GUIDE}",

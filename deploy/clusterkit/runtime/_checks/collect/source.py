@@ -98,13 +98,13 @@ def _files(modules: Iterable[str]) -> list[tuple[Path, str]]:
 
 @functools.cache
 def _walk(top: Path) -> list[Path]:
-    found = [top] if top.suffix == ".py" else []
+    paths = [top] if top.suffix == ".py" else []
     for folder, folders, files in os.walk(top):
         folders[:] = [name for name in folders if not _SKIPPED.fullmatch(name)]
-        found += [
+        paths += [
             Path(folder, file) for file in files if file.endswith(".py") and not _SKIPPED.fullmatch(file[:-3])
         ]
-    return found
+    return paths
 
 
 def _nodes_in(path: Path) -> list[ast.AST]:

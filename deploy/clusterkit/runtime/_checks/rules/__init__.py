@@ -37,9 +37,9 @@ def every() -> list[Rule]:
 
 def findings(cluster: Cluster, manifest: Manifest) -> list[Finding]:
     """Return the findings for the app that ``manifest`` describes, including the accepted ones."""
-    return [found for rule in every() if (found := rule.apply(cluster, manifest))]
+    return [finding for rule in every() if (finding := rule.apply(cluster, manifest))]
 
 
 def of_settings(cluster: Cluster, manifest: Manifest) -> list[Finding]:
     """Return only the findings about the app's Celery settings. ``manifest`` needs only `settings.of`."""
-    return [found for name in _OF_SETTINGS if (found := RULES[name].apply(cluster, manifest))]
+    return [finding for name in _OF_SETTINGS if (finding := RULES[name].apply(cluster, manifest))]

@@ -24,11 +24,11 @@ def ignored_schedule(_: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
     Such an app usually runs `celery beat` twice. A list in `beat_scheduler` [does the
     same](../howto/app-settings.md#beat-scheduler).
     """
-    found = manifest.get("schedulers", [])
-    if found and all(scheduler["ignores_entries"] for scheduler in found):
-        yield from found[0]["entries"]
+    schedulers = manifest.get("schedulers", [])
+    if schedulers and all(scheduler["ignores_entries"] for scheduler in schedulers):
+        yield from schedulers[0]["entries"]
         yield Fix(
-            f"set `beat_scheduler: [cluster, {', '.join(scheduler['name'] for scheduler in found)}]`"
+            f"set `beat_scheduler: [cluster, {', '.join(scheduler['name'] for scheduler in schedulers)}]`"
             " in the inventory"
         )
 
@@ -100,11 +100,11 @@ def redbeat_not_running(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
 
     If django-celery-beat is installed, `beat_scheduler: cluster` runs that scheduler instead.
     """
-    found = manifest.get("schedulers", [])
+    schedulers = manifest.get("schedulers", [])
     if (_may_save(cluster) or _use_of_redbeat(manifest)) and not any(
-        scheduler["is_redbeat"] for scheduler in found
+        scheduler["is_redbeat"] for scheduler in schedulers
     ):
-        yield from (f"the scheduler {scheduler['name']} is not RedBeat" for scheduler in found)
+        yield from (f"the scheduler {scheduler['name']} is not RedBeat" for scheduler in schedulers)
 
 
 @rule(

@@ -57,10 +57,10 @@ def _needs_decision(manifest: Manifest, name: str) -> bool:
 )
 def overridden_settings(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
     """The app's value applies unless it breaks a guarantee. [Celery settings](celery-settings.md) has all."""
-    found = _overrides(cluster, manifest)
-    for name in sorted(found, key=lambda name: name.startswith(_CONNECTION)):
+    overrides = _overrides(cluster, manifest)
+    for name in sorted(overrides, key=lambda name: name.startswith(_CONNECTION)):
         if not _needs_decision(manifest, name):
-            yield found[name]
+            yield overrides[name]
 
 
 @rule(

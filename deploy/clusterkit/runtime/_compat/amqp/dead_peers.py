@@ -56,12 +56,12 @@ def _avoid_failed(connect: Callable[..., None]) -> Callable[..., None]:
 
     @functools.wraps(connect)
     def call(transport: Any, host: str, port: int, timeout: float | None) -> None:
-        found = [
+        entries = [
             entry
             for name in known_hosts.get(host, [host])
             for entry in socket.getaddrinfo(name, port, type=socket.SOCK_STREAM, proto=socket.SOL_TCP)
         ]
-        addresses = sorted({str(entry[4][0]): None for entry in found}, key=_recent_failure_time)
+        addresses = sorted({str(entry[4][0]): None for entry in entries}, key=_recent_failure_time)
         for address in addresses:
             transport.clusterkit_address = address
             try:

@@ -41,9 +41,9 @@ def _rarely_set(name: str) -> property:
     def read(conf: Settings) -> Any:
         keys = spellings(conf.prefix)
         if type(conf.maps[-1]) is dict:  # otherwise this read must load the configuration
-            found = [source[key] for source in conf.maps for key in keys if key in source]
-            if len(found) == 1:  # the precedence of several values depends on Celery's version
-                return found[0]
+            values = [source[key] for source in conf.maps for key in keys if key in source]
+            if len(values) == 1:  # the precedence of several values depends on Celery's version
+                return values[0]
         return conf.__getattr__(name)
 
     return property(read)
@@ -190,10 +190,10 @@ def given(app: Celery, names: Iterable[str]) -> dict[str, Any]:
     """Return those of the settings ``names`` that ``app`` itself sets, even if to Celery's default."""
     conf, overrides = app.conf.finalize(), _Overrides.of(app)
     # Before Celery 5.7, the last mapping has the assigned values as well as the defaults.
-    found = Settings(
+    merged = Settings(
         overrides.replaced | overrides.assigned_by_app(), conf.defaults[:-1], conf._keys, conf.prefix
     )
-    return {name: value for name in names if (value := found.get(name, ...)) is not ...}
+    return {name: value for name in names if (value := merged.get(name, ...)) is not ...}
 
 
 def own_scheduler(app: Celery, name: str) -> Any:

@@ -98,8 +98,8 @@ class Bindings:
         by_key = "queue" not in call and (call.get("routing_key") or call.get("exchange"))
         name = key or exchange
         if _CLUSTER_EXCHANGE.fullmatch(exchange):
-            found = [] if key in self._known else self._bound(exchange, key) or self._bound("", key)
-            return _only(found, queue, key) or (name if by_key else queue or name)
+            queues = [] if key in self._known else self._bound(exchange, key) or self._bound("", key)
+            return _only(queues, queue, key) or (name if by_key else queue or name)
         fallback = name if not queue or (by_key and name in self._known) else queue
         return self._through(exchange, key, queue, fallback)
 
@@ -110,8 +110,8 @@ class Bindings:
             if inherited.type == "direct" or (queue and not declared):  # Celery then ignores the bindings
                 return fallback if queue else _only(self._bound(inherited.name, key), "", key) or fallback
             exchange = inherited.name
-        if found := _only(self._bound(exchange, key), queue, key):
-            return found
+        if target := _only(self._bound(exchange, key), queue, key):
+            return target
         is_declared = any(binding.name == exchange for binding, _, _ in self._bindings)
         if is_declared and not (queue or fallback in self._known or fallback in self.queues):
             raise UnboundKeyError(
@@ -135,16 +135,16 @@ class Bindings:
         )
 
 
-def _only(found: list[str], named: str, key: str) -> str:
-    if named in found:
+def _only(queues: list[str], named: str, key: str) -> str:
+    if named in queues:
         return named
-    if len(found) > 1:
+    if len(queues) > 1:
         raise UnroutableError(
-            f"routing key {key!r} matches several queues ({', '.join(found)}), but the cluster delivers a"
+            f"routing key {key!r} matches several queues ({', '.join(queues)}), but the cluster delivers a"
             " task to one queue",
             "send the task once for each queue, with queue=",
         )
-    return found[0] if found else ""
+    return queues[0] if queues else ""
 
 
 def _destination(options: Mapping[str, Any] | str) -> dict[str, Any]:

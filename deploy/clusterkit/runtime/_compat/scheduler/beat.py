@@ -81,14 +81,14 @@ def _used_names(method: Any) -> set[str]:
     """Return the names and one-word strings in the code of ``method``. Other attributes have none."""
     function = method.fget if isinstance(method, property) else method
     codes = [inspect.unwrap(function).__code__] if inspect.isfunction(function) else []
-    found: set[str] = set()
+    names: set[str] = set()
     for code in codes:  # nested functions are appended during the loop
         codes += [constant for constant in code.co_consts if isinstance(constant, CodeType)]
-        found |= {
+        names |= {
             *code.co_names,
             *(constant for constant in code.co_consts if isinstance(constant, str) and " " not in constant),
         }
-    return found
+    return names
 
 
 def invalidate_heap(scheduler: Any) -> None:

@@ -43,9 +43,9 @@ def next_time(pattern: crontab, last: datetime, zone: tzinfo) -> datetime:
             or day.isoweekday() % 7 not in pattern.day_of_week
         ):
             return []
-        found = times(day, hours, minutes, zone)
-        first = bisect(found, last)
-        return found[first : first + 1]
+        moments = times(day, hours, minutes, zone)
+        first = bisect(moments, last)
+        return moments[first : first + 1]
 
     # A time skipped before midnight is due after midnight, so consider each day together with the next.
     start = last.astimezone(zone).date() - _DAY
@@ -57,15 +57,15 @@ def next_time(pattern: crontab, last: datetime, zone: tzinfo) -> datetime:
 def _times(day: date, hours: frozenset[int], minutes: frozenset[int], zone: tzinfo) -> list[datetime]:
     every_hour = len(hours) == _HOURS_OF_A_DAY
     folds = (0, 1) if every_hour or len(minutes) > 1 else (0,)
-    found = set()
+    moments = set()
     for hour, minute, fold in itertools.product(hours, minutes, folds):
         local = datetime(day.year, day.month, day.day, hour, minute, tzinfo=zone, fold=fold)
         time = local.astimezone(UTC)
         skipped = time.astimezone(zone).replace(tzinfo=None) != local.replace(tzinfo=None)
         # An hourly pattern does not make up for a skipped hour.
         if not skipped or not (fold or every_hour):
-            found.add(time)
-    return sorted(found)
+            moments.add(time)
+    return sorted(moments)
 
 
 def _remaining_delta(

@@ -157,7 +157,7 @@ class Pauses(Policy):
         self._reads = number = self._reads + 1
         self._read_at = time.monotonic()
         try:
-            found = pauses.read(self._store, self._names, self._consumer.hostname.partition("@")[2])
+            current = pauses.read(self._store, self._names, self._consumer.hostname.partition("@")[2])
         except (RedisError, OSError) as error:
             if self._backoff.is_over():
                 self._backoff.start()
@@ -167,14 +167,14 @@ class Pauses(Policy):
         if number != self._reads:  # another greenlet has started a later read
             return
         self._backoff.reset()
-        for queue in found.keys() - self.queues.keys():
-            logger.info("%s", found[queue])
-        for queue in self.queues.keys() - found.keys():
+        for queue in current.keys() - self.queues.keys():
+            logger.info("%s", current[queue])
+        for queue in self.queues.keys() - current.keys():
             logger.info("queue %s was resumed", queue)
-        self.queues = {queue: self.queues.get(queue, time.monotonic()) for queue in found}
-        self.tasks = self._consumer.app.tasks if found else ()
+        self.queues = {queue: self.queues.get(queue, time.monotonic()) for queue in current}
+        self.tasks = self._consumer.app.tasks if current else ()
         self._known = True
-        stops.set_paused(found)
+        stops.set_paused(current)
 
     def _schedule(self) -> None:
         if is_consuming(self._consumer) and (self._held or self.queues.keys() != self._stopped.keys()):

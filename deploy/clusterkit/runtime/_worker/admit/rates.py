@@ -145,13 +145,13 @@ class ClusterRate(Rate):
         key = RATES + name
         while True:
             with self.store.pipeline(transaction=False) as commands:
-                (seconds, micros), found = commands.time().get(key).execute()
+                (seconds, micros), stored = commands.time().get(key).execute()
             now = seconds + micros / 1e6
-            schedule = Schedule(*json.loads(found or "[]"))
+            schedule = Schedule(*json.loads(stored or "[]"))
             may_start, at = schedule.reserve(now, self.per_second, **task)
             kept = math.ceil(max(schedule.end, at, now) - now + 1 / self.per_second + _TURN_EXPIRY)
             updated = json.dumps(astuple(schedule))
-            if self.store.eval(backend.COMPARE_AND_SET, 1, key, found or b"", updated, kept):
+            if self.store.eval(backend.COMPARE_AND_SET, 1, key, stored or b"", updated, kept):
                 return now, may_start, at
 
 

@@ -347,9 +347,9 @@ class Batches:
 
         Return (all requests, the messages that could not be converted and need Celery's usual handler).
         """
-        found = [self._parsed(each) for each in tuple(unstarted)]
-        declined = [each for each in found if type(each) is Delivery]
-        return [each for each in found if type(each) is not Delivery], declined
+        requests = [self._parsed(each) for each in tuple(unstarted)]
+        declined = [each for each in requests if type(each) is Delivery]
+        return [each for each in requests if type(each) is not Delivery], declined
 
     def _parsed(self, request: Any) -> Any:
         if type(request) is Delivery:

@@ -104,14 +104,14 @@ class FastPath(dict[str, Any]):
             "classic queues": consumer.qos_global,
             "the log level DEBUG": strategy.logger.isEnabledFor(logging.DEBUG),
         }
-        found = next((name for name, applies in obstacles.items() if applies), "")
-        return consumer.admission.obstacle(task.name) or found
+        reason = next((name for name, applies in obstacles.items() if applies), "")
+        return consumer.admission.obstacle(task.name) or reason
 
     def stats(self) -> FastPathUse:
         """Return statistics on the fast path, on which a pool process parses the messages."""
         tasks = self._consumer.app.tasks.items()
-        found = {name: why for name, task in tasks if (why := self.obstacle(task))}
-        return {"finished": self._consumer.fast_path_count, "obstacles": found}
+        obstacles = {name: why for name, task in tasks if (why := self.obstacle(task))}
+        return {"finished": self._consumer.fast_path_count, "obstacles": obstacles}
 
     def request_of(self, delivery: wire.Delivery) -> Any:
         """Build a Celery ``Request`` from the unparsed message ``delivery``, and report it as received.

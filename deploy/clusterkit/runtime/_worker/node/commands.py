@@ -151,10 +151,10 @@ def held_calls(_state: object, **_: Any) -> HeldCalls:
     # Imported here, because that module extends private classes, which an untested Celery may lack.
     from clusterkit.runtime._compat.worker.request import decoded_body  # noqa: PLC0415
 
-    running, found = snapshot(active_requests), Counter[calls.Call]()
+    running, counts = snapshot(active_requests), Counter[calls.Call]()
     for request in snapshot(reserved_requests) | running:
-        found.update(islice(calls.of_message(request.name, decoded_body(request)), request in running, None))
-    return {"calls": list(found.items())}
+        counts.update(islice(calls.of_message(request.name, decoded_body(request)), request in running, None))
+    return {"calls": list(counts.items())}
 
 
 @control_command(name=HURRY_COMMAND, visible=False)  # type: ignore[untyped-decorator]

@@ -156,13 +156,13 @@ class Meter:
             return None
         width = len(self._tasks) * _CELLS
         cells = self._cells[: (self._used.rfind(b"\1") + 1) * width]
-        found: dict[str, Cost] = {}
+        costs: dict[str, Cost] = {}
         for name, (task, first) in self._tasks.items():
             if runs := int(sum(cells[first + _RUNS :: width])):
                 seconds, cpu, samples, growth, peak = (
                     sum(cells[first + cell :: width]) for cell in (_SECONDS, _CPU, _SAMPLES, _GROWTH, _PEAK)
                 )
-                found[name] = Cost(
+                costs[name] = Cost(
                     runs=runs,
                     seconds=seconds,
                     cpu=cpu if self._clock(task) else None,
@@ -170,7 +170,7 @@ class Meter:
                     growth=int(growth),
                     peak=int(peak) if self._is_alone else None,
                 )
-        return found
+        return costs
 
 
 def _freeze_imports(**_: Any) -> None:

@@ -132,23 +132,23 @@ class FailuresPage(Page):
             self._job = Job(is_retry, frozenset(self.get_body_argument("keys").split()))
             names = self.get_body_argument("names", "").split()
             return Action((*command, f"count={len(self._job.keys)}", *names), "", verb)
-        found, note = await asyncio.to_thread(self._selected)
-        if not found:
+        selected, note = await asyncio.to_thread(self._selected)
+        if not selected:
             advice = f"select some that are still listed. {note}"
             raise BadInputError(f"no {source.noun}s in the queue are selected", next_step=advice)
-        groups = Groups(found.values()).largest_first()
+        groups = Groups(selected.values()).largest_first()
         counts = [f"{group.count:,} {group.kind} in {group.task or 'none'}" for group in groups[:_CONFIRMED]]
         counts += [f"{len(groups) - _CONFIRMED} more groups"] if groups[_CONFIRMED:] else []
         effect = (
             "Each is sent to its queue once." if is_retry else "This cannot be undone: no backup is saved."
         )
-        names = [message.name for message in found.values()] if len(found) <= _SHOWN else []
+        names = [message.name for message in selected.values()] if len(selected) <= _SHOWN else []
         return Action(
             tuple(command),
-            f"{verb} {len(found):,} {source.noun}{'s' if len(found) > 1 else ''}?",
+            f"{verb} {len(selected):,} {source.noun}{'s' if len(selected) > 1 else ''}?",
             verb,
             f"{'; '.join(counts)}. {effect} Later failures are not affected. {note}",
-            fields=(("keys", " ".join(found)), ("names", " ".join(names))),
+            fields=(("keys", " ".join(selected)), ("names", " ".join(names))),
         )
 
     def _selected(self) -> tuple[dict[str, DeadLetter], str]:
@@ -161,8 +161,8 @@ class FailuresPage(Page):
         messages, note = self._look(wait)
         if messages is None:
             raise ClusterkitError(f"queue {self.source.queue} is in use", next_step="try again later")
-        found = {message.key: message for message in (self._matching(messages) if is_all else messages)}
-        return {key: message for key, message in found.items() if is_all or key in keys}, note
+        by_key = {message.key: message for message in (self._matching(messages) if is_all else messages)}
+        return {key: message for key, message in by_key.items() if is_all or key in keys}, note
 
     async def act(self, *_: str) -> str:
         """Run the confirmed job in a thread, which outlives the request."""

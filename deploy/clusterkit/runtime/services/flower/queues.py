@@ -37,10 +37,10 @@ class QueuesPage(Page):
 
     async def contents(self, *_: str) -> dict[str, Any]:
         """Return the queues, and a chart for each."""
-        found = await asyncio.to_thread(self.site.cached, self.site.queues)
+        overview = await asyncio.to_thread(self.site.cached, self.site.queues)
         hours = await asyncio.to_thread(self.site.cached, self.site.last_hour, _CHARTS_FRESH)
-        return found | {
-            "charts": {queue["name"]: _chart(queue, hours[queue["name"]]) for queue in found["queues"]}
+        return overview | {
+            "charts": {queue["name"]: _chart(queue, hours[queue["name"]]) for queue in overview["queues"]}
         }
 
     async def action(self, *_: str) -> Action:

@@ -65,13 +65,13 @@ class Site:
 
     def problems(self) -> list[str]:
         """Return the problems that show in the broker and the result store. No worker is asked."""
-        found: list[str] = []
+        problems: list[str] = []
         for server, read in (("result store", self._of_store), ("broker", self._of_broker)):
             try:
-                found += read()
+                problems += read()
             except (RedisError, ClusterkitError, *ERRORS):
-                found.append(f"the {server} does not answer")
-        return found
+                problems.append(f"the {server} does not answer")
+        return problems
 
     def _of_broker(self) -> Iterator[str]:
         nodes = [Node.from_api(node) for node in self.broker.nodes()]
@@ -107,8 +107,8 @@ class Site:
         return overview.last_hour(self._get, self.store, self.file.queues, self.file.vhost)
 
     def _get(self, path: str) -> Any:
-        if not isinstance(found := self.broker.query(path), list):
+        if not isinstance(items := self.broker.query(path), list):
             raise ClusterUnreachableError(
                 "RabbitMQ's HTTP API does not answer", next_step="check clusterkit cluster status"
             )
-        return found
+        return items
