@@ -19,7 +19,7 @@ app = Celery("ready")
 app.config_from_object("django.conf:settings", namespace="CELERY")
 
 
-@app.task(name="own_broker")
+@app.task(name="own_broker")  # type: ignore[untyped-decorator]
 def own_broker() -> str:
     """Return the app's own broker setting."""
     return CELERY_BROKER_URL

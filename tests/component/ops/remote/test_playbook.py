@@ -34,7 +34,7 @@ def test_stop_kills_only_the_runs_tasks_after_the_grace_period(inventory: Invent
     started, proceed, other = (tmp_path / name for name in ("started", "proceed", "other"))
     wait = f"touch {started}; until test -e {proceed}; do sleep 0.1; done"
     cluster = with_playbook(inventory, {"name": "Wait", "raw": wait})
-    command = [sys.executable, playbook._LAUNCHER, playbook._path("sample")]
+    command: list[str | Path] = [sys.executable, playbook._LAUNCHER, playbook._path("sample")]
     (artifacts := tmp_path / "run").mkdir()
     with orphans.watched(artifacts) as variables:
         options: dict[str, Any] = {"env": os.environ | variables, "stdin": subprocess.DEVNULL}
