@@ -27,3 +27,9 @@ def test_keeps_only_the_last_traceback_and_its_cause_in_full() -> None:
     after = [f"done {number}" for number in range(40)]
     assert shown([*before, *last]) == [before[-1], *last]
     assert shown([*before, *last, *after]) == [before[-1], *last, "... 10 lines ...", *after[10:]]
+
+
+def test_prefers_a_whole_traceback_to_one_that_celery_logged_in_pieces() -> None:
+    whole = [HEADER, '  File "shop.py", line 7, in tick', "KeyError: 'x'"]
+    pieces = [f"[WARNING/MainProcess] {piece}" for piece in (HEADER, *"    ", *"^" * 50, "KeyError")]
+    assert shown([*whole, *pieces]) == [*whole, pieces[0], pieces[-1]]

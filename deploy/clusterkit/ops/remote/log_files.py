@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 _HEAD_LINES = 14
 _TAIL_LINES = 30
 
+#: Celery logs each write to standard error as an entry, and Python writes a traceback's markers one by one.
+_FRAGMENT = re.compile(r"WARNING/MainProcess\][ ^~]*$")
 _TRACEBACK = "Traceback (most recent call last)"
 # Lines of context kept before a traceback.
 _HEADING = 2
@@ -104,6 +106,7 @@ def with_lines(message: str, source: Path | str, lines: list[str]) -> str:
 
 def _excerpt(lines: list[str]) -> list[str]:
     """Shorten a log to its last traceback and last lines. Without a traceback, keep the first lines too."""
+    lines = [line for line in lines if not _FRAGMENT.search(line)]
     start, end = last_traceback(lines) or (0, _HEAD_LINES)
     rest = max(end, len(lines) - _TAIL_LINES)
     hidden = [f"... {rest - end} lines ..."] if rest > end else []
@@ -113,6 +116,7 @@ def _excerpt(lines: list[str]) -> list[str]:
 def last_traceback(lines: list[str]) -> tuple[int, int] | None:
     """Return the line range of the last traceback, including the tracebacks chained to it."""
     starts = [number for number, line in enumerate(lines) if _TRACEBACK in line]
+    starts = [number for number in starts if "WARNING/MainProcess]" not in lines[number]] or starts
     if not starts:
         return None
     after = (number for number in range(starts[-1] + 1, len(lines)) if not lines[number].startswith(" "))
