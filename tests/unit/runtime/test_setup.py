@@ -168,6 +168,12 @@ def test_an_apps_own_task_class_is_kept(way: Callable[[Celery], dict[str, Any]],
     assert work() == ("in context", "worked")
 
 
+def test_the_probe_bypasses_an_apps_own_task_class() -> None:
+    app = new_app()
+    with_class_for_all(app)
+    assert configure(app).tasks["clusterkit.probe"]("hello")["note"] == "hello"
+
+
 def test_custom_amqp_and_control_classes_are_extended_even_after_use() -> None:
     class OwnAMQP(celery.app.amqp.AMQP):
         argsrepr_maxsize = 10
