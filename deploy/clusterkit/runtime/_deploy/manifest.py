@@ -96,7 +96,6 @@ def manifest(app: Celery, *, with_schedule: bool = True, outbox: str = "") -> Ma
     exists. The rules of the compatibility report (`rules`) judge the result.
     """
     _import_modules(app)
-    app.finalize()
     # The drill tasks depend on the inventory, which can change while the release and its manifest stay.
     names = [name for name in sorted(app.tasks) if not name.startswith(("celery.", DRILL))]
     known = facts.of(app, [name for name in names if not name.startswith("clusterkit.")])
@@ -168,6 +167,7 @@ def _import_modules(app: Celery) -> None:
     with apps.broker_in_memory(app), unsent, without_retries() as store_errors:
         try:
             app.loader.import_default_modules()
+            app.finalize()  # whose receivers may send tasks too
         except (Exception, SystemExit) as error:
             if not store_errors:
                 raise

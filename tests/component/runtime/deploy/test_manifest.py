@@ -28,7 +28,7 @@ from clusterkit.runtime._checks.report import Report
 from clusterkit.runtime._config import task_keys
 from clusterkit.runtime._config.celery_settings import NO_LOSS
 from clusterkit.runtime._deploy.manifest import DEFAULT, manifest
-from clusterkit.runtime._setup import protect
+from clusterkit.runtime._setup import protect, set_publish_deadline
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 # Apps still set these attributes of tasks, which Celery 5.7 deprecates, so the manifest must read them.
@@ -469,3 +469,12 @@ def test_the_example_app_has_no_finding() -> None:
     command = [sys.executable, "-m", "clusterkit.runtime._deploy.manifest", CLUSTER.celery_app]
     described = json.loads(subprocess.check_output(command, cwd=ROOT / "tasks"))
     assert Report.of(CLUSTER, described).text() == ""
+
+
+def test_a_task_that_is_sent_on_finalization_needs_no_broker(app: Celery) -> None:
+    sent = []
+    set_publish_deadline(app, 1)
+    app.conf.broker_url = "amqp://127.0.0.1:1"
+    app.on_after_finalize.connect(lambda **_: sent.append(app.send_task("a", queue=DEFAULT)), weak=False)
+    manifest(app)
+    assert len(sent) == 1
