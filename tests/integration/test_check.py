@@ -73,6 +73,15 @@ def catch_up(sender, **_):
         sender.add_task_queue(queue)
     note("sent")
 
+@signals.worker_process_init.connect
+def open_the_database(**_):
+    if role == "forgetful":
+        os.environ["DEPOT_DATABASE"]
+
+@signals.task_postrun.connect
+def log_the_tenant(kwargs, **_):
+    kwargs["tenant"]  # which only the probe lacks
+
 @signals.task_received.connect
 def received(request, **_):
     if request.name == ship.name:
@@ -136,7 +145,7 @@ def failures_in(result: dict[str, Any]) -> tuple[dict[str, str], str]:
 def test_check_starts_each_role_and_runs_no_task(tmp_path: Path) -> None:
     with checking(
         tmp_path,
-        worker_nodes=[{"name": "sound"}, {"name": "crashing"}],
+        worker_nodes=[{"name": "sound"}, {"name": "crashing"}, {"name": "forgetful"}],
         producers=[{"name": "web"}, {"name": "writer"}],
         hooks={"before_release": [f"touch {tmp_path}/ran"]},
     ) as process:
@@ -147,6 +156,7 @@ def test_check_starts_each_role_and_runs_no_task(tmp_path: Path) -> None:
     assert result["queues"] == ["celery", "late"]
     assert result["untried"] == ["hooks", "storing the entries of DatabaseScheduler"]
     assert "LookupError: no licence for ***" in failures["worker-crashing"]
+    assert "KeyError: 'DEPOT_DATABASE'" in failures["worker-forgetful"]
     assert 'app.backend.set("depot-test", "1")' in failures["producer-writer"]
     assert "`result_backend: app`" in fix
     assert (tmp_path / "sent").exists()

@@ -143,7 +143,8 @@ def _start(app: App, service: Service, operator: Celery, outcome: Trial) -> str:
     """Run ``service`` until it has answered a probe or called `trial.finish`. Return the failure, or ""."""
     cluster, variables = app.cluster, service["environment"]
     done = cluster.home / f"{service['name']}.done"
-    variables |= {trial.DONE_VARIABLE: str(done), "PYTHONUNBUFFERED": "1"}
+    raised = done.with_suffix(".raised")
+    variables |= {trial.DONE_VARIABLE: str(done), trial.RAISED_VARIABLE: str(raised), "PYTHONUNBUFFERED": "1"}
     queue = variables.get(trial.QUEUE_VARIABLE)
     probe = operator.send_task(PROBE, queue=queue, ignore_result=False) if queue else None
     timeout = cluster.canary.start_timeout
@@ -157,6 +158,9 @@ def _start(app: App, service: Service, operator: Celery, outcome: Trial) -> str:
                     return ""
                 problem = f"exited with status {status}"
             elif probe and probe.ready():
+                if raised.exists():
+                    output = redacted(raised.read_text(encoding="utf-8"), _secrets(app))
+                    return f"a signal receiver failed\n{_end(output)}"
                 if probe.successful():
                     return ""
                 problem = "failed its probe"
