@@ -2,7 +2,7 @@
 # Fails with the log of a worker node that has exited since the rollout. Variables:
 #   cluster_started   host -> the `pids` and `log_starts` that the module `services` has returned
 - name: Worker exits
-  hosts: "{{ cluster_started | list }}"
+  hosts: "{{ cluster_started | default({}) | list }}"
   gather_facts: false
   tasks:
     - name: Check the worker nodes that have not answered
