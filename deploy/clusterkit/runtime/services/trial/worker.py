@@ -7,12 +7,15 @@ import os
 import traceback
 import weakref
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from celery import bootsteps, signals
 from kombu import Queue
 
 from clusterkit.runtime.services.trial import QUEUE_VARIABLE, RAISED_VARIABLE
+
+if TYPE_CHECKING:
+    from celery.worker.consumer import Consumer
 
 
 class ProbeOnlyStep(bootsteps.StartStopStep):
@@ -20,11 +23,11 @@ class ProbeOnlyStep(bootsteps.StartStopStep):
 
     requires = ("celery.worker.consumer.tasks:Tasks",)
 
-    def __init__(self, consumer: Any, **options: Any) -> None:
+    def __init__(self, consumer: Consumer, **options: Any) -> None:
         super().__init__(consumer, **options)
         consumer.add_task_queue = lambda *_, **__: None  # the app's receivers and bootsteps may call it
 
-    def start(self, consumer: Any) -> None:
+    def start(self, consumer: Consumer) -> None:
         """Replace the queues. Celery calls this on every connect."""
         tasks = consumer.task_consumer
         tasks.queues = [Queue(os.environ[QUEUE_VARIABLE], channel=tasks.channel, no_declare=True)]
