@@ -97,7 +97,7 @@ class Plain:
 
 @pytest.mark.parametrize("template", ["{tenant}", "{tenant!r}", None])
 @pytest.mark.parametrize(
-    ("one", "equal", "other"),
+    ("value", "equal", "other"),
     [
         ({"a": 1, "b": 2}, {"b": 2, "a": 1}, {"a": 2, "b": 1}),
         ([{"a": 1, 2: {"x": 1, "y": 2}}], [{2: {"y": 2, "x": 1}, "a": 1}], [{"a": 1}]),
@@ -105,11 +105,9 @@ class Plain:
         (Plain(), Plain(), 7),
     ],
 )
-def test_equal_arguments_give_the_same_key(
-    template: str | None, annotation: Any, equal: Any, other: Any
-) -> None:
+def test_equal_arguments_give_the_same_key(template: str | None, value: Any, equal: Any, other: Any) -> None:
     key = rules(debounce=1)["export"].key
-    assert key(template, [annotation], {}) == key(template, [equal], {}) != key(template, [other], {})
+    assert key(template, [value], {}) == key(template, [equal], {}) != key(template, [other], {})
 
 
 def test_refuses_different_rates_for_one_shared_quota() -> None:
