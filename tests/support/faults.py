@@ -92,6 +92,15 @@ class _Handler(socketserver.BaseRequestHandler):
             self._copy(self.request, broker, _FROM_CLIENT)
             replies.join()
 
+    def setup(self) -> None:
+        self._releasing = threading.Lock()
+
+    def _release_withheld(self) -> None:
+        """Send the withheld confirms. No later one may overtake them, because it can cover their tags too."""
+        with self._releasing:
+            while self.withheld:
+                self.request.sendall(self.withheld.pop(0))
+
     def _copy(self, source: socket.socket, target: socket.socket, names: dict[Any, str]) -> None:
         with contextlib.suppress(OSError), source.makefile("rb") as stream:
             target.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -109,8 +118,8 @@ class _Handler(socketserver.BaseRequestHandler):
                         pass
                 if event == "cut":
                     break
-                while event == "publish" and self.withheld:
-                    source.sendall(self.withheld.pop(0))
+                if event in {"publish", "confirm"}:
+                    self._release_withheld()
                 (self.withheld.append if event == "withheld" else target.sendall)(frame)
         if names is _FROM_CLIENT:  # a slow broker would never confirm to a client that has given up
             eventually(lambda: not self.is_owed, what="the confirm to withhold", every=0.01)
