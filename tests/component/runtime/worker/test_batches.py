@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import json
 import os
 import sys
@@ -336,11 +337,13 @@ def runtime_modules() -> Iterator[set[str]]:
     """Collect the names of the runtime modules whose code runs in this block."""
     names: set[str] = set()
     crossed: set[str] = set()
+    gc.disable()  # an earlier test's `AsyncResult` calls the backend when it is collected
     sys.setprofile(lambda frame, *_: names.add(frame.f_globals.get("__name__", "")))
     try:
         yield crossed
     finally:
         sys.setprofile(None)
+        gc.enable()
     crossed |= {name.rpartition(".")[2] for name in names if name.startswith("clusterkit.runtime")}
 
 
