@@ -151,7 +151,7 @@ class _Network:
 
 
 def register(cluster: Cluster) -> None:
-    """Let this process's connections to the servers of ``cluster`` fall back to SSH. Open no connection."""
+    """Register SSH as this process's fallback route to the servers of ``cluster``. Open no connection."""
     if cluster.on_hosts:
         _network(cluster)
 
