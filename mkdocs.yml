@@ -126,7 +126,7 @@ nav:
       - glossary.md
   - Explanation:
       - promises.md
-      - versions.md
+      - support.md
       - architecture.md
       - performance.md
       - celery-extensions.md

@@ -13,7 +13,7 @@ _HEADER = """\
 clusterkit applies these monkey patches to Celery and its libraries. If an installed library lacks a function
 or attribute that a patch relies on, the process fails at start-up. Workarounds that use subclasses or
 settings instead are listed in [Extensions of Celery](celery-extensions.md). With a Celery version that
-is not [supported](versions.md), only the patches of the app launcher and the Django worker are applied.
+is not [supported](support.md), only the patches of the app launcher and the Django worker are applied.
 
 The "Applied in" column names the processes that apply each patch. "Producer" means every process that
 connects to a cluster, including workers. "Consumer" means every worker, unless its cluster runs stock Celery

@@ -59,7 +59,7 @@ def limit(context: FaultContext) -> Iterator[None]:
             f"the drill failed: according to the hosts' timestamps, {most} tasks ran at once although they"
             f" share a concurrency limit of {drill.LIMIT}",
             next_step="check the hosts' clocks, because clock skew can make tasks appear to overlap; if they"
-            " agree, check that your Celery version is supported (docs/versions.md)",
+            " agree, check that your Celery version is supported (docs/support.md)",
         )
     yield
 

@@ -362,7 +362,7 @@ def of_degraded(degraded: Degradation) -> list[Finding]:
         return []
     title = f"degraded mode: Celery {degraded['celery']} is untested, so these guarantees do not hold:"
     lines = [title, *(f"- {guarantee}" for guarantee in degraded["suspended"]), "to restore them"]
-    return [Finding("\n  ".join(lines), f"use {describe_tested()} (docs/versions.md)", Severity.REMARK)]
+    return [Finding("\n  ".join(lines), f"use {describe_tested()} (docs/support.md)", Severity.REMARK)]
 
 
 def of_dev(source: str) -> list[Finding]:

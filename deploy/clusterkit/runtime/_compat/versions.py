@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 #: (major, minor)
 CELERY: Final[tuple[int, int]] = celery.VERSION[:2]
-#: Whether this process uses Celery's own worker and producer, unpatched (docs/versions.md).
+#: Whether this process uses Celery's own worker and producer, unpatched (docs/support.md).
 DEGRADED: Final = CELERY not in TESTED
 #: Whether to use the `backport_*` modules, because the fixes of 5.7 are missing or may have changed.
 NEEDS_BACKPORTS: Final = CELERY < (5, 7) or DEGRADED

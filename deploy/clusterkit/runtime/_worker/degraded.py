@@ -92,7 +92,7 @@ class SupervisionStep(bootsteps.StartStopStep):
 
     def __init__(self, consumer: Consumer, **kwargs: Any) -> None:
         super().__init__(consumer, **kwargs)
-        logger.warning("degraded mode: Celery %s is untested; see docs/versions.md", celery.__version__)
+        logger.warning("degraded mode: Celery %s is untested; see docs/support.md", celery.__version__)
         self._reporter = Reporter(consumer)
         self._notifier = Notifier(consumer.hostname, expiry_settings(consumer.app))
         self._counted: Counter[str] = Counter()

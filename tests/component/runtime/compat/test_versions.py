@@ -42,5 +42,5 @@ def test_refuses_a_celery_that_cannot_turn_off_the_global_prefetch_count() -> No
 
 
 def test_documentation_explains_each_suspended_guarantee() -> None:
-    page = (ROOT / "docs" / "versions.md").read_text().lower()
+    page = (ROOT / "docs" / "support.md").read_text().lower()
     assert [guarantee for guarantee in versions.SUSPENDED if f"| {guarantee.lower()} |" not in page] == []

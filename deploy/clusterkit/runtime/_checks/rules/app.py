@@ -92,7 +92,7 @@ def unsupported_option(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
     ' does that in `__call__`, set clusterkit_run_returns = "coroutine" in the class',
 )
 def async_on_untested_celery(_: Cluster, manifest: Manifest) -> Iterator[str]:
-    """Celery's own worker, which runs in [degraded mode](../versions.md#degraded-mode), awaits no task."""
+    """Celery's own worker, which runs in [degraded mode](../support.md#degraded-mode), awaits no task."""
     if manifest.get("degraded"):
         yield from manifest.get("async", ())
 
@@ -101,10 +101,10 @@ def async_on_untested_celery(_: Cluster, manifest: Manifest) -> Iterator[str]:
     "warning",
     "some guarantees do not hold with the app's Celery version",
     fix=f"use {describe_tested()}; if a dependency pins another version, set `dependency_overrides`"
-    " (docs/versions.md)",
+    " (docs/support.md)",
 )
 def untested_celery(_: Cluster, manifest: Manifest) -> Iterator[str]:
-    """The app runs in [degraded mode](../versions.md#degraded-mode), on Celery's own worker and producer."""
+    """The app runs in [degraded mode](../support.md#degraded-mode), on Celery's own worker and producer."""
     if degraded := manifest.get("degraded"):
         yield f"degraded mode: Celery {degraded['celery']} is untested"
         yield from (f"not guaranteed: {guarantee}" for guarantee in degraded["suspended"])
