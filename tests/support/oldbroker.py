@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import socket
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -48,7 +49,8 @@ def running(cluster: LiveCluster) -> Iterator[OldBroker]:
     api.request("PUT", f"users/{name}", {"password": "secret", "tags": "management"})
     try:
         api.request("PUT", f"permissions/{name}/{name}", dict.fromkeys(("configure", "write", "read"), ".*"))
-        with amqp.Connection(address, name, "secret", virtual_host=name) as connection:
+        settings = {socket.TCP_USER_TIMEOUT: 0}  # py-amqp gives a busy broker only one second to read
+        with amqp.Connection(address, name, "secret", virtual_host=name, socket_settings=settings) as connection:
             yield OldBroker(cluster, f"amqp://{name}:secret@{address}/{name}", connection.channel())
     finally:
         api.request("DELETE", f"vhosts/{name}")

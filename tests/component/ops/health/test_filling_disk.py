@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -45,7 +46,9 @@ def channel(live: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]
     monkeypatch.setattr(broker, "_LONG_LOG", MESSAGES - 100)
     monkeypatch.setattr(facts, "_TIMEOUT", WAIT_TIMEOUT)
     monkeypatch.setattr(management, "_TIMEOUT", WAIT_TIMEOUT)
-    with Connection(live.file("operator").broker_url) as connection:
+    # By default, py-amqp drops the connection when the broker's flow control stops reading for one second.
+    options = {"socket_settings": {socket.TCP_USER_TIMEOUT: 0}}
+    with Connection(live.file("operator").broker_url, transport_options=options) as connection:
         yield connection.default_channel
 
 
