@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import socket
 from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any
@@ -16,6 +17,7 @@ from livecluster import LiveCluster
 from oldbroker import OldBroker
 
 from clusterkit.ops.queues import dead_letters, sources
+from clusterkit.ops.queues.server_url import ServerUrl
 from clusterkit.ops.queues.transport import connected
 from clusterkit.runtime._queues.dead_message import DEAD, FAILURES, Selection, Source
 from clusterkit.runtime._setup import configure, join
@@ -170,3 +172,9 @@ def test_listing_failures_uses_none_up_and_is_refused_under_a_delivery_limit(
         with pytest.raises(ClusterkitError, match="would delete each message after 21 reads"):
             listed()
         assert [body for body, _ in contents(channel, queue)] == ["a", "b", "c"]
+
+
+def test_an_import_gives_a_busy_broker_as_long_to_read_as_a_worker_does(old: OldBroker) -> None:
+    with sources.opened(ServerUrl.parse(old.url, "--from"), [], complete=False) as source:
+        assert isinstance(source, sources.RabbitSource)
+        assert source._connection.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 15_000

@@ -26,6 +26,7 @@ from kombu.utils import json
 
 from clusterkit.ops.queues.server_url import TIMEOUT
 from clusterkit.ops.queues.transport import Message, Publisher
+from clusterkit.runtime._config.celery_settings import SOCKET_SETTINGS
 from clusterkit.runtime._util import rabbitmq_api
 from clusterkit.runtime.contract import custom_properties, priority_order
 from clusterkit.runtime.contract.headers import UNREADABLE
@@ -116,6 +117,7 @@ def opened(url: ServerUrl, names: Collection[str], *, complete: bool) -> Iterato
         virtual_host=url.path,
         ssl=tls or False,
         connect_timeout=TIMEOUT,
+        socket_settings=SOCKET_SETTINGS,
     )
     try:
         with url.errors():

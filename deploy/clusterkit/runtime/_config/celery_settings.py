@@ -33,6 +33,9 @@ class Override:
 #: The Celery versions for which the patches in `_compat` and clusterkit's worker were written and tested.
 TESTED: Final = ((5, 5), (5, 6), (5, 7))
 
+#: Milliseconds for which a broker may leave data unread. py-amqp's default of 1000 drops a busy broker.
+SOCKET_SETTINGS: Final = {socket.TCP_USER_TIMEOUT: 15_000} if hasattr(socket, "TCP_USER_TIMEOUT") else {}
+
 #: Overrides that prevent task loss. Sources: Celery's documentation and the issues cited.
 _NO_LOSS: Final = {
     "task_acks_late": Override(True, "a task stays in the broker until it has run"),
@@ -62,13 +65,7 @@ _NO_LOSS: Final = {
     "control_queue_durable": Override(True, "control queues are quorum queues"),
     "broker_heartbeat": Override(30, "the broker requeues the tasks of a dead worker within a minute"),
     "broker_transport_options": Override(
-        {
-            "confirm_publish": True,
-            # In ms. py-amqp's default of 1000 is too short between hosts.
-            "socket_settings": {socket.TCP_USER_TIMEOUT: 15_000}
-            if hasattr(socket, "TCP_USER_TIMEOUT")
-            else {},
-        },
+        {"confirm_publish": True, "socket_settings": SOCKET_SETTINGS},
         "a publish returns only when RabbitMQ has the message on disk",
     ),
     "worker_proc_alive_timeout": Override(
