@@ -52,6 +52,7 @@ nav:
   - Get started:
       - howto/install.md
       - quickstart.md
+      - tutorial.md
       - howto/bring-your-own-app.md
       - howto/check.md
       - howto/dev.md

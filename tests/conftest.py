@@ -56,6 +56,7 @@ ALONE = {
     "cluster/test_python.py",
     "cluster/test_seven_hosts.py",
     "cluster/test_slow_alerts.py",
+    "cluster/test_tutorial.py",
     "cluster/test_upgrade.py",
 }
 #: In this file, each parametrized case is a separate group: it uses no shared cluster.

@@ -10,11 +10,6 @@ import checkout
 import pytest
 from harness import PORT_BASE, ROOT
 
-#: Matches a block of commands, and the block of expected output if one follows.
-BLOCKS = re.compile(r"^```sh\n(.*?)^```\n(?:\n```\n(.*?)^```\n)?", re.MULTILINE | re.DOTALL)
-#: Matches durations and ports, which vary between runs. The page marks other variable text with `...`.
-VARIES = re.compile(r"\d+(?=\\ m?s\b)|(?<=127\\\.0\\\.0\\\.1:)\d+")
-
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Iterator[Path]:
@@ -26,17 +21,12 @@ def folder(tmp_path: Path) -> Iterator[Path]:
     checkout.run(folder, "make cluster-destroy YES=yes")
 
 
-def shown(line: str) -> str:
-    """Return a regular expression for a line of expected output."""
-    return VARIES.sub(r"\\d+", re.escape(line.rstrip())).replace(re.escape("..."), ".*")
-
-
 def test_every_command_works_and_prints_what_is_shown(folder: Path) -> None:
-    blocks = BLOCKS.findall((ROOT / "docs/quickstart.md").read_text(encoding="utf-8"))
+    blocks = checkout.BLOCKS.findall((ROOT / "docs/quickstart.md").read_text(encoding="utf-8"))
     assert blocks
     for commands, expected in blocks:
         output = ""
         for line in commands.splitlines():
             output += checkout.succeed(folder, line)
         for line in expected.splitlines():
-            assert re.search(shown(line), output), f"after {commands}no line {line!r} in:\n{output}"
+            assert re.search(checkout.shown(line), output), f"after {commands}no line {line!r} in:\n{output}"

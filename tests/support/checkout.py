@@ -8,6 +8,16 @@ from pathlib import Path
 
 from harness import ENVIRONMENT, MAKE_TIMEOUT, ROOT
 
+#: Matches a block of commands, and the block of expected output if one follows.
+BLOCKS = re.compile(r"^```sh\n(.*?)^```\n(?:\n```\n(.*?)^```\n)?", re.MULTILINE | re.DOTALL)
+#: Matches durations and ports, which vary between runs. The page marks other variable text with `...`.
+VARIES = re.compile(r"\d+(?=\\ m?s\b)|(?<=127\\\.0\\\.0\\\.1:)\d+")
+
+
+def shown(line: str) -> str:
+    """Return a regular expression for a line of expected output."""
+    return VARIES.sub(r"\\d+", re.escape(line.rstrip())).replace(re.escape("..."), ".*")
+
 
 def clone(folder: Path) -> None:
     """Clone the repository into ``folder``; uncommitted and generated files are not copied."""

@@ -50,7 +50,9 @@ def running(cluster: LiveCluster) -> Iterator[OldBroker]:
     try:
         api.request("PUT", f"permissions/{name}/{name}", dict.fromkeys(("configure", "write", "read"), ".*"))
         settings = {socket.TCP_USER_TIMEOUT: 0}  # py-amqp gives a busy broker only one second to read
-        with amqp.Connection(address, name, "secret", virtual_host=name, socket_settings=settings) as connection:
+        with amqp.Connection(
+            address, name, "secret", virtual_host=name, socket_settings=settings
+        ) as connection:
             yield OldBroker(cluster, f"amqp://{name}:secret@{address}/{name}", connection.channel())
     finally:
         api.request("DELETE", f"vhosts/{name}")
