@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import subprocess
+import sys
 from pathlib import Path
 
 import checkout
@@ -52,7 +53,7 @@ def test_the_tutorial_leads_from_a_clone_to_an_app_on_three_hosts(tmp_path: Path
     finally:
         clean_up = "cd shop && { clusterkit cluster destroy --yes; clusterkit lab destroy; }"
         subprocess.run(["bash", "-c", clean_up], cwd=tmp_path, env=environment, check=False)
-    print(done.stdout)
+    sys.stdout.write(done.stdout)
     assert done.returncode == 0
     for (commands, expected), output in zip(blocks, done.stdout.split(END)[:-1], strict=True):
         for line in expected.splitlines():
