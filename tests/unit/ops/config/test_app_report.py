@@ -94,6 +94,14 @@ def test_reports_a_redis_broker(
     assert [finding.id for finding in found if finding.id.startswith("redis-broker")] == expected
 
 
+@pytest.mark.parametrize(("producers", "expected"), [("[]", []), ("[{name: web}]", ["CELERY_LOADER: a:B"])])
+def test_names_a_loader_that_producers_lose(
+    inventory: Inventory, producers: str, expected: list[str]
+) -> None:
+    inventory.write(f"celery_app: shop\nproducers: {producers}\nenvironment: {{CELERY_LOADER: 'a:B'}}")
+    assert subjects("replaced-loader", inventory.load(), {}) == expected
+
+
 def test_asks_for_the_permissions_and_queues_that_the_code_uses(inventory: Inventory) -> None:
     calls = {"inspect": ["a.py:1: control.ping()"], "revoke": ["a.py:2: task.revoke()"]}
     manifest: Any = {"source": {"calls": calls, "queues": {"celery": "a.py:3", "mail": "a.py:4"}}}

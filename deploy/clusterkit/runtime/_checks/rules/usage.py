@@ -90,6 +90,17 @@ def producer_permission(cluster: Cluster, manifest: Manifest) -> Iterator[str | 
 
 @rule(
     "warning",
+    "a producer's celery.env replaces this loader, and so drops the settings that it reads",
+    fix="give producers those settings in CELERY_CONFIG_MODULE, or call `configure(app)` in them instead",
+)
+def replaced_loader(cluster: Cluster, _: Manifest) -> Iterator[str]:
+    """`celery.env` connects a [producer](../howto/producers.md) through a loader. Workers keep the app's."""
+    if getattr(cluster, "producers", None) and (loader := cluster.environment.get("CELERY_LOADER")):
+        yield f"CELERY_LOADER: {loader}"
+
+
+@rule(
+    "warning",
     "these calls raise an error, because a task may not inspect the workers",
     fix="ask from a producer with `inspect: true`; to avoid duplicate runs, see docs/howto/keys.md",
 )
