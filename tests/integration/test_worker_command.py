@@ -45,13 +45,6 @@ LIVE = {
         *everypool.LIVE["worker_nodes"],
         {"name": "away", "queues": [QUEUE], "external": True},
         {"name": "main", "queues": ["celery"], "external": True},
-        {
-            "name": "old",
-            "queues": [QUEUE],
-            "external": True,
-            "may_declare_queues": True,
-            "scale_to_zero": True,
-        },
     ],
 }
 LIVE_SERVICES = ("scheduler",)
@@ -344,17 +337,6 @@ def test_a_node_with_only_its_own_queues_publishes_defers_pauses_and_takes_comma
     finally:
         pause.resume(cluster.model, QUEUE, lambda _: None, WAIT_TIMEOUT)
     assert app.send_task("step", [2], queue=QUEUE).get(timeout=WAIT_TIMEOUT) == 2
-    assert "ACCESS_REFUSED" not in replicas.log(name)
-
-
-def test_a_node_that_may_declare_queues_runs_an_export_of_0_5_0(
-    cluster: LiveCluster, replicas: Replicas, app: Celery
-) -> None:
-    replicas.file = replace(cluster.file("node-old"), traces="", own_queues=())
-    name = replicas.start(replicas.export(pool="threads"))
-    app.send_task("step", [0, "send"], queue=QUEUE)
-    for queue in ("celery", "cpu"):
-        assert len(cluster.take(queue, 2)) == 2
     assert "ACCESS_REFUSED" not in replicas.log(name)
 
 

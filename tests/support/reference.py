@@ -129,8 +129,7 @@ The inventory's `app_queues` and `app_exchanges` add those names to all three pa
 
 Each [external node](../howto/external-workers.md) gets the user `node-<name>`, with the permissions of
 `worker` or `scheduler`, and the RabbitMQ user `scaler-<name>`, which can only read the HTTP API. Unlike
-`worker`, it may consume only its own queues, and may declare, bind or delete no task queue or delay queue,
-unless the node has `may_declare_queues`.
+`worker`, it may consume only its own queues, and may declare, bind or delete no task queue or delay queue.
 """
 
 

@@ -179,29 +179,19 @@ class Supervisor:
 
     def runs_as(self, service: Mapping[str, Any]) -> bool:
         """Return whether the running service was started with the definition and the files of `service`."""
-        plain = program(service, self._options["log_directory"])
-        return self._runs_with(service, plain) or self._runs_with(
-            service, checked(plain, service["name"], self._layout)
-        )
-
-    def _runs_with(self, service: Mapping[str, Any], options: Mapping[str, str]) -> bool:
         name = service["name"]
         current = self._layout.programs(service["set"]).get(name, {})
         return (
             name not in self._pending_restart
-            and {**current, MARK: ""} == {**options, MARK: ""}
+            and {**current, MARK: ""} == {**self._program(service), MARK: ""}
             and not checksums.started_edited(self._layout.edits(name))
         )
 
     def _program(self, service: Mapping[str, Any]) -> dict[str, str]:
-        """Return a service's [program] options. One that runs without the check of its files stays so.
-
-        Such a service was started by 0.5.0, and supervisord cannot change its command without a restart.
-        """
-        name = service["name"]
+        """Return a service's [program] options, with the check of the files that it reads."""
         options: dict[str, str] = program(service, self._options["log_directory"])
-        if service["reads"] and not (self.states([name])[name].running and self._runs_with(service, options)):
-            options = checked(options, name, self._layout)
+        if service["reads"]:
+            options = checked(options, service["name"], self._layout)
         return options
 
     def write(self, services: list[dict[str, Any]]) -> bool:

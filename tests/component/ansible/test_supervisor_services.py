@@ -112,15 +112,10 @@ def test_restarts_a_service_that_was_started_with_an_edited_file(
     assert apply()["summary"] == {}
 
 
-def test_a_running_service_gets_the_check_of_its_files_without_a_restart(
-    supervised: Call, call: Call, home: Path
-) -> None:
+def test_removes_the_check_of_its_files_with_a_service(supervised: Call, home: Path) -> None:
     service, file = reader(home)
-    supervised([service | {"reads": []}], files=[file])  # as 0.5.0 did
-    assert [supervised([service], files=[file])["summary"] for _ in range(2)] == [{}, {}]
-    control(call, home, "stopped", services=["a"])
     supervised([service], files=[file])
-    wait_for((home / "supervisor/run/a.edited").exists, "its next start is checked")
+    wait_for((home / "supervisor/run/a.edited").exists, "its start is checked")
     supervised([])
     assert list(home.glob("supervisor/*/a*")) == []
 

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from clusterkit.ops.cli import scale
-from clusterkit.ops.cli.console import print_export, print_rotation, print_warnings, stderr
+from clusterkit.ops.cli.console import print_export, print_rotation, stderr
 from clusterkit.ops.cli.options import ClusterName, Finish, Json, Revoke, command_group, load_deployed
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
@@ -39,7 +39,6 @@ def export(
 
     loaded = load_deployed(cluster)
     written = external.export(loaded, node, out)
-    print_warnings(*external.warnings(loaded, node))
     note, up = "", loaded.command("cluster up")
     if loaded.firewall and not loaded.worker_networks:
         note = f"add the node's network to `worker_networks` for the firewall, then run {up}"

@@ -16,7 +16,6 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.config.servers import Servers
-from clusterkit.ops.state.credentials.secrets import Scope
 from clusterkit.runtime.contract import app_queues, inspection
 from clusterkit.runtime.contract.cluster_file import NODE
 from clusterkit.runtime.contract.failure_record import FAILED
@@ -97,8 +96,8 @@ class Permissions:
     """Allowed routing keys by topic exchange. Exchanges that are not listed are unrestricted."""
 
 
-def matrix(cluster: Cluster, scope: Scope | None = None) -> tuple[Permissions, ...]:
-    """Return the least-privilege permissions of every broker user. ``scope`` defaults to a new cluster's.
+def matrix(cluster: Cluster) -> tuple[Permissions, ...]:
+    """Return the least-privilege permissions of every broker user.
 
     tests/integration/test_permissions.py tests allowed and denied operations against a real broker.
     """
@@ -137,7 +136,7 @@ def matrix(cluster: Cluster, scope: Scope | None = None) -> tuple[Permissions, .
     like = {user.role: user for user in (*users, scaler)}
     external = {user: replace(like[role], role=user) for user, role in cluster.external_users.items()}
     for name, node in cluster.external.items():
-        external[NODE + name] = _with_app_queues(cluster, _external(cluster, node, scope))
+        external[NODE + name] = _with_app_queues(cluster, _external(cluster, node))
     return (*users, *external.values())
 
 
@@ -169,15 +168,8 @@ def _worker(cluster: Cluster) -> Permissions:
     )
 
 
-def may_declare_queues(node: WorkerNode, scope: Scope | None) -> bool:
-    """Return whether the external ``node`` has a worker's access to all queues, as a 0.5.0 replica needs."""
-    return scope == Scope() if node.may_declare_queues is None else node.may_declare_queues
-
-
-def _external(cluster: Cluster, node: WorkerNode, scope: Scope | None) -> Permissions:
+def _external(cluster: Cluster, node: WorkerNode) -> Permissions:
     worker, commands = replace(_worker(cluster), role=NODE + node.name), re.escape(COMMANDS_EXCHANGE)
-    if may_declare_queues(node, scope):
-        return replace(worker, read=f"{worker.read}|{_names(commands)}")
     control = rf"{node.name}{SLOT_PATTERN}@{_HOST}\.{_PIDBOX}"
     return replace(
         worker,
@@ -252,7 +244,7 @@ def definitions(cluster: Cluster, secrets: Secrets) -> dict[str, Any]:
     """
     servers = Servers(cluster, secrets)
     vhost = servers.vhost
-    users = {user: rights for rights in matrix(cluster, secrets.scope) for user in servers.users(rights.role)}
+    users = {user: rights for rights in matrix(cluster) for user in servers.users(rights.role)}
     return {
         "vhosts": [{"name": vhost}],
         "users": [

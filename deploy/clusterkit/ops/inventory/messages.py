@@ -34,9 +34,10 @@ _SECTIONS: dict[str, type[BaseModel]] = {
     "alerts": Alerts,
     "hooks": Hooks,
 }
-#: Keys of 0.6.0, and what replaces each.
+#: Keys of 0.6.0, without list indexes, and what replaces each.
 _REMOVED: dict[KeyPath, str] = {
     ("autoscale",): "use external nodes, which your platform scales (docs/howto/external-workers.md)",
+    ("worker_nodes", "may_declare_queues"): "delete it once all replicas run an export of 0.6.0 or later",
 }
 _KINDS: dict[str, str] = {
     "int": "an integer",
@@ -55,8 +56,8 @@ def describe(error: ErrorDetails) -> tuple[KeyPath, str]:
     """Return the key path of ``error`` and a readable message."""
     path: KeyPath = tuple(part for part in error["loc"] if part not in _INTERNAL_PARTS)
     kind = error["type"]
-    if path in _REMOVED:
-        return path, f"has been removed: {_REMOVED[path]}"
+    if advice := _REMOVED.get(tuple(part for part in path if isinstance(part, str))):
+        return path, f"has been removed: {advice}"
     if kind == "extra_forbidden":
         keys = list(_model_at(path[:-1]).model_fields)
         return path, f"unknown key. {did_you_mean(str(path[-1]), keys, otherwise='Keys')}"

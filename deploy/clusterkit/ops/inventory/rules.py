@@ -379,7 +379,7 @@ def _external_nodes_are_valid(written: RawSettings) -> Iterator[Finding]:
         yield ("external_scheduler",), "does not work with service_backend: compose"
     for path, node in written.nodes():
         if not node.get("external"):
-            for key in node.keys() & {"scale_to_zero", "grace_period", "may_declare_queues"}:
+            for key in node.keys() & {"scale_to_zero", "grace_period"}:
                 yield (*path, key), "requires `external: true`"
             continue
         for key in node.keys() & _NOT_EXTERNAL:

@@ -7,5 +7,5 @@ reader can do without. Any other change needs a new `VERSION`.
 from typing import Final
 
 #: The release of clusterkit that last changed the contract incompatibly. An external node starts only if its
-#: wheel, its export and the cluster agree on it. A 0.5.0 node compares it with its own release.
+#: wheel, its export and the cluster agree on it.
 VERSION: Final = "0.5.0"

@@ -78,7 +78,7 @@ class ClusterFile:
             unknown, because only external nodes have the app.
         node: The name of the external node that this file was exported for, or "".
         own_queues: The only queues that an external worker node may consume. If there are any, the node
-            declares no task queue. Empty for other processes, and in an export of clusterkit 0.5.0.
+            declares no task queue. Empty for other processes.
         format: The version of the file's format.
     """
 

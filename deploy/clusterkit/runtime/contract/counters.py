@@ -65,7 +65,7 @@ _FEW_RUNS: Final = 10
 
 
 def sender_of(headers: Mapping[str, Any]) -> str | None:
-    """Return the release whose task sent a call; "" if the message names none, like those of 0.5.0.
+    """Return the release whose task sent a call; "" if the message names none.
 
     Return None if no task sent it, and for a retry, which is more likely to fail whoever sent it.
     """

@@ -56,10 +56,7 @@ class Requeued(_Reply, total=False):
 
 
 class Outcomes(_Reply, total=False):
-    """A node's task counters since the start of its process ``pid``.
-
-    A node of clusterkit 0.5.0 counts only `started` and the `BAD_OUTCOMES`, and has no key after ``example``.
-    """
+    """A node's task counters since the start of its process ``pid``."""
 
     pid: int
     recent: int  # the starts in the last 15 s, at most 10 per task name

@@ -1,4 +1,4 @@
-"""A cluster that clusterkit 0.4 or earlier deployed is refused before any change."""
+"""A cluster that clusterkit 0.5 or earlier deployed is refused before any change."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ def test_commands_refuse_old_files_and_change_nothing(command: str, tmp_path: Pa
         check=False,
     )
     assert done.returncode == 4, done.stderr
-    assert "was deployed by clusterkit 0.4 or earlier" in " ".join(done.stderr.split())
-    assert "upgrade.md#from-04-or-earlier" in done.stderr
+    assert "was deployed by clusterkit 0.5 or earlier" in " ".join(done.stderr.split())
+    assert "clusterkit 0.6.0 first" in " ".join(done.stderr.split())
     assert [path.name for path in state.iterdir()] == ["operator.json"]
 
 
 def test_refuses_old_state_on_the_hosts(inventory: Inventory, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = inventory.load()
-    monkeypatch.setattr(shared, "__version__", "0.4.0")
+    monkeypatch.setattr(shared, "__version__", "0.5.0")
     with lock.cluster_lock(cluster):
         releases.Record.load(cluster).deployed("r1", "up", ".", {})
     with pytest.raises(OldClusterError):
@@ -56,7 +56,7 @@ def test_accepts_the_hosts_once_the_old_version_has_destroyed_the_cluster(
 ) -> None:
     cluster = inventory.load()
     with monkeypatch.context() as old:
-        old.setattr(shared, "__version__", "0.4.0")
+        old.setattr(shared, "__version__", "0.5.0")
         with lock.cluster_lock(cluster):
             releases.Record.load(cluster).deployed("r1", "up", ".", {})
             shared.push(cluster)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import re
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -73,7 +74,7 @@ def test_refuses_an_external_node_with_stock_settings(inventory: Inventory) -> N
     ]
 
 
-@pytest.mark.parametrize("key", ["scale_to_zero: true", "grace_period: 10", "may_declare_queues: true"])
+@pytest.mark.parametrize("key", ["scale_to_zero: true", "grace_period: 10"])
 def test_refuses_an_external_key_on_a_host(inventory: Inventory, key: str) -> None:
     inventory.nodes(f"{HOSTED}, {key}", WEB)
     [problem] = inventory.problems
@@ -156,33 +157,23 @@ def test_node_has_its_own_login_and_certificate(inventory: Inventory) -> None:
     assert own.client_certificate not in {"", hosted.client_certificate}
 
 
-@pytest.mark.parametrize(
-    ("scope", "key", "may_declare"),
-    [
-        (secrets.Scope.named("new"), "", False),
-        (secrets.Scope.named("new"), ", may_declare_queues: true", True),
-        (secrets.Scope(), "", True),
-        (secrets.Scope(), ", may_declare_queues: false", False),
-    ],
-)
-def test_node_may_declare_queues_by_default_only_in_a_cluster_of_0_5_0_and_its_export_warns(
-    inventory: Inventory,
-    monkeypatch: pytest.MonkeyPatch,
-    scope: secrets.Scope,
-    key: str,
-    *,
-    may_declare: bool,
-) -> None:
-    cluster = mixed(inventory, key)
+def test_says_what_to_do_about_the_removed_key(inventory: Inventory) -> None:
+    inventory.nodes(HOSTED, f"{WEB}, may_declare_queues: false")
+    [problem] = inventory.problems
+    assert "may_declare_queues: has been removed: delete it" in problem
+
+
+@pytest.mark.parametrize("scope", [secrets.Scope.named("new"), secrets.Scope()])
+def test_node_may_declare_no_task_queue(inventory: Inventory, scope: secrets.Scope) -> None:
+    cluster = mixed(inventory)
     passwords = replace(secrets.generate(cluster.own_users), scope=scope)
     granted = {
         permission["user"]: permission
         for permission in topology.definitions(cluster, passwords)["permissions"]
     }
     own, hosted = (granted[scope.user_prefix + user]["configure"] for user in ("node-web", "worker"))
-    assert (own == hosted) == may_declare
-    monkeypatch.setattr(secrets, "of", lambda _: passwords)
-    assert bool(external.warnings(cluster, "web")) == (may_declare and not key)
+    assert re.search(hosted, cluster.default_queue)
+    assert not re.search(own, cluster.default_queue)
 
 
 def test_worker_networks_reach_only_the_ports_that_nodes_and_scalers_need(inventory: Inventory) -> None:

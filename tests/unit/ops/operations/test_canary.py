@@ -229,7 +229,7 @@ def test_task_that_fails_on_one_host_with_both_releases_stops_nothing(nodes: Nod
 def test_blames_the_sender_for_failures_on_a_node_of_another_queue(
     nodes: Nodes, failing: set[str], *, is_stopped: bool
 ) -> None:
-    """Calls from producers succeed. They are no baseline if the old release, or 0.5.0, sends the task too."""
+    """Calls from producers succeed. They are no baseline if the old release sends the task too."""
 
     def send() -> None:
         for sender in (*failing, None) * 3:
@@ -255,15 +255,11 @@ def test_deferrals_count_only_against_a_new_node_and_unless_accepted(
     assert (nodes.watch.verdict == "passed") is (node == OLD)
 
 
-def test_finds_stuck_runs_beside_a_node_of_the_previous_kit(nodes: Nodes) -> None:
+def test_finds_stuck_runs_beside_an_idle_node(nodes: Nodes) -> None:
     for _ in range(100):
         nodes.run(OLD)
-    nodes.rate, nodes.reports = 0, {OLD: report("old", nodes.counted[OLD])}
-    nodes.replies[OLD] = {
-        "pid": 1,
-        "recent": 10,
-        "tasks": {"pay": {"started": 100} | dict.fromkeys(BAD_OUTCOMES, 0)},
-    }
+    nodes.rate = 0
+    nodes.changes[OLD] = {"recent": 10}
     for _ in range(4):
         nodes.run(NEW, outcome="unfinished")
     nodes.each_second = lambda: nodes.changes.update({NEW: {"running": {"pay": [nodes.now - 100] * 4}}})
@@ -297,6 +293,7 @@ def test_does_not_wait_for_an_old_node_that_was_stopped_first(nodes: Nodes) -> N
         ("cpu", {OLD: None}, "does not answer"),
         ("cpu", {OLD: None, NEW: None}, "does not answer"),
         ("cpu", {OLD: {"error": "x"}}, "does not count"),
+        ("cpu", {OLD: {"pid": 1, "recent": 10, "tasks": {}}}, "does not count"),  # as before 0.6.0
         ("", {}, "replaces no"),
     ],
 )

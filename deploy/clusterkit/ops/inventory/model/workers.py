@@ -150,10 +150,6 @@ class WorkerNode(Model):
     """Seconds between the SIGTERM and the SIGKILL that stop a replica of an external node. Tasks that do not
     finish in time are requeued."""
 
-    may_declare_queues: bool | None = None
-    """Allow an external node to declare, and so also to delete and consume, every task queue. Replicas that
-    run the wheel of clusterkit 0.5.0 need this. Default: true only in a cluster that 0.5.0 created."""
-
     prefetch_multiplier: int = Field(default=1, ge=1)
     """Number of messages to prefetch per slot, including that of the running task. Default: 1, or 60 if the
     node's queues have the `throughput` profile. If the value is 1, a prefork node raises its prefetch

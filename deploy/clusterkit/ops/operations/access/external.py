@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from clusterkit.ops.config import cluster_files, topology, worker_examples
+from clusterkit.ops.config import cluster_files, worker_examples
 from clusterkit.ops.config.roles import scheduler, worker
 from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.inventory import omitted
@@ -42,19 +42,6 @@ def export(cluster: Cluster, name: str, folder: Path) -> list[Path]:
     texts["worker.env"] = f"{node_file.EXPORT_VARIABLE}={node_file.packed(texts)}\n"
     texts |= worker_examples.texts(Servers(cluster, secrets.of(cluster)), node, texts, wheel.name)
     return [wheel, *producers.write_texts(folder, texts)]
-
-
-def warnings(cluster: Cluster, name: str) -> list[str]:
-    """Return a warning if the export of ``name`` gives access to other nodes' queues by default."""
-    node, scope = _find(cluster, name), secrets.of(cluster).scope
-    if not node or node.may_declare_queues or not topology.may_declare_queues(node, scope):
-        return []
-    warning = (
-        f"node {name} may consume and delete every queue, because replicas of clusterkit 0.5.0 need that."
-        " Once all replicas run this export and its wheel, set `may_declare_queues: false` for the node,"
-        f" and run {cluster.command('cluster up')}"
-    )
-    return [warning]
 
 
 def accounts(cluster: Cluster, name: str) -> list[str]:

@@ -14,7 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.operations.release.canary_rule import STUCK
-from clusterkit.ops.operations.release.canary_runs import Comparison, completed, listed, name_of
+from clusterkit.ops.operations.release.canary_runs import Comparison, listed, name_of
 from clusterkit.runtime.contract import counters, pauses
 from clusterkit.runtime.contract.replies import HURRY_COMMAND, OUTCOMES_COMMAND
 
@@ -211,11 +211,7 @@ class Watch:
         for node in (*owners, *others):
             self._missed[node] = 0 if node in answers else self._missed[node] + 1
             self._missed_alone[node] = self._missed_alone[node] + 1 if answers and node not in answers else 0
-        replies = {
-            node: completed(answer, self._reports.get(node))
-            for node, answer in answers.items()
-            if "error" not in answer
-        }
+        replies = {node: answer for node, answer in answers.items() if "latest" in answer}
         new = {pair.new for pair in owners.values()}
         new |= {node for node, report in self._reports.items() if report.release == self._releases.new}
         self._seen.add(replies, beside, passed, new)

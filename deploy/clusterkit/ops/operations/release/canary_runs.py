@@ -18,7 +18,7 @@ from clusterkit.ops.operations.release.canary_rule import (
     Timing,
     Trial,
 )
-from clusterkit.runtime.contract.counters import BAD_OUTCOMES, BOUNDS, LATEST_RUNS, OTHER
+from clusterkit.runtime.contract.counters import BAD_OUTCOMES, LATEST_RUNS, OTHER
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.contract.replies import Outcomes
 
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model.canary import Canary
     from clusterkit.ops.remote.handover import Pair
     from clusterkit.ops.state.records.releases import ReleaseEntry
-    from clusterkit.runtime.contract.counters import Report
 
 #: With fewer successes, the rule misses many releases that fail in a fifth of their runs.
 _FEW_RUNS: Final = 100
@@ -120,7 +119,7 @@ class Comparison:
                     look, pair, replies[pair.new], is_compared=name_of(pair) in map(name_of, complete)
                 )
         for reply, old in product(replies.values(), (self._releases.old, "")):
-            self._sent_by_old.update(reply.get("senders", {}).get(old, ()))
+            self._sent_by_old.update(reply["senders"].get(old, ()))
         for node, reply in replies.items():
             self._add_node(look, node, reply, is_new=node in new)
         self._trial.add(look)
@@ -179,8 +178,6 @@ class Comparison:
         for task, runs in _between(before or ({} if is_new else reply), reply).items():
             self._failures[not is_new][task] += runs["failed"] + runs["rejected"]
             self._incompatible[task] += runs[INCOMPATIBLE] if is_new else 0
-        if "senders" not in reply:
-            return
         if not before or before["pid"] != reply["pid"]:
             for task in reply["tasks"]:
                 self._trial.history[BY_SENDER, task].update(self._by_sender(reply, task)[1])
@@ -330,33 +327,10 @@ def listed(names: Iterable[str]) -> str:
     )
 
 
-def completed(reply: Outcomes, report: Report | None) -> Outcomes:
-    """Return ``reply`` with estimates for what a node of clusterkit 0.5.0 omits, from its stored ``report``.
-
-    Every run is taken to be as long as the longest can have been.
-    """
-    if "latest" in reply:
-        return reply
-    tasks = {
-        task: {
-            **runs,
-            "succeeded": max(runs["started"] - sum(runs.get(outcome, 0) for outcome in BAD_OUTCOMES), 0),
-        }
-        for task, runs in reply["tasks"].items()
-    }
-    latest: dict[str, list[float | str]] = {}
-    for task, counts in report.tasks.items() if report else ():
-        *bounded, longer = counts.ran.buckets
-        if any(bounded) and not longer and task in tasks and task != OTHER:
-            bound = max(bound for bound, runs in zip(BOUNDS, bounded, strict=True) if runs)
-            latest[task] = [bound] * min(counts.succeeded, LATEST_RUNS)
-    return {**reply, "tasks": tasks, "latest": latest}
-
-
 def _history(reply: Outcomes, task: str) -> Runs:
     """Count the latest runs of ``task``, or all its runs if the node does not list them."""
     latest, every = reply["latest"].get(task), Runs(reply["tasks"][task])
-    if "senders" not in reply or not latest or len(latest) < min(every["succeeded"], LATEST_RUNS):
+    if not latest or len(latest) < min(every["succeeded"], LATEST_RUNS):
         return every
     runs = Runs(run if isinstance(run, str) else "succeeded" for run in latest)
     return runs + Runs(started=len(latest))

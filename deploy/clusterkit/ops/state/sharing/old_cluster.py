@@ -1,4 +1,4 @@
-"""Refuse a cluster that clusterkit 0.4 or earlier deployed: its state and its releases are incompatible."""
+"""Refuse a cluster that clusterkit 0.5 or earlier deployed last."""
 
 from __future__ import annotations
 
@@ -11,18 +11,17 @@ from clusterkit.ops.state.sharing import snapshot
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
 
-_VERSIONS: Final = ("0.1.", "0.2.", "0.3.", "0.4.")
+_VERSIONS: Final = ("0.1.", "0.2.", "0.3.", "0.4.", "0.5.")
 
 
 class OldClusterError(PreflightError):
-    """The cluster was deployed by clusterkit 0.4 or earlier. Nothing was changed."""
+    """The cluster was deployed by clusterkit 0.5 or earlier. Nothing was changed."""
 
     def __init__(self, cluster: Cluster) -> None:
         super().__init__(
-            f"cluster {cluster.name!r} was deployed by clusterkit 0.4 or earlier,"
+            f"cluster {cluster.name!r} was deployed by clusterkit 0.5 or earlier,"
             " which this version cannot manage or upgrade",
-            next_step="with the old version, dump the queues and destroy the cluster; then deploy it again"
-            " and load the queues (docs/howto/upgrade.md#from-04-or-earlier)",
+            next_step="upgrade it to clusterkit 0.6.0 first, with that version's upgrade guide",
         )
 
 
