@@ -88,7 +88,7 @@ def test_release(operator: Operator) -> None:
 def test_failed_retry(operator: Operator) -> None:
     task_id = TASK_ID.findall(operator.run("submit", "tasks.probes.fail", "--no-wait").stdout)[0]
     eventually(lambda: task_id in operator.run("failed", "list", "--json").stdout, what="the task has failed")
-    assert json.loads(operator.run("failed", "retry", task_id, "--json").stdout)["replayed"] == 1
+    assert json.loads(operator.run("failed", "retry", task_id, "--json").stdout)["retried"] == 1
 
 
 def test_task_stack(operator: Operator) -> None:

@@ -55,7 +55,7 @@ class Clone:
 
     def check_task(self) -> None:
         """Check the status, then run a task with the `client.json` that the command has rebuilt."""
-        self.run(f"cluster status --probe --deadline {WAIT_TIMEOUT}")
+        self.run(f"cluster status --probe --timeout {WAIT_TIMEOUT}")
         with client.connect(path=self.root / ".cluster" / NAME / "client.json") as app:
             assert app.send_task("shop.add", [40, 2], ignore_result=False).get(timeout=WAIT_TIMEOUT) == 42
 

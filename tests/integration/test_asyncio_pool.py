@@ -65,7 +65,7 @@ def test_killing_the_node_loses_none_of_its_running_tasks(cluster: LocalCluster,
 
 def test_the_drill_loses_no_task(cluster: LocalCluster) -> None:
     run = json.loads(cluster.make("drill", "DRILL=asyncio-killed", "JSON=1", "TASKS=200", "RATE=40").stdout)
-    assert run["well"]
+    assert run["passed"]
     MEASUREMENTS.append(f"asyncio-killed: {run['outcomes'][0]['ledger']}")
 
 

@@ -176,7 +176,7 @@ def test_status_waits_for_slow_servers_and_advises_no_outage(cluster: LocalClust
         impatient = checks.status_of(cluster.model, deadline=0)
     assert impatient.unknown == ("brokers", "worker nodes", "queues")
     assert [
-        "--deadline 300" in problem and "cluster down" not in problem for problem in impatient.problems
+        "--timeout 300" in problem and "cluster down" not in problem for problem in impatient.problems
     ] == [True] * 2
     with contextlib.ExitStack() as frozen:  # until the first attempt has failed
         frozen.enter_context(suspended(servers))
@@ -227,7 +227,7 @@ def test_status_reports_a_stopped_broker_and_a_deleted_queue_and_up_restores_the
 def test_probe_gets_a_reply_from_every_node_on_each_of_its_queues(cluster: LocalCluster) -> None:
     answers = json.loads(cluster.make("cluster-status", "PROBE=yes", "JSON=1").stdout)
     assert answers["complete"]
-    assert {queue: list(nodes) for queue, nodes in answers["answers_ms"].items()} == {
+    assert {queue: list(nodes) for queue, nodes in answers["probes_ms"].items()} == {
         name: [f"{name}@localhost"] for name in ("default", "cpu", "io")
     }
 

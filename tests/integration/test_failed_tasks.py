@@ -129,7 +129,7 @@ def test_failures_on_every_pool_are_kept_and_a_retry_runs_each_once(
     assert all("in fail_until" in letter.traceback for letter in found)
     open_gate(store, gate)
     done = json.loads(cluster.make("failed-retry", f"ERROR={gate}", "SINCE=1d", "JSON=1").stdout)
-    assert done["replayed"] == len(sent)
+    assert done["retried"] == len(sent)
     for (_, queue), result in sent.items():
         assert value_after_retry(result) == [queue], "the arguments are those that were sent"
         assert runs(store, result) == 2

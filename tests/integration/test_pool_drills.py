@@ -15,5 +15,5 @@ SETTINGS = everypool.SETTINGS
 @pytest.mark.parametrize("name", ["task-exits", "many-revokes"])
 def test_a_drill_loses_nothing_on_any_pool(cluster: LocalCluster, name: str) -> None:
     run = json.loads(cluster.make("drill", f"DRILL={name}", "JSON=1", "TASKS=120", "RATE=20").stdout)
-    assert run["well"]
+    assert run["passed"]
     assert not run["outcomes"][0]["ledger"]["results_missing"]

@@ -60,7 +60,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     cluster.variables.write_text(yaml.safe_dump(settings))
     cluster.remove_leftovers()
     try:
-        assert "clusterkit worker export web --out DIR" in cluster.make("cluster-up").stdout
+        assert "clusterkit worker export web DIR" in cluster.make("cluster-up").stdout
         yield cluster
     finally:
         cluster.make("cluster-destroy", "YES=1", "WITH_APPS=1")

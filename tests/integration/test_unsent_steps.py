@@ -96,7 +96,7 @@ def test_failed_retry_repairs_workflows_whose_next_step_was_refused(cluster: Liv
         cluster.declare()
     assert len(list(dead_letters.read(cluster.model, Selection(source=FAILURES, error=plain.id), print))) == 1
     retried = json.loads(cluster.make("failed-retry", "SINCE=1h", "JSON=1").stdout)
-    assert (retried["replayed"], retried["chords"]) == (5, [])
+    assert (retried["retried"], retried["chords"]) == (5, [])
     assert app.backend.get_task_meta(plain.id, cache=False)["status"] != "FAILURE"
     eventually(
         lambda: {key: app.backend.get_task_meta(key, cache=False)["result"] for key in expected} == expected,

@@ -71,9 +71,9 @@ def drill(
     else:
         tables.show(run, stdout)
         print_line(f"report: {directory / 'report.html'}")
-    if not run.well:
+    if not run.passed:
         lost = sum(len(outcome.ledger.lost) for outcome in run.outcomes)
-        unhealthy = (outcome.fault for outcome in run.outcomes if not outcome.well)
+        unhealthy = (outcome.fault for outcome in run.outcomes if not outcome.passed)
         bad = [*unhealthy, *run.failed, *run.missing]
         raise ClusterUnhealthyError(
             f"{lost} tasks lost; failed drills: {', '.join(bad)}",

@@ -87,7 +87,7 @@ class Account:
     """Completed tasks whose stored result is not what the task returned or raised."""
 
     @property
-    def well(self) -> bool:
+    def passed(self) -> bool:
         """Whether the drill (a fault-injection test) passed.
 
         It fails if a task was lost, stayed queued, ran although revoked, had a wrong result or was

@@ -80,9 +80,9 @@ class Outcome:
     beats: ScheduleCheck | None = None
 
     @property
-    def well(self) -> bool:
+    def passed(self) -> bool:
         """Whether the drill passed: no task was lost or mishandled, and the cluster is healthy again."""
-        return self.ledger.well and self.healthy is not None and (self.beats is None or self.beats.well)
+        return self.ledger.passed and self.healthy is not None and (self.beats is None or self.beats.passed)
 
 
 @with_config(ConfigDict(extra="forbid"))
@@ -118,13 +118,13 @@ class Run:
         return tuple(fault for fault in self.planned if fault not in known)
 
     @property
-    def well(self) -> bool:
+    def passed(self) -> bool:
         """Whether every planned drill ran and passed."""
-        return not self.failed and not self.missing and all(outcome.well for outcome in self.outcomes)
+        return not self.failed and not self.missing and all(outcome.passed for outcome in self.outcomes)
 
     def to_json(self) -> dict[str, Any]:
         """Return the run as a JSON-serializable dict."""
-        return {**asdict(self), "well": self.well}
+        return {**asdict(self), "passed": self.passed}
 
     def write(self, directory: Path) -> None:
         """Write the run to `run.json` in ``directory``."""
@@ -137,7 +137,7 @@ def read(directory: Path) -> Run:
     path = directory if directory.suffix == ".json" else directory / RESULT
     try:
         values = json.loads(path.read_text(encoding="utf-8"))
-        del values["well"]
+        del values["passed" if "passed" in values else "well"]  # as 0.6.0 named it
         return TypeAdapter(Run).validate_python(values)
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise BadInputError(

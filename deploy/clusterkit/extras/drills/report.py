@@ -59,8 +59,8 @@ def page(run: Run) -> str:
     """Return the HTML report of ``run``."""
     when = time.strftime("%Y-%m-%d %H:%M", time.localtime(run.started))
     lost = sum(len(outcome.ledger.lost) for outcome in run.outcomes)
-    unwell = "" if run.well or lost else ", but a drill failed"
-    verdict = f'<span class="{"good" if run.well else "bad"}">{lost} tasks lost{unwell}</span>'
+    unwell = "" if run.passed or lost else ", but a drill failed"
+    verdict = f'<span class="{"good" if run.passed else "bad"}">{lost} tasks lost{unwell}</span>'
     stock = (
         '<p class="bad">With Celery\'s own settings on classic queues, to compare with.</p>'
         if run.settings == "stock"
@@ -98,7 +98,7 @@ def _summary(run: Run) -> str:
 
 
 def _mood(outcome: Outcome) -> str:
-    return "good" if outcome.well else "bad"
+    return "good" if outcome.passed else "bad"
 
 
 def _section(outcome: Outcome) -> str:

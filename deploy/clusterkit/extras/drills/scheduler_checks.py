@@ -40,7 +40,7 @@ class ScheduleCheck:
     """The number of duplicate runs, which occur when two schedulers are active at once."""
 
     @property
-    def well(self) -> bool:
+    def passed(self) -> bool:
         """Whether a standby took over during the outage, and no more tasks ran than were due."""
         return self.longest_gap < OUTAGE and not self.twice
 

@@ -84,7 +84,7 @@ def show(run: Run, console: Console) -> None:
         table.add_column(name, no_wrap=True, justify="left" if name == "producer's errors" else "right")
     for outcome in run.outcomes:
         cells = [_colored(name, cell(outcome)) for name, cell in COLUMNS.items()]
-        table.add_row(f"[{'green' if outcome.well else 'red'}]{outcome.fault}[/]", *cells)
+        table.add_row(f"[{'green' if outcome.passed else 'red'}]{outcome.fault}[/]", *cells)
     # Never wrap: a log has no width limit.
     Console(file=console.file, width=max(console.width, _WIDTH)).print(table)
     for outcome in run.outcomes:

@@ -232,7 +232,7 @@ def show_status(
     probe: Annotated[
         bool, typer.Option("--probe", help="Instead, send a probe task through each queue of each node.")
     ] = False,
-    deadline: Annotated[
+    timeout: Annotated[
         float,
         typer.Option(min=0, help="Seconds to keep trying a slow server, or to wait for the probe tasks."),
     ] = 60.0,
@@ -248,19 +248,19 @@ def show_status(
     Examples:
       clusterkit cluster status
       clusterkit cluster status --watch
-      clusterkit cluster status --deadline 0             # report a timeout at once
-      clusterkit cluster status --probe --deadline 120   # allow for a backlog
+      clusterkit cluster status --timeout 0             # report a timeout at once
+      clusterkit cluster status --probe --timeout 120   # allow for a backlog
       clusterkit cluster status --json | jq '.nodes[] | {name, pool, running}'
     """
     from clusterkit.ops.health import checks
 
     def status_of(loaded: Cluster) -> Status:
-        return checks.status_of(loaded, deadline=deadline, report=stderr.print)
+        return checks.status_of(loaded, deadline=timeout, report=stderr.print)
 
     if probe:
         if watch:
             raise BadInputError("--probe cannot be combined with --watch", next_step="remove one of them")
-        _probe(cluster, deadline, as_json=as_json)
+        _probe(cluster, timeout, as_json=as_json)
     elif watch:
         status.watch(lambda: load_deployed(cluster), status_of, as_json=as_json)
     else:
@@ -283,7 +283,7 @@ def _probe(cluster: str, deadline: float, *, as_json: bool) -> None:
         print_json(
             {
                 "complete": probes.complete,
-                "answers_ms": probes.answers,
+                "probes_ms": probes.answers,
                 "missing": probes.missing,
                 "paused": probes.paused,
                 "drained": [asdict(mark) for mark in drain_marks.marks(loaded)],
@@ -295,7 +295,7 @@ def _probe(cluster: str, deadline: float, *, as_json: bool) -> None:
     if not probes.complete:
         raise ClusterUnhealthyError(
             "\n  ".join(["some worker nodes did not answer the probe task:", *probes.describe_missing()]),
-            next_step="for long queues, try --deadline 300;"
+            next_step="for long queues, try --timeout 300;"
             f" otherwise {problems.probe_advice(loaded, probes)}",
         )
 

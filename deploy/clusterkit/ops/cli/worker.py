@@ -23,7 +23,7 @@ Name = Annotated[str, typer.Argument(metavar="NODE", help="Name of an external n
 @commands.command()
 def export(
     node: Name,
-    out: Annotated[Path, typer.Option("--out", file_okay=False, help="Folder to write to.")],
+    out: Annotated[Path, typer.Argument(metavar="OUT", file_okay=False, help="Folder to write to.")],
     cluster: ClusterName = DEFAULT_CLUSTER,
     as_json: Json = False,
 ) -> None:
@@ -33,7 +33,7 @@ def export(
 
     \b
     Examples:
-      clusterkit worker export web --out /tmp/web --cluster lab
+      clusterkit worker export web /tmp/web --cluster lab
     """
     from clusterkit.ops.operations.access import external
 

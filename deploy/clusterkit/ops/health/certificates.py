@@ -299,5 +299,5 @@ def _describe_expiry(expiry: datetime, now: datetime) -> str:
 
 def _expiry_json(expiry: datetime | None, now: datetime) -> dict[str, Any]:
     if expiry is None:
-        return {"good_until": None, "days_left": None}
-    return {"good_until": expiry.astimezone(UTC).isoformat(), "days_left": (expiry - now) // _DAY}
+        return {"expires": None, "days_left": None}
+    return {"expires": expiry.astimezone(UTC).isoformat(), "days_left": (expiry - now) // _DAY}

@@ -418,7 +418,7 @@ def _unreachable_advice(cluster: Cluster, services: tuple[ServiceStatus, ...], g
     again = (
         "clusterkit compose status"
         if cluster.service_backend == "compose"
-        else cluster.command("cluster status", "--deadline", "300")
+        else cluster.command("cluster status", "--timeout", "300")
     )
     return f"check this machine's network and load, and the log with `{logs}`, then run `{again}`"
 

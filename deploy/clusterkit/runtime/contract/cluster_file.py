@@ -207,7 +207,7 @@ class ClusterFile:
     def renewal(self) -> str:
         """Instructions for getting new credentials, shown if the cluster rejects this file's passwords."""
         if self.node:
-            return f"run clusterkit worker export {self.node} --out DIR, and deploy the exported files"
+            return f"run clusterkit worker export {self.node} DIR, and deploy the exported files"
         if self.producer in {"", *OWN_PRODUCERS}:
             return "run clusterkit cluster up to rewrite the cluster file; if this is a copy, copy it again"
         return f"run clusterkit producer export {self.producer}, and copy the exported files to this machine"

@@ -31,6 +31,7 @@ def clusterkit(*arguments: str) -> subprocess.CompletedProcess[str]:
     [
         (("cluster", "upp"), 2, "upp"),
         (("host", "autoscale"), 2, "external nodes"),
+        (("cluster", "status", "--probe", "--deadline=5"), 2, "status --timeout"),
         (("host", "upgrade", "--to", "forky"), 2, "clusterkit host drain"),
         (("cluster", "up", "--colour"), 2, "--colour"),
         (("cluster", "status", "--cluster", "nowhere"), 13, "nowhere"),

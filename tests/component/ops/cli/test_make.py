@@ -141,7 +141,7 @@ def test_make_e_passes_variables_or_fails(typed: Typed, capsys: pytest.CaptureFi
     ("words", "message"),
     [
         (["cluster-up", "BUNDEL=x"], "make cluster-up does not accept BUNDEL\nnext:  Did you mean 'BUNDLE'?"),
-        (["cluster-status", "FORCE=1"], "it accepts: CLUSTER, WATCH, PROBE, DEADLINE, JSON"),
+        (["cluster-status", "FORCE=1"], "it accepts: CLUSTER, WATCH, PROBE, TIMEOUT, JSON"),
         (["worker-scale", "N=8"], "NODE is missing (Worker node name from the inventory)"),
         (["worker-scale"], "next:  make worker-scale NODE=... N=..."),
         (["queue-dump", "FILE=x.q"], "QUEUE is missing"),

@@ -70,7 +70,7 @@ def test_a_task_that_ran_once_is_counted_only_as_such() -> None:
     assert not any(
         (account.lost, account.dead, account.started_again, account.completed_again, account.results_missing)
     )
-    assert account.well
+    assert account.passed
 
 
 @pytest.mark.parametrize(
@@ -93,13 +93,13 @@ def test_counts_results_that_the_task_did_not_produce(status: str, result: Any, 
         results=stored,
         window=FAULT_WINDOW,
     )
-    assert (account.results_wrong, account.well) == (wrong, not wrong)
+    assert (account.results_wrong, account.passed) == (wrong, not wrong)
 
 
 def test_a_confirmed_task_that_never_ran_is_lost() -> None:
     account = make_account([confirmed(1), confirmed(2)], run(1))
     assert account.lost == (2,)
-    assert not account.well
+    assert not account.passed
 
 
 def test_a_task_that_started_and_never_finished_is_lost() -> None:
@@ -162,10 +162,10 @@ def test_a_revoked_task_is_not_lost_and_must_not_run() -> None:
     revoked = replace(confirmed(1), revoked=True)
     account = make_account([revoked], [])
     assert (account.revoked, account.revoked_but_ran, account.lost) == (1, 0, ())
-    assert account.well
+    assert account.passed
     account = make_account([revoked], run(1, end=None))
     assert account.revoked_but_ran == 1
-    assert not account.well
+    assert not account.passed
 
 
 def test_task_with_a_result_but_no_execution_is_lost() -> None:
@@ -174,7 +174,7 @@ def test_task_with_a_result_but_no_execution_is_lost() -> None:
 
 def test_leftover_messages_fail_the_drill() -> None:
     account = accounting.make(DRILL, {}, [], dead_letters=[], results={}, window=FAULT_WINDOW, waiting=1)
-    assert not account.well
+    assert not account.passed
 
 
 def test_ignores_tasks_outside_the_drill() -> None:
@@ -223,8 +223,8 @@ def test_long_running_task_does_not_count_as_late() -> None:
 
 
 def test_a_dead_lettered_task_of_the_load_fails_the_drill() -> None:
-    assert not make_account([confirmed(1)], [], dead=(1,)).well
-    assert make_account([confirmed(publish_log.SPECIAL)], [], dead=(publish_log.SPECIAL,)).well
+    assert not make_account([confirmed(1)], [], dead=(1,)).passed
+    assert make_account([confirmed(publish_log.SPECIAL)], [], dead=(publish_log.SPECIAL,)).passed
 
 
 def test_recovery_is_zero_without_late_tasks() -> None:
@@ -302,4 +302,4 @@ def test_detects_schedule_gap_and_duplicate_scheduler() -> None:
 
 def test_counts_the_gap_of_a_schedule_that_never_resumes() -> None:
     found = scheduler_checks.count(executions.collect(run(-1, 4, 4.1, "r")), until=54)
-    assert (found.longest_gap, found.well) == (50, False)
+    assert (found.longest_gap, found.passed) == (50, False)

@@ -210,13 +210,13 @@ def test_the_report_is_self_contained(run: Run) -> None:
 def test_run_round_trips_through_its_directory(run: Run, tmp_path: Path) -> None:
     run.write(tmp_path)
     assert outcome.read(tmp_path) == run
-    assert not run.well, "two of its tasks are lost"
+    assert not run.passed, "two of its tasks are lost"
 
 
 def test_a_run_that_stopped_early_fails(run: Run) -> None:
     stopped = replace(run, outcomes=(), planned=("poison", "malformed"))
     assert stopped.missing == ("poison", "malformed")
-    assert not stopped.well
+    assert not stopped.passed
     assert "but a drill failed" in report.page(stopped)
 
 
@@ -297,13 +297,13 @@ def test_the_command_lists_every_drill() -> None:
     assert all(f'"{fault.title}"' in printed for fault in Fault)
 
 
-@pytest.mark.parametrize(("gap", "twice", "well"), [(36, 0, True), (50, 0, False), (5, 1, False)])
+@pytest.mark.parametrize(("gap", "twice", "passed"), [(36, 0, True), (50, 0, False), (5, 1, False)])
 def test_scheduler_drill_needs_a_takeover_and_no_duplicates(
-    run: Run, gap: float, twice: int, *, well: bool
+    run: Run, gap: float, twice: int, *, passed: bool
 ) -> None:
     ledger = make("d", {}, [], dead_letters=[], results={}, window=Window(0, 50))
     beats = scheduler_checks.ScheduleCheck(20, gap, twice)
-    assert replace(run.outcomes[0], ledger=ledger, beats=beats).well is well
+    assert replace(run.outcomes[0], ledger=ledger, beats=beats).passed is passed
 
 
 def test_each_restarted_producer_sends_the_remaining_tasks(tmp_path: Path) -> None:

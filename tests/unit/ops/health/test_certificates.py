@@ -102,12 +102,12 @@ def test_json_has_every_server() -> None:
     assert good == {
         "host": "h1",
         "server": "amqp",
-        "good_until": "2026-08-09T17:00:00+00:00",
+        "expires": "2026-08-09T17:00:00+00:00",
         "days_left": 100,
         "trusted": True,
         "error": "",
     }
-    assert (unreachable["good_until"], unreachable["days_left"], unreachable["error"]) == (
+    assert (unreachable["expires"], unreachable["days_left"], unreachable["error"]) == (
         None,
         None,
         "timed out",

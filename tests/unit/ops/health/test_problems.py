@@ -103,7 +103,7 @@ def test_advises_no_outage_for_a_running_broker_that_does_not_answer(
     assert hangs.fix == (
         "check this machine's network and load, and the log with"
         " `clusterkit cluster logs --service rabbitmq --cluster test`,"
-        " then run `clusterkit cluster status --deadline 300 --cluster test`"
+        " then run `clusterkit cluster status --timeout 300 --cluster test`"
     )
 
 

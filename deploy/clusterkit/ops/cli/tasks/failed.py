@@ -242,7 +242,7 @@ def retry(
         show = loaded.command("task show", min(done.chords))
         _warn(f"{len(done.chords)} {CHORDS_STAY_FAILED} See {show}; --json lists all their callbacks")
     if as_json:
-        counts = {"replayed": done.number, "queues": dict(done.queues), "left": dict(done.left)}
+        counts = {"retried": done.number, "queues": dict(done.queues), "left": dict(done.left)}
         print_json(counts | {"succeeded": done.succeeded, "chords": sorted(done.chords)})
     else:
         _show_replayed(done, _UNKNOWN if gap else f"no {selection.source.noun}s match")

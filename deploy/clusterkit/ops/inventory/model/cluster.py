@@ -186,7 +186,7 @@ class Cluster(Settings):
 
     def export_command(self, node: str) -> str:
         """Return the shell command that exports the external node or scheduler ``node``."""
-        return self.command("worker export", node, "--out", "DIR")
+        return self.command("worker export", node, "DIR")
 
     def log_command(self, service: str, container: str) -> str:
         """Return the shell command that shows the log of ``service``, or of ``container`` under Compose."""
