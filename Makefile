@@ -81,9 +81,10 @@ format: .venv/.ready-dev ## Format the Python code.
 docs: .venv/.ready-dev ## Build the documentation site into site/, or serve it on loopback [SERVE=no].
 	$(call only,SERVE)@PATH="$$PWD/.venv/bin:$$PATH" NO_MKDOCS_2_WARNING=1 mkdocs $(or $(call yes,SERVE,serve),build --strict)
 
-reference: .venv/.ready ## Generate docs/reference/ from the code.
+reference: .venv/.ready-dev ## Generate docs/reference/ from the code.
 	$(call only)@.venv/bin/python tests/support/reference.py
 	@.venv/bin/python tests/support/patchtable.py
+	@.venv/bin/python tests/support/surface.py
 
 requirements: .venv/.ready ## Pin the newest releases that requirements/*.in allow, with hashes.
 	$(call only)@requirements/pin .venv/bin/uv

@@ -9,23 +9,12 @@ import sys
 from pathlib import Path
 
 import pytest
+from surface import MODULES
 
 import clusterkit.runtime
 from clusterkit.runtime import errors
 
 ROOT = Path(__file__).parents[3]
-PUBLIC = (
-    "",
-    ".bulk",
-    ".checkpoint",
-    ".client",
-    ".errors",
-    ".executor",
-    ".outbox",
-    ".outbox.database",
-    ".script",
-    ".testing",
-)
 
 
 def test_imports_in_the_documentation_work() -> None:
@@ -36,7 +25,7 @@ def test_imports_in_the_documentation_work() -> None:
         exec(statement, {})  # noqa: S102
 
 
-@pytest.mark.parametrize("name", PUBLIC)
+@pytest.mark.parametrize("name", MODULES)
 def test_every_exported_name_exists_and_has_a_docstring(name: str) -> None:
     module = importlib.import_module(f"clusterkit.runtime{name}")
     assert all(getattr(module, export).__doc__ for export in module.__all__)

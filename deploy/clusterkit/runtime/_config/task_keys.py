@@ -37,6 +37,8 @@ OPTIONS: Final = (
     *("concurrency_limit", "concurrency_key", "unique_key", "debounce", "debounce_max_wait"),
     *("rate_limit_per_cluster", "rate_limit_key"),
 )
+#: With the options for async tasks and for checkpoints.
+ALL_OPTIONS: Final = (*OPTIONS, "run_returns", "stalled_after")
 #: Celery's tasks that call another task as a plain function, for ``map``, ``starmap`` and ``chunks``.
 MAPS: Final = frozenset({"celery.map", "celery.starmap"})
 #: The default `debounce_max_wait`, as a multiple of `debounce`.
@@ -244,7 +246,7 @@ def _misspelled(task: Any) -> Iterable[str]:
         value = _option(task, name)
         if name == "stalled_after" and not (value is None or (type(value) in {int, float} and value > 0)):
             yield f"{PREFIX}{name} must be seconds above 0, not {value!r}"
-        if name in {*OPTIONS, "run_returns", "stalled_after"}:  # for async tasks, and for checkpoints
+        if name in ALL_OPTIONS:
             continue
         if near := difflib.get_close_matches(name, OPTIONS, n=1):
             yield f"the option {PREFIX}{name} is unknown. Did you mean '{PREFIX}{near[0]}'?"

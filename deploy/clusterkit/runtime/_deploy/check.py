@@ -36,8 +36,8 @@ def _changes(file: ClusterFile, node: NodeFile, found: Manifest, previous: Manif
     return "\n  ".join(["these changes can break calls that clients may have sent:", *lines]) if lines else ""
 
 
-def main() -> None:
-    """Check the app. The first argument is the node's settings as JSON, and the user's options follow."""
+def argument_parser() -> argparse.ArgumentParser:
+    """Return the parser of the user's options."""
     parser = argparse.ArgumentParser(prog="clusterkit-worker check")
     parser.add_argument("--json", action="store_true", help="print the app's manifest and findings")
     parser.add_argument("--all", action="store_true", help="also show accepted findings, and shorten no list")
@@ -48,6 +48,12 @@ def main() -> None:
         help="compare the tasks and their parameters with this manifest",
     )
     parser.add_argument("--allow-missing", action="store_true", help="accept missing tasks and parameters")
+    return parser
+
+
+def main() -> None:
+    """Check the app. The first argument is the node's settings as JSON, and the user's options follow."""
+    parser = argument_parser()
     node, options = NodeFile(**json.loads(sys.argv[1])), parser.parse_args(sys.argv[2:])
     try:
         previous: Manifest = json.loads(options.previous.read_bytes()) if options.previous else {"tasks": {}}
