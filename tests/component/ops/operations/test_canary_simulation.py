@@ -1,4 +1,4 @@
-"""Simulated releases over many run times and rates. docs/howto/canary.md quotes the printed tables."""
+"""Simulated releases over many run times and rates. docs/howto/canary.md summarizes the results."""
 
 # ruff: noqa: S311, T201
 
