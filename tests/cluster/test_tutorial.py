@@ -16,7 +16,7 @@ END = "--- end of block ---"
 NAME = f"{LAB}-tutorial"
 #: The only changes to the page's commands: other clusters and labs may exist on this machine.
 ISOLATION = {
-    "CLUSTER=lab": f"CLUSTER={NAME}",
+    "--cluster lab": f"--cluster {NAME}",
     "clusterkit init\n": f"clusterkit init\nsed -i 's/^port_base:.*/port_base: {PORT_BASE + 1000}/'"
     " deploy/clusters/local/group_vars/all.yml\n",
 }
