@@ -37,6 +37,7 @@ ALONE = {
     "integration/test_benchmarks.py",
     "integration/test_check.py",
     "integration/test_compare.py",
+    "integration/test_delay_upgrade.py",
     "integration/test_existing_scope.py",
     "integration/test_init.py",
     "integration/test_known_apps.py",

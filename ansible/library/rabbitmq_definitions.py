@@ -11,6 +11,7 @@ node's version does not support. `content` replaces `definitions_file`, which ma
 - Keeps unlisted exchanges, queues and bindings. Keeps the policy named after an unlisted queue,
   because the queue would drop its dead-lettered messages without it.
 - Removes a binding that would route the messages of one listed queue to a second listed queue.
+- Removes the start of kombu's chain of delay exchanges, after importing the bindings that replace it.
 - Never deletes a queue or exchange that exists with different properties. It fails and names it instead.
 
 Returns the broker's `version`, and `changes`: a sentence for each difference that was corrected.
@@ -22,14 +23,13 @@ import http.client
 import json
 import re
 import urllib.error
-import urllib.parse
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.clusterkit_capabilities import fitted
-from ansible.module_utils.clusterkit_definitions import KEYS, identity, second_bindings
+from ansible.module_utils.clusterkit_definitions import KEYS, binding_path, identity, obsolete_bindings
 from ansible.module_utils.clusterkit_rabbitmq import (
     CONNECTION,
     Api,
@@ -106,7 +106,7 @@ class Difference:
                 self._compare(section, item, existing.get(identity(section, item)))
         for section in EXCLUSIVE:
             self._find_obsolete(section, wanted, actual, own_name)
-        for binding in second_bindings(actual, wanted):
+        for binding in obsolete_bindings(actual, wanted):
             self.obsolete.append(("bindings", binding))
             self.changes.append(f"{title('bindings', binding)} is not in the definitions")
 
@@ -152,21 +152,17 @@ def conflict(section: str, wanted: Mapping[str, Any], actual: Mapping[str, Any],
     return f"{title(section, wanted)}: {'; '.join(pairs)}"
 
 
-def remove(api: Api, section: str, item: Mapping[str, Any]) -> None:
+def remove(api: Api, section: str, item: dict[str, Any]) -> None:
     """Delete a user, permission, policy or binding. Do nothing if the object is already gone."""
     paths = {
         "users": ("users", item.get("name")),
         "permissions": ("permissions", item.get("vhost"), item.get("user")),
         "topic_permissions": ("topic-permissions", item.get("vhost"), item.get("user")),
         "policies": ("policies", item.get("vhost"), item.get("name")),
-        "bindings": (
-            *("bindings", item.get("vhost"), "e", item.get("source"), "q", item.get("destination")),
-            # RabbitMQ's key for a binding is itself URL-quoted.
-            urllib.parse.quote(str(item.get("routing_key")), safe=""),
-        ),
     }
+    path = binding_path(item) if section == "bindings" else path_of(*map(str, paths[section]))
     try:
-        api.request("DELETE", path_of(*(str(part) for part in paths[section])))
+        api.request("DELETE", path)
     except urllib.error.HTTPError as error:
         if error.code != http.HTTPStatus.NOT_FOUND:
             raise
@@ -180,7 +176,11 @@ def reconcile(
     Raises:
         BrokerError: A queue or exchange exists with different properties, or the import had no effect.
     """
-    difference = Difference(wanted, api.request("GET", "definitions"), own_name, owned_users)
+
+    def compare() -> Difference:
+        return Difference(wanted, api.request("GET", "definitions"), own_name, owned_users)
+
+    difference = compare()
     if difference.conflicts:
         lines = "\n".join(f"  - {line}" for line in difference.conflicts)
         raise BrokerError(
@@ -192,11 +192,11 @@ def reconcile(
     for section, item in difference.obsolete:
         remove(api, section, item)
     # Compare again: deleting a topic permission deletes all of that user's, including wanted ones.
-    missing = Difference(wanted, api.request("GET", "definitions"), own_name, owned_users).missing
-    if missing:
+    if missing := compare().missing:
         api.request("POST", "definitions", missing)
-    left = Difference(wanted, api.request("GET", "definitions"), own_name, owned_users).changes
-    if left:
+        for section, item in compare().obsolete:  # replaced by the import
+            remove(api, section, item)
+    if left := compare().changes:
         raise BrokerError(f"the broker accepted the definitions, but differences remain: {'; '.join(left)}")
     return difference.changes
 

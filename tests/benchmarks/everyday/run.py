@@ -43,7 +43,7 @@ WORK: Final = {
     "chord": Work("one_chord", 5_000, "A chord of 5,000"),
     "large-chord": Work("one_chord", 50_000, "A chord of 50,000", is_optional=True),
     "chains": Work("chains", 1_000, "100 chains of 10"),
-    "countdown": Work("countdown", 1_000, "1,000 tasks with `countdown=7`"),
+    "countdown": Work("countdown", 2_000, "2,000 tasks with `countdown=7`, until all are sent"),
     "retry": Work("retries", 400, "400 tasks that retry once after 1 s"),
     "failure": Work("failures", 500, "500 tasks that raise"),
     "django": Work("django", 500, "500 Django tasks with one query"),

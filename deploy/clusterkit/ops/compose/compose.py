@@ -21,6 +21,7 @@ from clusterkit.ops.config import app_report, app_settings, cluster_files, route
 from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.health import checks, status
 from clusterkit.ops.health.models import Hosts, ServiceStatus
+from clusterkit.ops.operations.broker import definitions
 from clusterkit.ops.operations.release import compatibility
 from clusterkit.ops.operations.release.compatibility import Interface
 from clusterkit.ops.remote import session
@@ -387,6 +388,8 @@ class _Compose:
 def _apply_definitions(cluster: Cluster, secrets: Secrets) -> None:
     """Import users, queues and policies into RabbitMQ, which loads them by itself only on first boot.
 
+    Then delete the obsolete bindings, which an import keeps.
+
     Raises:
         DeployError: The broker rejected the definitions or did not respond.
     """
@@ -422,6 +425,10 @@ def _apply_definitions(cluster: Cluster, secrets: Secrets) -> None:
             f"RabbitMQ's HTTP API at {url} is not responding: {problems[-1]}",
             next_step=f"find the cause in the broker's log with `{logs}`, then try again",
         )
+    broker = session.administrator(cluster)
+    broker.timeout = _DEFINITIONS_DEADLINE
+    for binding in definitions.obsolete_bindings(broker.declared(), topology.declared(cluster, broker.vhost)):
+        broker.request("DELETE", definitions.binding_path(binding))
 
 
 def _wait_for_members(cluster: Cluster) -> None:

@@ -480,10 +480,16 @@ def _delay_arguments(level: int) -> dict[str, Any]:
 def _delay_bindings() -> list[dict[str, Any]]:
     """Return the bindings of the delay queues. A message waits 2^n s if bit n of its routing key is 1.
 
-    This mirrors kombu's ``declare_native_delayed_delivery_exchanges_and_queues``; a unit test compares them.
+    They are those of kombu's ``declare_native_delayed_delivery_exchanges_and_queues``, except that
+    `DELAY_ENTRY` routes straight to a message's first queue, not through one exchange for each leading zero.
+    A stock worker adds kombu's route again. Both routes end in the same queue, which gets one copy.
     """
-    bindings = []
-    for level in reversed(range(DELAY_BITS)):
+    bindings = [
+        _binding(DELAY_ENTRY, _level(DELAY_BITS - 1 - zeros), f"{'0.' * zeros}1.#")
+        for zeros in range(DELAY_BITS)
+    ]
+    bindings.append(_binding(DELAY_ENTRY, DELAY_EXCHANGE, f"{'0.' * DELAY_BITS}#", "exchange"))
+    for level in reversed(range(DELAY_BITS - 1)):
         higher_bits = "*." * (DELAY_BITS - 1 - level)
         bindings += [
             _binding(_level(level), _level(level), f"{higher_bits}1.#"),

@@ -127,8 +127,11 @@ def chains(run: Run) -> None:
 
 
 def countdown(run: Run) -> None:
+    """Time only the sending, because the rest is mostly the countdown itself."""
+    started = time.perf_counter()
     for number in range(run.count):
         run.send(increment, number, countdown=COUNTDOWN)
+    run.calls.append(time.perf_counter() - started)
 
 
 def retries(run: Run) -> None:

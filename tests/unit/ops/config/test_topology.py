@@ -16,6 +16,7 @@ from unittest.mock import MagicMock
 import pytest
 from kombu.transport.native_delayed_delivery import (
     bind_queue_to_native_delayed_delivery_exchange,
+    calculate_routing_key,
     declare_native_delayed_delivery_exchanges_and_queues,
 )
 
@@ -98,7 +99,13 @@ def test_matches_celery_declarations_plus_dead_lettering(document: dict[str, Any
         },
     }
     celery = declared_by_celery(["default", "cpu", "io"])
-    assert {kind: celery[kind] - ours[kind] for kind in celery} == {kind: set() for kind in celery}
+    assert {kind: celery[kind] - ours[kind] for kind in celery} == {
+        "exchanges": set(),
+        "queues": set(),
+        "bindings": {("exchange", "celery_delayed_27", "celery_delayed_26", "0.#")},
+    }
+    # Kombu's key for the shortest delay of each level, up to its only 1.
+    starts = {level: calculate_routing_key(2**level, "cpu").partition("1")[0] for level in range(27)}
     assert {kind: ours[kind] - celery[kind] for kind in celery} == {
         "exchanges": {
             ("celery.dead", "topic", True),
@@ -112,6 +119,11 @@ def test_matches_celery_declarations_plus_dead_lettering(document: dict[str, Any
         "bindings": {
             *(("queue", "celery.dead", name, "#") for name in ("celery.dead", "celery.dead.notices")),
             ("queue", "celery.failed", "celery.failed", "celery.failed"),
+            *(
+                ("queue", "celery_delayed_27", f"celery_delayed_{level}", f"{start}1.#")
+                for level, start in starts.items()
+            ),
+            ("exchange", "celery_delayed_27", "celery_delayed_delivery", "0." * 28 + "#"),
         },
     }
     assert EXCHANGE in {exchange["name"] for exchange in document["exchanges"]}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from clusterkit.ops.operations.broker.definitions import additions
+from clusterkit.ops.operations.broker.definitions import additions, obsolete_bindings
 
 OWN: dict[str, list[dict[str, Any]]] = {
     "users": [{"name": "worker"}],
@@ -44,6 +44,16 @@ def test_restores_a_removed_queue_with_its_policy() -> None:
     policy = {"vhost": "/", "name": "audit", "definition": {"max-length": 5}}
     found = {**OWN, "queues": [*OWN["queues"], AUDIT], "policies": [*OWN["policies"], policy]}
     assert additions(found, OWN) == ({"queues": [AUDIT], "policies": [policy]}, [])
+
+
+def test_drops_the_delay_chain_only_where_shortcuts_replace_it() -> None:
+    ends = {"vhost": "/", "source": "celery_delayed_27", "destination": "celery_delayed_26"}
+    chain = ends | {"destination_type": "exchange", "routing_key": "0.#"}
+    shortcut = ends | {"destination_type": "queue", "routing_key": "0.1.#"}
+    of_app = chain | {"vhost": "app"}
+    assert additions({"bindings": [chain, of_app]}, {"bindings": [shortcut]}) == ({"bindings": [of_app]}, [])
+    # `broker restart` applies the host's definitions file, which may still be that of 0.6.
+    assert obsolete_bindings({"bindings": [chain]}, {"bindings": [chain]}) == []
 
 
 def test_ignores_objects_created_by_rabbitmq_and_workers() -> None:

@@ -21,6 +21,8 @@ def test_names_queues_and_users_and_omits_the_parts_of_new_ones(inventory: Inven
         "binding tasks -> io with key 'io' is missing",
         "binding celery_delayed_delivery -> celery with key '#.io' is missing",
         "exchange tasks in / is missing",
+        "binding celery_delayed_27 -> celery_delayed_26 with key '0.1.#' is missing",
+        "binding celery_delayed_27 -> celery_delayed_25 with key '0.0.1.#' is missing",
     ]
     assert plan_changes.merged(plan_changes.definitions(inventory.load(), lines)) == [
         Change("change", "queue", "cpu", detail="policy"),
@@ -28,4 +30,5 @@ def test_names_queues_and_users_and_omits_the_parts_of_new_ones(inventory: Inven
         Change("remove", "broker user", "guest"),
         Change("change", "broker user", "worker", detail="permissions"),
         Change("add", "broker setting", "exchange tasks"),
+        Change("change", "broker setting", "routing of delayed tasks"),
     ]

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import re
 from typing import Any, Final
+from urllib.parse import quote
 
 Definitions = dict[str, list[dict[str, Any]]]
 
@@ -28,6 +29,9 @@ KEYS: Final[dict[str, tuple[str, ...]]] = {
 _RESTORABLE: Final = ("vhosts", "exchanges", "queues", "bindings")
 #: Names of objects that RabbitMQ and Celery workers create automatically.
 _AUTOMATIC: Final = re.compile(r"|amq\..*|celeryev.*|.*celery\.pidbox")
+#: The source, destination and key of the binding with which kombu, like clusterkit 0.6, sends a delayed
+#: message down its chain of exchanges. The cluster's own bindings from that source are shortcuts.
+_DELAY_CHAIN: Final = ("celery_delayed_27", "celery_delayed_26", "0.#")
 
 
 def additions(found: Definitions, own: Definitions) -> tuple[Definitions, list[str]]:
@@ -44,6 +48,8 @@ def additions(found: Definitions, own: Definitions) -> tuple[Definitions, list[s
         queues = {queue["name"] for queue in restorable.get("queues", [])}
         for item in found.get(section, []):
             if identity(section, item) in managed or _is_automatic(item):
+                continue
+            if section == "bindings" and _shortcuts(item, own):
                 continue
             if section in _RESTORABLE or (section == "policies" and item["name"] in queues):
                 restorable.setdefault(section, []).append(item)
@@ -67,8 +73,41 @@ def identity(section: str, item: dict[str, Any]) -> str:
     return json.dumps([item.get(key) for key in KEYS[section]], sort_keys=True)
 
 
-def second_bindings(actual: Definitions, wanted: Definitions) -> list[dict[str, Any]]:
-    """Return the obsolete bindings that also route a queue's tasks to a second queue, so that they run twice.
+def _shortcuts(binding: dict[str, Any], wanted: Definitions) -> list[dict[str, Any]]:
+    """Return the ``wanted`` bindings that together route the same messages as ``binding``, at less cost."""
+    if (binding["source"], binding["destination"], binding["routing_key"]) != _DELAY_CHAIN:
+        return []
+    return [
+        other
+        for other in wanted.get("bindings", [])
+        if (other["vhost"], other["source"]) == (binding["vhost"], binding["source"])
+        and other["routing_key"].startswith(("0.0.", "0.1."))
+    ]
+
+
+def obsolete_bindings(actual: Definitions, wanted: Definitions) -> list[dict[str, Any]]:
+    """Return the bindings to delete now. Call this again after adding the missing bindings.
+
+    A binding with shortcuts is obsolete only once they all exist, so that a message always has a route.
+    """
+    present = {identity("bindings", binding) for binding in actual["bindings"]}
+    obsolete = _second_bindings(actual, wanted)
+    for binding in actual["bindings"]:
+        replacements = {identity("bindings", shortcut) for shortcut in _shortcuts(binding, wanted)}
+        if replacements and replacements <= present:
+            obsolete.append(binding)
+    return obsolete
+
+
+def binding_path(binding: dict[str, Any]) -> str:
+    """Return the path of an existing ``binding`` without arguments in RabbitMQ's HTTP API."""
+    ends = "e", binding["source"], binding["destination_type"][0], binding["destination"]
+    key = quote(binding["routing_key"], safe="")  # RabbitMQ's key for a binding is itself URL-quoted
+    return "/".join(quote(part, safe="") for part in ("bindings", binding["vhost"], *ends, key))
+
+
+def _second_bindings(actual: Definitions, wanted: Definitions) -> list[dict[str, Any]]:
+    """Return the bindings that also route a queue's tasks to a second queue, so that they run twice.
 
     `queue remove` leaves such a binding, which does harm if that queue returns.
     """

@@ -15,7 +15,7 @@ from urllib.parse import quote
 
 from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.ops.config import topology
-from clusterkit.ops.operations.broker.definitions import identity, second_bindings, title
+from clusterkit.ops.operations.broker.definitions import identity, obsolete_bindings, title
 from clusterkit.ops.remote.management import ApiError
 from clusterkit.runtime._config.capabilities import fitted
 from clusterkit.runtime.contract.queues import COMMANDS_EXCHANGE
@@ -182,7 +182,7 @@ class VirtualHost:
                 found["topic_permissions"] = [
                     kept for kept in found["topic_permissions"] if kept["user"] != permission["user"]
                 ]
-        for binding in second_bindings(found, wanted):
+        for binding in obsolete_bindings(found, wanted):
             yield self._delete("bindings", binding, self._binding(binding, binding["properties_key"]))
 
     def _delete(self, section: str, item: dict[str, Any], path: str) -> Step:

@@ -6,7 +6,7 @@ import re
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
-from clusterkit.ops.config.topology import DELAY_EXCHANGE
+from clusterkit.ops.config.topology import DELAY_ENTRY, DELAY_EXCHANGE
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -139,6 +139,8 @@ def _definition(cluster: Cluster, line: str) -> Change:
     subject, how = parts.groups() if parts else (line, "")
     action = {"is missing": "add", "is not in the definitions": "remove"}.get(how, "change")
     words = subject.split()
+    if words[:2] == ["binding", DELAY_ENTRY]:  # one line, not one for each delay queue
+        return Change("change", "broker setting", "routing of delayed tasks")
     if words[:2] == ["binding", DELAY_EXCHANGE]:  # it leads to the task exchange; its key names the queue
         words[3] = words[-1].strip("'").removeprefix("#.")
     match words:

@@ -1,0 +1,106 @@
+"""Each way to declare a topology replaces kombu's route to the delay queues, which 0.6.0 had too."""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+import amqp
+import pytest
+from harness import WAIT_TIMEOUT, eventually
+from kombu.transport.native_delayed_delivery import (
+    declare_native_delayed_delivery_exchanges_and_queues,
+    level_name,
+)
+from livecluster import LiveCluster
+
+from clusterkit.ops.compose import compose
+from clusterkit.ops.config import topology
+from clusterkit.ops.config.servers import Servers
+from clusterkit.ops.config.topology import DELAY_ENTRY
+from clusterkit.ops.operations.deploy.existing_vhost import VirtualHost
+from clusterkit.ops.queues.transport import connected
+from clusterkit.ops.remote.management import Broker
+from clusterkit.ops.state.credentials import secrets
+
+#: Seconds of delay -> the levels that the message must have waited in.
+SHORT = {0: [], 1: [0], 3: [0, 1]}
+#: Seconds of delay -> the level that the message stays in.
+LONG = {2**14 + 1: 14, 2**27 - 1: 26, 2**27: 27}
+
+
+def with_ansible(live: LiveCluster) -> None:
+    broker = live.administrator()
+    vhosts = {"vhosts": [{"name": live.name}]}
+
+    def request(method: str, path: str, body: Any = None) -> Any:
+        if method == "GET":  # a full export would race with other tests, which delete their virtual hosts
+            return vhosts | {"bindings": broker.declared()["bindings"]}
+        return broker.request(method, path, body)
+
+    wanted = vhosts | {"bindings": topology.declared(live.model, live.name)["bindings"]}
+    module = importlib.import_module("rabbitmq_definitions")
+    module.reconcile(SimpleNamespace(request=request), wanted, "", "", check_mode=False)
+
+
+def on_existing_broker(live: LiveCluster) -> None:
+    servers = Servers(live.model, secrets.of(live.model))
+    api = servers.api("operator")
+    broker = Broker(api.origins, api.user, api.password, api.ca_file, live.name, access="administrator")
+    broker.timeout = WAIT_TIMEOUT
+    VirtualHost(servers, broker).declare()
+
+
+def with_compose(live: LiveCluster) -> None:
+    compose._apply_definitions(live.model, secrets.of(live.model))
+
+
+def entry_keys(live: LiveCluster) -> set[str]:
+    bindings = live.shared.api.request("GET", f"exchanges/{live.name}/{DELAY_ENTRY}/bindings/source")
+    return {binding["routing_key"] for binding in bindings}
+
+
+@pytest.mark.parametrize("declare", [with_ansible, on_existing_broker, with_compose])
+def test_each_delayed_message_has_one_route_after_every_step(
+    live: LiveCluster, monkeypatch: pytest.MonkeyPatch, declare: Callable[[LiveCluster], None]
+) -> None:
+    app, request = live.producer(), Broker.request
+    steps: list[str] = []
+
+    def send(step: str) -> None:
+        steps.append(step)
+        with app.connection_for_write() as connection:
+            for delay in (*SHORT, *LONG):
+                message = amqp.Message(b"", application_headers={"step": step, "delay": delay})
+                key = ".".join([*f"{delay:028b}", "cpu"])
+                connection.default_channel.basic_publish_confirm(message, DELAY_ENTRY, key)
+
+    def request_and_send(broker: Broker, method: str, path: str, *arguments: Any, **options: Any) -> Any:
+        reply = request(broker, method, path, *arguments, **options)
+        if method != "GET":
+            send(f"{method} {path}")
+        return reply
+
+    with connected(live.model) as connection:
+        for queue in ("cpu", *map(level_name, LONG.values())):
+            connection.default_channel.queue_purge(queue)
+        connection.default_channel.exchange_delete(DELAY_ENTRY)
+    monkeypatch.setattr(Broker, "request", request_and_send)
+    for state in ("only kombu's route", "both routes, after a stock worker's start"):
+        with connected(live.model) as connection:
+            declare_native_delayed_delivery_exchanges_and_queues(connection, "quorum")
+        assert "0.#" in entry_keys(live)
+        send(state)
+        declare(live)
+        assert "0.#" not in entry_keys(live)
+
+    levels = [level_name(level) for level in LONG.values()]
+    eventually(lambda: set(map(live.waiting, levels)) == {len(steps)}, what="each long delay waits once")
+    arrived = [message.headers for message in live.take("cpu", len(steps) * len(SHORT))]
+    for delay, passed in SHORT.items():
+        own = [headers for headers in arrived if headers["delay"] == delay]
+        assert sorted(headers["step"] for headers in own) == sorted(steps)
+        for headers in own:
+            assert {death["queue"] for death in headers.get("x-death", ())} == set(map(level_name, passed))
