@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 CELERY: Final[tuple[int, int]] = celery.VERSION[:2]
 #: Whether this process uses Celery's own worker and producer, unpatched (docs/support.md).
 DEGRADED: Final = CELERY not in TESTED
-#: Whether to use the `backport_*` modules, because the fixes of 5.7 are missing or may have changed.
-NEEDS_BACKPORTS: Final = CELERY < (5, 7) or DEGRADED
+#: Whether to use the `backport_*` modules, because the fixes of 5.7 are missing.
+NEEDS_BACKPORTS: Final = CELERY < (5, 7)
 _DETECTS_QUORUM_QUEUES: Final = "worker_detect_quorum_queues" in DEFAULTS
 
 #: The guarantees that do not hold in degraded mode.
@@ -46,7 +46,7 @@ SUSPENDED: Final = (
 
 
 def base_class(original: type, backport: type) -> type:
-    """Return ``backport`` if the installed Celery may lack the bug fixes of 5.7, otherwise ``original``."""
+    """Return ``backport`` if the installed Celery lacks the bug fixes of 5.7, otherwise ``original``."""
     return backport if NEEDS_BACKPORTS else original
 
 
@@ -74,6 +74,16 @@ def require_quorum_queues() -> None:
             " cluster's queues: it sets a global prefetch count, which quorum queues reject",
             next_step=f"require {describe_tested()} in your app; if a dependency pins another version,"
             " override it with `dependency_overrides` in the inventory",
+        )
+
+
+def require_backend_hooks(owner: object, *names: str) -> None:
+    """Raise `BadInputError` if a newer Celery has removed ``names`` from its Redis backend's ``owner``."""
+    missing = [name for name in names if not hasattr(owner, name)]
+    if missing and not NEEDS_BACKPORTS:
+        raise BadInputError(
+            f"Celery {celery.__version__} cannot use the cluster's result store: it has no {missing[0]}",
+            next_step=f"upgrade clusterkit, or require {describe_tested()} in your app",
         )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
 from harness import ROOT
 
 from clusterkit.runtime._compat import versions
@@ -21,16 +22,32 @@ assert app.amqp.Producer is kombu.Producer
 assert app.conf.task_acks_late and app.amqp.router.route(dict(), "any")["mandatory"]
 print(app.WorkController(pool_cls="solo").stats()["clusterkit_degraded"])
 """
+LIST_BACKPORTS = """
+from clusterkit.runtime._store.backend import Backend
+bases = (*Backend.__mro__, *Backend.ResultConsumer.__mro__)
+print("backports:", [base.__name__ for base in bases if ".backports." in base.__module__])
+"""
 
 
-def run(change: str = "") -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-c", FUTURE.format(change=change)]
+def run(change: str = "", then: str = "") -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-c", FUTURE.format(change=change) + then]
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
 def test_a_future_celery_gets_the_settings_but_no_patches() -> None:
     done = run()
     assert "'celery': '5.99.0'" in done.stdout, done.stderr
+
+
+@pytest.mark.parametrize(("minor", "backports"), [(4, ["Backend", "ResultConsumer"]), (99, [])])
+def test_an_untested_celery_gets_backports_only_if_it_is_older(minor: int, backports: list[str]) -> None:
+    done = run(f"celery.VERSION = (5, {minor}, 0)", then=LIST_BACKPORTS)
+    assert f"backports: {backports}" in done.stdout, done.stderr
+
+
+def test_refuses_a_future_celery_whose_redis_backend_lacks_a_hook() -> None:
+    done = run("import celery.backends.redis\ndel celery.backends.redis.ResultConsumer._locked")
+    assert "Celery 5.99.0 cannot use the cluster's result store: it has no _locked" in done.stderr
 
 
 def test_refuses_a_celery_that_cannot_turn_off_the_global_prefetch_count() -> None:

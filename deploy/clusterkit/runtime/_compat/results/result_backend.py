@@ -12,6 +12,10 @@ from clusterkit.runtime._compat.backports import backport_results
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+versions.require_backend_hooks(celery_redis, "CHORD_PART_RETURN_LUA")
+versions.require_backend_hooks(celery_redis.RedisBackend, "_chord_part_return_script")
+versions.require_backend_hooks(celery_redis.ResultConsumer, "_locked")
+
 #: The Lua script that `count_chord_part` must run.
 COUNT_CHORD_PART: Final[str] = (
     backport_results.COUNT_PART if versions.NEEDS_BACKPORTS else celery_redis.CHORD_PART_RETURN_LUA
