@@ -10,25 +10,25 @@ PAGE = Path(__file__).resolve().parents[2] / "docs" / "celery-workarounds.md"
 _HEADER = """\
 # Patches to Celery
 
-clusterkit applies these monkey patches to Celery and its libraries. If an installed library lacks a function
-or attribute that a patch relies on, the process fails at start-up. Workarounds that use subclasses or
-settings instead are listed in [Extensions of Celery](celery-extensions.md). With a Celery version that
-is not [supported](support.md), only the patches of the app launcher and the Django worker are applied.
+These monkey patches complement the [extensions](celery-extensions.md). A process fails at start-up if a
+library lacks a name that a patch needs. [Degraded mode](support.md#degraded-mode) patches only the app
+launcher and the Django worker (`keep_db_connections`). "Producer" includes workers; "consumer" excludes
+stock workers.
 
-The "Applied in" column names the processes that apply each patch. "Producer" means every process that
-connects to a cluster, including workers. "Consumer" means every worker, unless its cluster runs stock Celery
-for comparison. "Scheduler" is `celery beat`. A "dead letter reader" reads the dead-letter queue. A "Django
-worker" has the inventory key `keep_db_connections`.
+A script in `findings/` shows a bug without clusterkit. Raise its pinned versions: it fails once the bug is
+fixed. Delete a patch when no supported version needs it.
 
-`make reference` generates this page from `deploy/clusterkit/runtime/_compat/registry.py`. Each patch is a
-function in that directory, shown as `module:function`.
+`make reference` generates this page from `deploy/clusterkit/runtime/_compat/registry.py`.
 
-The repository's folder <a href="../findings/">findings/</a> has scripts that reproduce bugs of Celery, its
-libraries, RabbitMQ and Ansible without clusterkit.
-
-| Without the patch | Seen with | Applied in | Function | Upstream issue | Test |
+| Without the patch | Seen with | Applied in | Function | Evidence | Test |
 | --- | --- | --- | --- | --- | --- |
 """
+
+
+def _link(evidence: str) -> str:
+    if "#" in evidence:  # GitHub redirects if the number is that of a pull request
+        return f"[{evidence.partition('/')[2]}](https://github.com/{evidence.replace('#', '/issues/')})"
+    return f"`{evidence}`" if evidence.startswith("findings/") else evidence
 
 
 def document() -> str:
@@ -36,7 +36,8 @@ def document() -> str:
     rows = []
     for patch in PATCHES:
         roles = ", ".join(str(role.name).lower().replace("_", " ") for role in patch.roles)
-        cells = (patch.fixes, patch.versions, roles, f"`{patch.function}`", patch.issue, f"`{patch.test}`")
+        evidence = ", ".join(map(_link, patch.evidence))
+        cells = (patch.fixes, patch.versions, roles, f"`{patch.function}`", evidence, f"`{patch.test}`")
         rows.append(f"| {' | '.join(cells)} |\n")
     return _HEADER + "".join(rows)
 

@@ -15,6 +15,7 @@ from clusterkit.runtime.errors import ClusterkitError
 
 ROOT = Path(__file__).parents[3]
 RUNTIME = ROOT / "deploy" / "clusterkit" / "runtime"
+FINDINGS = {str(path.relative_to(ROOT)) for path in ROOT.glob("findings/*.sh")}
 
 
 @pytest.fixture(scope="module")
@@ -33,6 +34,13 @@ def test_patch_names_a_function_and_a_test_that_exist(patch: registry.Patch, tes
     assert patch.test in test_names
     assert patch.versions
     patch.check()
+
+
+@pytest.mark.parametrize("patch", registry.PATCHES, ids=lambda patch: patch.function)
+def test_patch_cites_a_report_or_a_script_or_says_why_not(patch: registry.Patch) -> None:
+    assert patch.evidence
+    for evidence in set(patch.evidence) - {registry.NOT_A_BUG, registry.WITHHELD}:
+        assert evidence in FINDINGS or re.fullmatch(r"[\w-]+/[\w-]+#\d+", evidence)
 
 
 @pytest.mark.parametrize("requirement", ["no_such_module:name", "json:no_such_name", "shlex:quote(other)"])

@@ -15,6 +15,9 @@ from typing import Final
 from clusterkit.runtime._compat.versions import DEGRADED, NEEDS_BACKPORTS
 from clusterkit.runtime.errors import ClusterkitError
 
+NOT_A_BUG: Final = "not a bug: serves a feature or a speed-up"
+WITHHELD: Final = "no script for the crash or hang: it would contain the trigger"
+
 
 class Role(enum.Flag):
     """A kind of process, which determines the library patches that it needs. A process can have several."""
@@ -43,7 +46,8 @@ class Patch:
         requires: The library names that the patch relies on, as ``module:name``. ``module:name(a, b)`` also
             requires those leading parameters.
         test: The name of the test that covers the patch.
-        issue: The upstream issue, if one is known.
+        evidence: What shows whether the bug still exists. Each item is an upstream report
+            (``owner/repository#number``), a script (``findings/NAME.sh``), `WITHHELD` or `NOT_A_BUG`.
         needed: Whether the installed versions need the patch.
     """
 
@@ -53,7 +57,7 @@ class Patch:
     roles: Role
     requires: tuple[str, ...]
     test: str
-    issue: str = ""
+    evidence: tuple[str, ...]
     needed: bool = True
 
     def check(self) -> None:
@@ -70,9 +74,8 @@ class Patch:
 PATCHES: Final = (
     Patch(
         "amqp.dead_peers:patch_dead_connections",
-        fixes="A connection that the kernel has timed out is treated as merely slow, so a gevent worker loops"
-        " forever. Closing a TLS connection blocks if the broker hangs. Every reconnect tries the same"
-        " address first, even if the broker at that address is unresponsive.",
+        fixes="A connection that the kernel has timed out is treated as merely slow. Closing a connection"
+        " can hang. Every reconnect tries the same address first, even if it has just failed.",
         versions="py-amqp 5.4",
         roles=Role.PRODUCER,
         requires=(
@@ -83,6 +86,7 @@ PATCHES: Final = (
             "amqp:Connection.collect(self)",
         ),
         test="test_kernel_timeout_is_a_lost_connection",
+        evidence=("findings/py-amqp-takes-a-lost-peer-for-a-slow-one.sh", WITHHELD),
     ),
     Patch(
         "amqp.ssl_errors:patch_ssl_error_queue",
@@ -91,7 +95,7 @@ PATCHES: Final = (
         roles=Role.PRODUCER,
         requires=("ssl:SSLSocket.do_handshake", "ssl:SSLSocket.read", "ssl:SSLSocket.unwrap"),
         test="test_broken_tls_connection_does_not_affect_other_connections",
-        issue="cpython #148594",
+        evidence=("python/cpython#148594",),
     ),
     Patch(
         "app.refusals:patch_access_refused",
@@ -101,14 +105,17 @@ PATCHES: Final = (
         roles=Role.PRODUCER | Role.APP_LAUNCHER,
         requires=("amqp.channel:error_for_code(code, text)",),
         test="test_a_refusal_names_the_inventory_key",
+        evidence=(NOT_A_BUG,),
     ),
     Patch(
         "amqp.delays:patch_delay_limits",
-        fixes="A delay below one second raises an error, and a task delayed by over 8.5 years runs early.",
+        fixes="Before kombu 5.7, each delayed retry lengthens the routing key. No report is known for two"
+        " more bugs: a delay below one second raises an error, and one over 8.5 years ends early.",
         versions="Celery 5.7, kombu 5.7",
         roles=Role.PRODUCER,
         requires=("celery.app.base:calculate_routing_key(countdown, routing_key)",),
         test="test_delay_is_rounded_up_or_rejected_if_too_long",
+        evidence=("celery/kombu#2556",),
     ),
     Patch(
         "app.canvas:patch_canvas",
@@ -121,6 +128,7 @@ PATCHES: Final = (
             "celery.canvas:group._apply_tasks(self, tasks, producer, app)",
         ),
         test="test_waiting_for_an_ignored_result_returns_at_once",
+        evidence=("celery/celery#3979",),
     ),
     Patch(
         "results.result_consumer:patch_group_waits",
@@ -134,15 +142,17 @@ PATCHES: Final = (
             "celery.backends.asynchronous:sleep",
         ),
         test="test_a_wait_for_a_chord_reads_the_header_in_bulk",
+        evidence=(NOT_A_BUG,),
     ),
     Patch(
         "results.parent_checks:patch_parent_checks",
-        fixes="`get()` checks the earlier tasks of a chain or chord without its timeout, so it blocks for as"
-        " long as the result store's client retries. The backend cannot tell that check from other reads.",
+        fixes="clusterkit's result store client retries during an outage, so `get()` would overrun its"
+        " timeout while it checks the earlier tasks of a chain or chord.",
         versions="Celery 5.7",
         roles=Role.PRODUCER,
         requires=("celery.result:AsyncResult._maybe_reraise_parent_error(self)",),
         test="test_a_timeout_ends_a_wait_while_the_store_is_down",
+        evidence=(NOT_A_BUG,),
     ),
     Patch(
         "results.ignored_results:patch_ignore_exception",
@@ -151,6 +161,7 @@ PATCHES: Final = (
         roles=Role.WORKER,
         requires=("celery.app.trace:TraceInfo.handle_ignore(self, task, req)",),
         test="test_ignore_in_the_header_fails_the_chord",
+        evidence=("findings/celery-neither-runs-nor-fails-a-chord-with-an-ignored-task.sh",),
     ),
     Patch(
         "results.django_results:patch_chord_counter",
@@ -159,6 +170,7 @@ PATCHES: Final = (
         roles=Role.WORKER,
         requires=(),  # the library is optional, and the patch uses only its public names
         test="test_a_chord_in_the_database_finishes_although_a_header_task_ran_twice",
+        evidence=("celery/django-celery-results#397",),
     ),
     Patch(
         "worker.django_connections:patch_connection_reuse",
@@ -169,6 +181,7 @@ PATCHES: Final = (
         roles=Role.DJANGO_WORKER,
         requires=("celery.fixups.django:DjangoWorkerFixup.close_database",),
         test="test_tasks_keep_their_connection_but_no_transaction_and_survive_a_restart",
+        evidence=("celery/celery#4116", "celery/celery#9824"),
     ),
     Patch(
         "scheduler.crontabs:patch_crontab_dst",
@@ -177,11 +190,11 @@ PATCHES: Final = (
         roles=Role.SCHEDULER | Role.WORKER,  # a worker can embed beat, and its tasks can edit the schedule
         requires=("celery.schedules:crontab.remaining_delta(self, last_run_at, tz)",),
         test="test_crontabs_match_local_time_for_a_whole_year",
-        issue="celery #10107",
+        evidence=("celery/celery#10107",),
     ),
     Patch(
         "amqp.wire:patch_property_decoding",
-        fixes="A message with undecodable properties crashes every worker that receives it.",
+        fixes="A worker can crash while it receives a message.",
         versions="py-amqp 5.4",
         roles=Role.WORKER | Role.DEAD_LETTER_READER,
         requires=(
@@ -189,12 +202,11 @@ PATCHES: Final = (
             "amqp.serialization:pstr_t",
         ),
         test="test_invalid_utf8_is_escaped_and_other_properties_are_kept",
+        evidence=(WITHHELD,),
     ),
     Patch(
         "monitoring.flower_events:patch_event_backlog",
-        fixes="While task events arrive faster than Flower applies them, each page waits for the whole"
-        " backlog of events, several times over, and the backlog's memory grows without a limit. Each event"
-        " also rebuilds its task's entry in the search index.",
+        fixes="Flower's pages can hang, and its memory can grow without a limit.",
         versions="Flower 2.2",
         roles=Role.FLOWER,
         requires=(
@@ -202,6 +214,7 @@ PATCHES: Final = (
             "flower.utils.search:TaskSearchEngine.upsert(self, task)",
         ),
         test="test_flower_serves_a_request_during_a_backlog_of_events",
+        evidence=(WITHHELD,),
     ),
     Patch(
         "monitoring.event_times:patch_event_times",
@@ -211,11 +224,11 @@ PATCHES: Final = (
         roles=Role.PRODUCER,
         requires=("celery.events.receiver:EventReceiver.event_from_message(self, body, localize)",),
         test="test_an_event_keeps_its_time_in_any_two_zones",
+        evidence=("celery/celery#2482",),
     ),
     Patch(
         "worker.tracer:patch_tracer_builder",
-        fixes="A task that raises `SystemExit` or another `BaseException` kills its process, thread or"
-        " greenlet. clusterkit needs this patch only for tasks that define `__call__`.",
+        fixes="A failing task can kill its process, thread or greenlet.",
         versions="Celery 5.7",
         roles=Role.CONSUMER,
         requires=(
@@ -224,6 +237,7 @@ PATCHES: Final = (
             "celery.worker.consumer.consumer:build_tracer",
         ),
         test="test_a_base_exception_becomes_a_task_failure",
+        evidence=(WITHHELD,),
     ),
     Patch(
         "worker.task_log:patch_task_log",
@@ -238,6 +252,7 @@ PATCHES: Final = (
             "celery.worker.strategy:logger",
         ),
         test="test_fast_log_lines_equal_those_of_the_logging_module",
+        evidence=(NOT_A_BUG,),
     ),
     Patch(
         "worker.green_pools:patch_subprocess_fork",
@@ -247,6 +262,7 @@ PATCHES: Final = (
         roles=Role.GEVENT_WORKER,
         requires=("gevent.subprocess:fork",),
         test="test_no_greenlet_runs_between_fork_and_exec",
+        evidence=("findings/gevent-runs-greenlets-twice-when-opentelemetry-is-set-up.sh",),
     ),
     Patch(
         "worker.async_tasks:patch_task_stack",
@@ -256,6 +272,7 @@ PATCHES: Final = (
         roles=Role.ASYNC_TASKS,
         requires=("celery._state:_task_stack.stack", "celery.utils.threads:LocalStack.top"),
         test="test_the_request_follows_the_coroutine_into_child_tasks_and_threads",
+        evidence=(NOT_A_BUG,),
     ),
     Patch(
         "worker.async_tasks:patch_errback_calls",
@@ -265,6 +282,7 @@ PATCHES: Final = (
         roles=Role.ASYNC_TASKS,
         requires=("celery.backends.base:Backend._call_task_errbacks(self, request, exc, traceback)",),
         test="test_an_async_error_callback_runs",
+        evidence=(NOT_A_BUG,),
     ),
     Patch(
         "worker.async_tasks:patch_pydantic_wrapper",
@@ -273,6 +291,7 @@ PATCHES: Final = (
         roles=Role.PRODUCER | Role.APP_LAUNCHER,
         requires=("celery.app.base:pydantic_wrapper(app, task_fun)",),
         test="test_pydantic_converts_the_argument_and_the_result",
+        evidence=(NOT_A_BUG,),
         needed=not DEGRADED,
     ),
     Patch(
@@ -283,6 +302,7 @@ PATCHES: Final = (
         roles=Role.APP_LAUNCHER,
         requires=("celery:Celery.__init__",),
         test="test_apps_in_a_hook_use_the_cluster",
+        evidence=(NOT_A_BUG,),
     ),
     Patch(
         "backports.backport_patches:patch_retry_options",
@@ -292,6 +312,7 @@ PATCHES: Final = (
         roles=Role.WORKER,
         requires=("celery.app.task:Context.as_execution_options(self)",),
         test="test_retry_keeps_ignore_result_and_drops_dead_letter_headers",
+        evidence=("celery/celery#10115", "celery/celery#9867"),
         needed=NEEDS_BACKPORTS,
     ),
     Patch(
@@ -301,6 +322,7 @@ PATCHES: Final = (
         roles=Role.WORKER,
         requires=("celery.app.trace:TraceInfo.handle_error_state(self, task, req, eager)",),
         test="test_the_call_decides_whether_the_outcome_is_stored",
+        evidence=("celery/celery#9654",),
         needed=NEEDS_BACKPORTS,
     ),
     Patch(
@@ -310,6 +332,7 @@ PATCHES: Final = (
         roles=Role.WORKER,
         requires=("celery.worker.consumer.connection:Connection.info(self, c)",),
         test="test_stats_contain_no_broker_password",
+        evidence=("celery/celery#10484",),
         needed=NEEDS_BACKPORTS,
     ),
     Patch(
@@ -319,6 +342,7 @@ PATCHES: Final = (
         roles=Role.SCHEDULER | Role.WORKER,
         requires=("celery.schedules:remaining(start, ends_in, now, relative)",),
         test="test_a_daylight_saving_change_skips_and_repeats_nothing",
+        evidence=("findings/celery56-measures-an-interval-on-the-wall-clock.sh",),
         needed=NEEDS_BACKPORTS,
     ),
 )
