@@ -53,6 +53,7 @@ def test_extensions_page_names_modules_and_tests_that_exist(test_names: set[str]
     page = (ROOT / "docs" / "celery-extensions.md").read_text()
     assert [path for path in re.findall(r"`([\w/]+\.py)`", page) if not (RUNTIME / path).exists()] == []
     assert set(re.findall(r"`(test_\w+)`", page)) - test_names == set()
+    assert set(re.findall(r"`(findings/.+?)`", page)) - FINDINGS == set()
 
 
 @pytest.mark.parametrize(
