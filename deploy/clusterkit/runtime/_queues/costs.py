@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.runtime._queues.health import list_names
 from clusterkit.runtime._util.durations import duration
-from clusterkit.runtime.contract.counters import OTHER
+from clusterkit.runtime.contract.counters import GROWTH_NOISE, OTHER, PEAK_NOISE
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
@@ -23,8 +23,6 @@ NUMBERS: Final = {
 #: The pools that run one task at a time in each process, and those that give each task a thread.
 _ALONE, _THREADS = {"prefork", "solo"}, {"threads", "asyncio"}
 _KIB, _MINUTE = 1024, 60
-#: Bytes of peak growth that need no explanation: the first runs of most tasks keep a few MiB.
-_ORDINARY_PEAK: Final = 10 * _KIB**2
 
 
 def table(reports: Mapping[str, Report], sort: str) -> dict[str, Any]:
@@ -80,7 +78,7 @@ def _notes(reports: Mapping[str, Report], rows: list[dict[str, Any]]) -> Iterato
     if silent := sorted(name for name, report in reports.items() if report.costs is None):
         yield f"Not included, because of an older release or degraded mode: {list_names(silent)}."
     if rows:
-        yield "Stopped nodes are left out. Killed and running tasks (`task list`) add no time or memory."
+        yield "Stopped nodes are left out. Killed and running tasks add no time or memory."
     counted = (item for report in reports.values() for item in report.tasks.items())
     if returned := sorted({name for name, counts in counted if counts.requeued or counts.rejected}):
         yield (
@@ -103,22 +101,24 @@ def _notes(reports: Mapping[str, Report], rows: list[dict[str, Any]]) -> Iterato
         yield f"Memory is unknown on {pool}, where tasks share a process. {cpu}."
     if any(row["pool"] in _ALONE and not row["samples"] for row in rows):
         yield (
-            "Memory/run is unknown without a sample. That needs a successful run after a task's first and a"
-            " process's second, and a heap that is small enough to scan."
+            "Memory/run is unknown without a sample. That needs about four successful runs in one process,"
+            " and a heap that is small enough to scan."
         )
 
 
 def _is_unexplained(row: dict[str, Any]) -> bool:
     """Return whether the peak has grown by more than twice the amount that the samples predict."""
-    return bool((row["peak"] or 0) > max(2 * (row["memory"] or 0) * row["runs"], _ORDINARY_PEAK))
+    return bool((row["peak"] or 0) > max(2 * (row["memory"] or 0) * row["runs"], PEAK_NOISE))
 
 
 def shown(key: str, value: float | None) -> str:
     """Format the ``value`` of one of a row's `NUMBERS`."""
     if value is None:
         return "unknown"
-    if key in {"memory", "peak"}:
-        return f"{value / _KIB:+z,.0f} KiB" if abs(value) < _KIB**2 else f"{value / _KIB**2:+,.1f} MiB"
+    if noise := {"memory": GROWTH_NOISE, "peak": PEAK_NOISE}.get(key):
+        sign, size = ("< ", noise) if value < noise else ("+", value)
+        text = f"{size / _KIB:,.0f} KiB" if size < _KIB**2 else f"{size / _KIB**2:,.1f} MiB"
+        return sign + text
     if key in {"runs", "failed", "samples"}:
         return f"{value:,}"
     if value < 1:

@@ -53,6 +53,11 @@ BOUNDS: Final = (0.01, 0.05, 0.25, 1.0, 5.0, 30.0, 120.0, 600.0, 3600.0)
 MAX_NAMES: Final = 100
 OTHER: Final = "other"
 
+#: Bytes of heap growth per run that are noise. Celery itself still holds 1 to 3 KiB when a run ends.
+GROWTH_NOISE: Final = 8 * 1_024
+#: Bytes of peak growth per task and process that are noise: the first runs of most tasks keep a few MiB.
+PEAK_NOISE: Final = 10 * 1_024**2
+
 #: The counters by which a rollout compares two releases.
 BAD_OUTCOMES: Final = ("failed", "retried", "requeued", "rejected")
 #: `Counters.recent` counts the starts in this many seconds, up to this number for each task name.
@@ -146,7 +151,7 @@ class Cost:
     """None if the pool cannot attribute it."""
     samples: int
     growth: int
-    """The bytes by which the heap grew during the ``samples``, which are some of the successful runs."""
+    """The bytes by which the heap grew during the ``samples`` (some successful runs); 0 if that is noise."""
     peak: int | None = None
     """The bytes by which all runs raised their processes' peak size between runs; None if tasks share one."""
 

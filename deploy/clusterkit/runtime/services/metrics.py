@@ -145,10 +145,12 @@ METRICS: Final[dict[str, Metric]] = {
     "clusterkit_task_memory_growth_bytes": Metric(
         "gauge",
         _TASK,
-        "Heap memory that the sampled runs left allocated. Divide it by the number of samples.",
+        "Heap memory that the sampled runs left allocated; 0 if under 8 KiB each. Divide it by the samples.",
     ),
     "clusterkit_task_peak_memory_growth_bytes_total": Metric(
-        "counter", _TASK, "Growth of the processes' peak memory between runs. Only on prefork and solo."
+        "counter",
+        _TASK,
+        "Growth of the processes' peak memory between runs, from 10 MiB each. Only on prefork and solo.",
     ),
     "clusterkit_queue_messages_ready": Metric(
         "gauge",

@@ -44,7 +44,7 @@ def test_costs_outlive_a_process_and_include_the_fast_path(
     assert (costs.meter.read() or {})["short"].runs == 3
 
 
-@pytest.mark.parametrize(("too_slow", "size", "samples"), [(100, 1, 3), (0, 1, 1), (100, None, 0)])
+@pytest.mark.parametrize(("too_slow", "size", "samples"), [(100, 1, 2), (0, 1, 0), (100, None, 0)])
 def test_samples_a_few_runs_unless_the_heap_is_too_large_or_cannot_be_read(
     monkeypatch: pytest.MonkeyPatch, too_slow: float, size: int | None, samples: int
 ) -> None:
@@ -55,10 +55,61 @@ def test_samples_a_few_runs_unless_the_heap_is_too_large_or_cannot_be_read(
     meter.prepare({"pay": task}, SimpleNamespace(uses_semaphore=True))
     meter.allow_samples()
     run = meter.wrap(task, lambda: trace_ok_t(1, None, 0.1, "1"))
-    run(), run()
+    run(), run(), run()
     assert not (meter.read() or {})["pay"].samples, "a new process allocates memory for itself"
     assert [run().retstr for _ in range(20)] == ["1"] * 20
     assert (meter.read() or {})["pay"].samples == samples
+
+
+@pytest.mark.parametrize(
+    ("kept", "expected"),
+    [
+        pytest.param([1, 3, 2, 1], 0, id="Celery's own objects"),
+        pytest.param([32], None, id="one sample"),
+        pytest.param([30, 1], 0, id="one allocation"),
+        pytest.param([1, 500, 1, 900, 1], 0, id="separate allocations"),
+        pytest.param([200, -200, 200], 0, id="a buffer"),
+        pytest.param([15, 15, 15], 15, id="a leak"),
+        pytest.param([15, 900, 15], 15, id="a leak and one allocation"),
+    ],
+)
+def test_reports_only_memory_growth_that_repeats(
+    monkeypatch: pytest.MonkeyPatch, kept: list[int], expected: int | None
+) -> None:
+    """``kept`` has the KiB that each sampled run leaves allocated, and ``expected`` is in KiB per run."""
+    sizes: list[int] = []
+
+    def keep(size: int) -> Any:
+        sizes.append(size * 1024)
+        return trace_ok_t(1, None, 0.1, "1")
+
+    monkeypatch.setattr(heap, "in_use", lambda: sum(sizes))
+    monkeypatch.setattr(costs, "_EARLY_RUNS", range(100))
+    monkeypatch.setattr(costs, "_TOO_SLOW", 100)
+    meter, task = costs.Meter(), SimpleNamespace(name="add")
+    meter.prepare({"add": task}, SimpleNamespace(uses_semaphore=True))
+    meter.allow_samples()
+    run = meter.wrap(task, keep)
+    for size in (0, 0, *kept):
+        run(size)
+    (row,) = table({"a@h1": report("prefork", meter.read())}, "task")["tasks"]
+    assert row["memory"] == (expected and expected * 1024)
+
+
+def test_peak_growth_adds_up_a_slow_leak_but_not_the_warm_up_of_many_processes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    mib, meter = 2**20, costs.Meter()
+    growth = {"warms up": [4 * mib, mib, 0], "leaks": [mib] * 12}
+    tasks = {name: SimpleNamespace(name=name) for name in growth}
+    meter.prepare(tasks, SimpleNamespace(uses_semaphore=True))
+    for name, sizes in [*growth.items()] * 8:  # each process wraps the task
+        monkeypatch.setattr(meter, "_raise_peak", iter(sizes).__next__)
+        run = meter.wrap(tasks[name], int)
+        for _ in sizes:
+            run()
+    peaks = {name: cost.peak for name, cost in (meter.read() or {}).items()}
+    assert peaks == {"warms up": 0, "leaks": 8 * 12 * mib}
 
 
 def test_peak_growth_shows_a_leak_after_a_run_that_has_freed_more_memory() -> None:
@@ -137,7 +188,9 @@ def test_table_refuses_an_unknown_column() -> None:
 @pytest.mark.parametrize(
     ("key", "value", "text"),
     [
-        ("memory", -100, "+0 KiB"),
+        ("memory", 0, "< 8 KiB"),
+        ("peak", 0, "< 10.0 MiB"),
+        ("memory", 15 * 1024, "+15 KiB"),
         ("memory", 3 * 2**20, "+3.0 MiB"),
         ("cpu", 0.0123, "12.3 ms"),
         ("time", 7_300, "2h 1m"),

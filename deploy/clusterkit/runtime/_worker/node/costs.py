@@ -22,7 +22,7 @@ from celery.utils.log import current_process_index
 
 from clusterkit.runtime._profiling import heap
 from clusterkit.runtime._util.memory import resident
-from clusterkit.runtime.contract.counters import Cost
+from clusterkit.runtime.contract.counters import GROWTH_NOISE, PEAK_NOISE, Cost
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -59,6 +59,8 @@ class Meter:
         self._is_alone = self._has_threads = self._may_sample = False
         #: Task name -> when this process samples it next, on the monotonic clock.
         self._due: dict[str, float] = {}
+        #: Task name -> the bytes by which its previous sample grew this process's heap.
+        self._previous: dict[str, int] = {}
         #: The largest resident size in bytes that this process has had after a run, and its page faults.
         self._peak = self._faults = 0
         self._runs = 0
@@ -90,6 +92,7 @@ class Meter:
         self._used[row] = 1
         name, cells, lock, clock = task.name, self._cells, self._lock, self._clock(task) or float
         first, runs = row * len(self._tasks) * _CELLS + self._tasks[name][1], 0
+        raised = recorded = 0  # bytes of this process's peak
 
         def timed(*call: Any) -> Any:
             started, cpu = time.monotonic(), clock()
@@ -103,7 +106,7 @@ class Meter:
                     cells[first + _CPU] += cpu
 
         def sampled(*call: Any) -> Any:
-            nonlocal runs
+            nonlocal runs, raised, recorded
             runs += 1
             self._runs += 1
             is_due = runs in _EARLY_RUNS or (runs > 1 and time.monotonic() > self._due.get(name, 0))
@@ -111,7 +114,10 @@ class Meter:
             try:
                 return self._sample(name, first, timed, call) if is_due else timed(*call)
             finally:
-                cells[first + _PEAK] += self._raise_peak()
+                raised += self._raise_peak()
+                if raised >= PEAK_NOISE:
+                    cells[first + _PEAK] += raised - recorded
+                    recorded = raised
 
         return sampled if self._is_alone else timed
 
@@ -141,10 +147,16 @@ class Meter:
             )  # it is no growth, and Celery uses only its text from here
             started = time.process_time()
             if (after := heap.in_use()) is not None:
-                self._cells[first + _SAMPLES] += 1
-                self._cells[first + _GROWTH] += after - before
+                self._record(name, first, after - before)
             self._pause(name, spent + time.process_time() - started)
         return outcome
+
+    def _record(self, name: str, first: int, growth: int) -> None:
+        """Record the smaller of ``growth`` and the previous sample. A leak repeats, unlike a lazy import."""
+        if name in self._previous:
+            self._cells[first + _SAMPLES] += 1
+            self._cells[first + _GROWTH] += min(growth, self._previous[name])
+        self._previous[name] = growth
 
     def _pause(self, name: str, spent: float) -> None:
         self._due[name] = time.monotonic() + spent / _SHARE * max(len(self._due), 1)
@@ -167,7 +179,7 @@ class Meter:
                     seconds=seconds,
                     cpu=cpu if self._clock(task) else None,
                     samples=int(samples),
-                    growth=int(growth),
+                    growth=int(growth) if growth >= GROWTH_NOISE * samples else 0,
                     peak=int(peak) if self._is_alone else None,
                 )
         return costs
