@@ -21,7 +21,7 @@ from clusterkit.ops.config.roles import worker
 from clusterkit.ops.inventory.model import WorkerNode
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.credentials import secrets
-from clusterkit.runtime._queues import costs
+from clusterkit.runtime._queues import costs, overview
 from clusterkit.runtime.contract import counters, node_file
 
 LIVE = {
@@ -95,11 +95,25 @@ def page(cluster: LiveCluster) -> Iterator[Page]:
         yield tab
 
 
+@pytest.mark.usefixtures("rows")
+def test_last_hour_includes_the_current_minute(cluster: LiveCluster) -> None:
+    broker, sent = session.monitor(cluster.model), sum(CALLS["default"].values())
+
+    def is_counted() -> bool:
+        queues = {queue["name"]: queue for queue in broker.get(f"queues/{broker.vhost}")}
+        return bool((queues["default"].get("message_stats") or {}).get("ack") == sent)
+
+    eventually(is_counted, what="RabbitMQ has counted all tasks", every=1)
+    with session.store(cluster.model) as store:
+        hour = overview.last_hour(broker.get, store, ["default"], broker.vhost)
+    assert sum(hour["default"]["processed"]) >= sent, "the test of the chart waits for the exact number"
+
+
 def test_traces_leaks_to_their_tasks_among_innocent_ones(rows: Rows) -> None:
     memory = {task: row["memory"] for (task, pool), row in rows.items() if pool == "prefork"}
     assert memory["resize"] == pytest.approx(LEAK, abs=LEAK / 5), memory
     assert memory["index"] == pytest.approx(WORDS * 112, abs=LEAK / 5), memory  # with a list's slot for each
-    assert [memory["render"], memory["price"]] == pytest.approx([0, 0], abs=LEAK / 5), memory
+    assert [memory["render"], memory["price"]] == [0, 0], memory
     assert memory["charge"] is None, "it has never succeeded"
 
 
@@ -140,6 +154,8 @@ def test_page_and_command_show_the_same_sorted_table(cluster: LiveCluster, page:
     page.locator("[aria-sort]", has_text="memory/run").wait_for()
     assert page.locator("tbody th").all_inner_texts()[:2] == ["shop.resize", "shop.index"]
     assert "Memory is unknown on threads" in page.locator("main").inner_text()
+    innocent = page.get_by_role("row").filter(has_text="shop.render")
+    assert innocent.locator("[data-label='Memory/run']").inner_text() == "< 8 KiB"
     browser.check_layout(page, "costs")
     text = cluster.make("task-costs", "SORT=memory").stdout
     assert text.index("shop.resize") < text.index("shop.render") < text.index("Memory is unknown on threads")

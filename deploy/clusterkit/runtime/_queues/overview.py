@@ -75,15 +75,20 @@ def last_hour(
     ``processed`` counts acknowledgements. Like ``ready``, it is reset by a restart of the broker.
     """
     hour = "lengths_age=3600&lengths_incr=60&msg_rates_age=3600&msg_rates_incr=60"
-    columns = "name,messages_ready_details,message_stats.ack,message_stats.ack_details"
+    columns = "name,messages_ready_details,message_stats.ack_details"
     items = {item["name"]: item for item in get(f"queues/{quote(vhost, safe='')}?{hour}&columns={columns}")}
+    # With a range, RabbitMQ's total also ends at the last whole minute.
+    totals = {
+        item["name"]: (item.get("message_stats") or {}).get("ack", 0)
+        for item in get(f"queues/{quote(vhost, safe='')}?columns=name,message_stats.ack")
+    }
     now = int(time.time() // 60)
     minutes = range(now, now - MINUTES, -1)
     found: dict[str, dict[str, list[int]]] = {}
     for name in names:
         item = items.get(name, {})
         stats = item.get("message_stats") or {}  # RabbitMQ's empty object is []
-        acknowledged = [stats.get("ack", 0), *_samples(stats, "ack_details")]
+        acknowledged = [totals.get(name, 0), *_samples(stats, "ack_details")]
         found[name] = {
             "ready": _samples(item, "messages_ready_details"),
             "processed": [max(later - earlier, 0) for later, earlier in pairwise(acknowledged)][:MINUTES],

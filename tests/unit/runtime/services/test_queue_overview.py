@@ -88,9 +88,13 @@ def test_last_hour_has_each_failure_once_in_the_queue_that_delivered_it(store: S
         counted.store_failures(flower, {"tag": "hour"}.get, time.time())
     for _ in range(2):
         counted.store_failures(worker, {"tag": "hour"}.get, time.time())
-    stats = {"ack": 50, "ack_details": {"samples": [{"sample": value} for value in (30, 30, 0)]}}
-    items = [{"name": "hour", "message_stats": stats}, {"name": "new", "message_stats": []}]
-    found = overview.last_hour(lambda _: items, flower, ["hour", "new", "missing"], "/")
+
+    def get(path: str) -> list[dict[str, Any]]:
+        by_minute = {"ack": 30, "ack_details": {"samples": [{"sample": value} for value in (30, 30, 0)]}}
+        stats = by_minute if "msg_rates_incr=60" in path else {"ack": 50}
+        return [{"name": "hour", "message_stats": stats}, {"name": "new", "message_stats": []}]
+
+    found = overview.last_hour(get, flower, ["hour", "new", "missing"], "/")
     assert (found["hour"]["processed"], sum(found["hour"]["failed"])) == ([20, 0, 30], 3)
     assert found["new"] == found["missing"] == {"ready": [], "processed": [], "failed": [0] * 60}
 
