@@ -71,7 +71,6 @@ def test_requires_the_password(login: tuple[str, str, str]) -> None:
         "/",
         "/workers",
         "/tasks",
-        "/broker",
         "/queues",
         "/schedule",
         "/failures",
@@ -143,6 +142,7 @@ def test_the_workers_page_lists_every_node_as_online(page: Page) -> None:
     page.goto("/workers")  # the page refreshes every second
     for name in ("cpu@localhost", "io@localhost", "default@localhost"):
         page.locator("tr", has_text=name).filter(has_text="Online").wait_for()
+    assert "RECEIVED" in page.locator("thead th").all_inner_texts(), "the column includes unfinished tasks"
 
 
 @pytest.fixture(scope="module")
@@ -168,6 +168,7 @@ def test_worker_page_shows_the_pool(page: Page) -> None:
     page.goto(page.get_by_role("link", name="cpu@localhost").evaluate("link => link.href"))
     page.get_by_role("heading", name="Worker pool options").wait_for()
     assert "prefork" in page.content()
+    assert "Tasks since the node started" in page.content()
 
 
 def test_task_is_listed_and_its_page_shows_the_details(
@@ -196,18 +197,42 @@ def test_task_is_listed_and_its_page_shows_the_details(
     assert "seen in Flower" in content
 
 
-def test_broker_page_shows_queue_metrics(page: Page, cluster: LocalCluster) -> None:
-    def has_metrics(name: str) -> bool:
-        page.goto("/broker")
-        row = page.locator("tr").filter(has=page.get_by_role("cell", name=name, exact=True))
-        # All columns except the name and "idle since".
-        metrics = [cell.strip() for cell in row.locator("td").all_inner_texts()][1:-1]
-        return bool(metrics) and all(metric.isdigit() for metric in metrics)
+def test_queues_page_replaces_the_broker_page(page: Page, viewer: httpx.Client) -> None:
+    page.goto("/broker")
+    tabs = page.locator(".app-nav").first.get_by_role("link").all_inner_texts()
+    assert tabs == ["Workers", "Tasks", "Queues", "Schedule", "Failures", "Costs"]
+    assert page.url.endswith("/queues")
+    assert viewer.get("broker", follow_redirects=True).url.path == "/view/queues"
 
-    for name in ("default", "cpu", "io"):
-        eventually(
-            functools.partial(has_metrics, name), what=f"the metrics of {name}", cluster=cluster, every=0.5
-        )
+
+def test_the_api_reports_the_queue_lengths(login: tuple[str, str, str], cluster: LocalCluster) -> None:
+    url, auth = login[0], login[1:]
+
+    def has_lengths() -> bool:
+        http_get(f"{url}/api/workers?refresh=1", auth)  # Flower lists the queues of the nodes that answered
+        queues = http_get(f"{url}/api/queues/length", auth).raise_for_status().json()["active_queues"]
+        return {queue["name"] for queue in queues if "messages" in queue} >= {"default", "cpu", "io"}
+
+    eventually(has_lengths, what="the API has every queue", cluster=cluster, every=0.5)
+
+
+def test_every_tab_names_its_period_below_the_same_style_of_heading(page: Page) -> None:
+    periods = {
+        "workers": "since Flower first saw each node",
+        "tasks": "latest 10,000 tasks",
+        "queues": "averages of the last minute",
+        "schedule": "last and next run",
+        "failures": "kept now",
+        "costs": "since each worker node started",
+    }
+    styles = set()
+    for path, period in periods.items():
+        eventually(functools.partial(opens, page, f"/{path}"), what=f"{path} loads", every=1)
+        assert period in page.locator("main").inner_text()
+        assert not page.locator("footer").count()
+        # One script, because a page that updates itself replaces the element.
+        styles.add(page.evaluate("getComputedStyle(document.querySelector('h1')).font"))
+    assert len(styles) == 1, styles
 
 
 def search(page: Page, cluster: LocalCluster, words: str, number: int) -> None:

@@ -44,7 +44,8 @@ def costs(
     if as_json:
         print_json(report)
         return
-    rows = new_table("Costs", "task", "pool", *NUMBERS.values(), right=(*NUMBERS.values(),), whole=("pool",))
+    title = "Costs since each worker node started"
+    rows = new_table(title, "task", "pool", *NUMBERS.values(), right=(*NUMBERS.values(),), whole=("pool",))
     for task in report["tasks"]:
         names = (Text(readable(task[key])) for key in ("task", "pool"))
         rows.add_row(*names, *(shown(key, task[key]) for key in NUMBERS))

@@ -44,6 +44,7 @@ def list_queues(cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -
         table.add_row(queue["name"], *(shown(key, queue[key]) for key in NUMBERS))
     stdout.print(table, f"delayed tasks of all queues: {overview['delayed']:,}")
     for note in (
+        "rates are averages of the last minute",
         *overview["problems"],
         *(Pause(**queue["paused"]) for queue in overview["queues"] if queue["paused"]),
     ):

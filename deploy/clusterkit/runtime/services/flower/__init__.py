@@ -7,6 +7,7 @@ the proxy's content security policy. Tornado's templates escape every value.
 from __future__ import annotations
 
 import gc
+import re
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -17,7 +18,7 @@ from tornado import template, web
 from clusterkit.runtime._compat import registry
 from clusterkit.runtime.services.flower.costs import CostsPage
 from clusterkit.runtime.services.flower.failures import FailuresPage
-from clusterkit.runtime.services.flower.queues import BrokerPage, QueuesPage
+from clusterkit.runtime.services.flower.queues import QueuesPage
 from clusterkit.runtime.services.flower.schedule import SchedulePage
 from clusterkit.runtime.services.flower.site import Site
 from clusterkit.runtime.services.flower.stack import StackPage
@@ -41,6 +42,34 @@ _SWITCH_INTERVAL: Final = 0.0003
 _GC_THRESHOLD: Final = 50_000
 _LINK: Final = """<li class="nav-item"><a href="{{ reverse_url('NAME') }}" {% if active_tab == 'NAME' %}
   class="nav-link active" aria-current="page" {% else %} class="nav-link" {% end %}>TAB</a></li>"""
+_TABS: Final = "".join(
+    _LINK.replace("NAME", page.name).replace("TAB", page.tab) for page in _PAGES if page.tab
+)
+_HEADING: Final = '<p class="page-eyebrow">.*?</p>'
+#: Changes to Flower's templates: the file, a regular expression, and the replacement of its first match.
+_EDITS: Final = (
+    ("base.html", "</head>", "{% block head %}{% end %}</head>"),
+    ("navbar.html", r"<li[^<]*<a[^<]*>Broker</a>\s*</li>", ""),
+    ("navbar.html", "</ul>", f"{_TABS}</ul>"),
+    (
+        "workers.html",
+        _HEADING,
+        (
+            '<h1 class="page-eyebrow">Workers</h1><p class="page-description">Totals since Flower'
+            " first saw each node, without health checks and tasks that ran while Flower was down.</p>"
+        ),
+    ),
+    ("workers.html", ">Processed<", ">Received<"),  # it counts the event `task-received`
+    ("worker.html", ">Processed tasks<", ">Tasks since the node started<"),
+    (
+        "tasks.html",
+        _HEADING,
+        (
+            '<h1 class="page-eyebrow">Tasks</h1><p class="page-description">The latest'
+            ' {{ format(handler.application.options.max_tasks, ",") }} tasks that Flower has seen.</p>'
+        ),
+    ),
+)
 
 
 def install(
@@ -58,14 +87,13 @@ def install(
     here, settings = Path(__file__).parent, flower.urls.settings
     paths = [*Path(settings["template_path"]).glob("*.html"), *here.glob("templates/*.html")]
     templates = {path.name: path.read_text(encoding="utf-8") for path in paths}
-    links = "".join(_LINK.replace("NAME", page.name).replace("TAB", page.tab) for page in _PAGES if page.tab)
-    templates["navbar.html"] = templates["navbar.html"].replace("</ul>", f"{links}</ul>", 1)
-    templates["base.html"] = templates["base.html"].replace("</head>", "{% block head %}{% end %}</head>")
+    for name, pattern, replacement in _EDITS:
+        templates[name] = re.sub(pattern, replacement, templates[name], count=1)
     settings["template_loader"] = template.DictLoader(templates)
     options = {"site": Site(retry_file, broker_api, broker_ca) if retry_file else None, "admin": admin}
     flower.urls.handlers[:] = [
         web.url("/kit/(.*)", web.StaticFileHandler, {"path": here / "static"}, name="kit"),
-        web.url("/broker", BrokerPage),
+        web.url("/broker", web.RedirectHandler, {"url": "queues", "permanent": False}),
         *(web.url(page.path, page, options, name=page.name) for page in _PAGES),
         *(handler for handler in flower.urls.handlers if getattr(handler, "name", "") != TaskPage.name),
     ]

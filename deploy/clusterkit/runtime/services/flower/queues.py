@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any, Final
 
-from flower.views.broker import BrokerView
 from kombu.exceptions import OperationalError
 
 from clusterkit.runtime._queues import overview, pausing
@@ -105,11 +104,3 @@ def _chart(queue: dict[str, Any], hour: dict[str, list[int]]) -> dict[str, Any]:
         bars = (f"M{_MINUTES - age},{_HEIGHT}v-{height:.1f}h-1V{_HEIGHT}z" for age, height in heights.items())
         chart[name] = {"bars": "".join(bars), "total": sum(hour[name])}
     return chart
-
-
-class BrokerPage(BrokerView):
-    """Flower's Broker page. By itself, it omits the queues of nodes that started after Flower."""
-
-    def get_active_queue_names(self) -> list[str]:
-        """Return the inventory's queues too."""
-        return sorted({*super().get_active_queue_names(), *self.capp.conf.clusterkit_cluster_file.queues})
