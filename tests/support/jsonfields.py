@@ -249,8 +249,8 @@ class _Call:
     def _without_popped(self, name: str, value: Value) -> Value:
         for node in self._body:
             match node:
-                case ast.Call(ast.Attribute(ast.Name(owner), "pop"), [ast.Constant(key)]) if owner == name:
-                    value = [{field: inner for field, inner in _merged(value).items() if field != f".{key}"}]
+                case ast.Call(ast.Attribute(ast.Name(owner), "pop"), [key]) if owner == name:
+                    value = [{field: inner for field, inner in _merged(value).items() if field != _key(key)}]
         return value
 
     def assigned(self, name: str, node: ast.AST) -> Value:
