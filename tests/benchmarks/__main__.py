@@ -19,7 +19,7 @@ from clusterkit.ops.cli.options import ROOT
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.inventory import loader
 from clusterkit.runtime._util.suggest import did_you_mean
-from tests.benchmarks import machine, report, scene
+from tests.benchmarks import machine, report, scene, startup
 from tests.benchmarks.everyday import run as everyday
 from tests.benchmarks.processes import MeasureError
 from tests.benchmarks.samples import Table
@@ -50,6 +50,8 @@ WORKLOADS = {
         *(calls, cpumap, broker, idle),
     )
 }
+#: The benchmarks that deploy clusters of their own, and can measure another checkout too.
+SEPARATE = (everyday.NAME, startup.NAME)
 PAGE = ROOT / "docs" / "benchmarks.md"
 IMAGES = ROOT / "docs" / "images"
 
@@ -63,6 +65,8 @@ def main() -> None:
     try:
         if names == [everyday.NAME]:
             run_everyday(options, console, errors)
+        elif names == [startup.NAME]:
+            run_startup(options, console, errors)
         else:
             run(names, options, console, errors)
     except MeasureError as error:
@@ -75,34 +79,32 @@ def read_options(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     """Parse the command line, and exit if it is invalid."""
     parser = argparse.ArgumentParser(prog="make bench", description=__doc__)
     parser.add_argument(
-        "bench", nargs="*", help=f"{everyday.NAME}, or any of {', '.join(WORKLOADS)} (default)"
+        "bench", nargs="*", help=f"{', '.join(SEPARATE)}, or any of {', '.join(WORKLOADS)} (default)"
     )
     parser.add_argument("--work", action="append", choices=everyday.WORK, help="a workload of everyday")
-    parser.add_argument(
-        "--against", type=Path, help="another checkout of the kit, for everyday to measure too"
-    )
-    parser.add_argument("--port-base", type=int, default=22_000, help="the first of everyday's 2,000 ports")
-    parser.add_argument("--repeats", type=int, help="paired runs per system [5; for everyday 1]")
+    parser.add_argument("--against", type=Path, help="another checkout of the kit, to measure too")
+    parser.add_argument("--port-base", type=int, default=22_000, help="the first of 2,000 free ports")
+    parser.add_argument("--repeats", type=int, help="paired runs per system [5; everyday, startup: 1]")
     parser.add_argument("--quick", action="store_true", help="smoke test with minimal sizes")
     parser.add_argument("--write", action="store_true", help="update docs/benchmarks.md and its charts")
     parser.add_argument("--json", action="store_true", help="print JSON instead of tables")
     parser.add_argument("--cluster", type=Path, default=ROOT / "deploy" / "clusters" / "bench")
     options = parser.parse_args(arguments)
     for name in options.bench:
-        if name not in (known := [everyday.NAME, *WORKLOADS]):
+        if name not in (known := [*SEPARATE, *WORKLOADS]):
             hint = did_you_mean(name, known, otherwise="There are")
             parser.error(f"there is no benchmark {name!r}. {hint}")
-    is_everyday = everyday.NAME in options.bench
-    if is_everyday and (len(options.bench) > 1 or options.write):
-        parser.error("BENCH=everyday runs alone and takes no WRITE: copy its tables into the pages")
-    if not is_everyday and (options.work or options.against):
-        parser.error("WORK and AGAINST need BENCH=everyday")
+    separate = next((name for name in options.bench if name in SEPARATE), "")
+    if separate and (len(options.bench) > 1 or options.write):
+        parser.error(f"BENCH={separate} runs alone and takes no WRITE: copy its tables into the pages")
+    if (options.work and separate != everyday.NAME) or (options.against and not separate):
+        parser.error("WORK and AGAINST need BENCH=everyday; BENCH=startup takes AGAINST too")
     if options.against:
         options.against = options.against.resolve()
         if options.against == ROOT or not (options.against / "clusterkit").is_file():
             parser.error(f"AGAINST has to be another checkout of the kit, not {options.against}")
     if options.repeats is None:
-        options.repeats = 1 if is_everyday else 5
+        options.repeats = 1 if separate else 5
     if options.repeats < 1:
         parser.error(f"REPEATS has to be at least 1, not {options.repeats}")
     return options
@@ -158,6 +160,29 @@ def run_everyday(options: argparse.Namespace, console: Console, errors: Console)
         console.print_json(json.dumps([found]))
     else:
         console.out(everyday.markdown(results), machine.measured(there), sep="\n\n", highlight=False)
+
+
+def run_startup(options: argparse.Namespace, console: Console, errors: Console) -> None:
+    """Measure deployments of the local cluster, and print their table."""
+    there, checkouts = machine.hardware(ROOT), {"this": ROOT}
+    if options.against:
+        there["other checkout"] = machine.hardware(options.against)["kit"]
+        checkouts = {"other": options.against, **checkouts}
+    repeats = 1 if options.quick else options.repeats
+    with Progress("bench", [startup.NAME], errors) as progress:
+        progress.start(startup.NAME)
+        results = []
+        for result in startup.measure(
+            checkouts, progress.doing, repeats=repeats, port_base=options.port_base
+        ):
+            progress.done(f"{result.checkout}: {result.case}: {result.value:.1f}")
+            results.append(result)
+    if options.json:
+        console.print_json(
+            data=[{"bench": startup.NAME, "machine": there, "results": [*map(asdict, results)]}]
+        )
+    else:
+        console.out(startup.markdown(results), machine.measured(there), sep="\n\n", highlight=False)
 
 
 def keep(found: dict[str, Any], directory: Path) -> None:
