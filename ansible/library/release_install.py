@@ -13,6 +13,7 @@ Options:
     archive: A new file name triggers a reinstallation.
     cluster_file: The content of the cluster file for the import. It is written world-readable.
     app_environment: The app's variables, packed for `clusterkit.runtime._deploy.environment`.
+    bytecode_cache: A directory that keeps the dependencies' bytecode beyond the life of `directory`.
     keep: The number of releases to keep. The current release and those with processes are always kept.
     helpers: The environment for Flower and the exporter, relative to `directory`. If set, it is installed
         and linked as `helpers`.
@@ -134,7 +135,8 @@ class Release:
             wanted[_HELPERS], places[_HELPERS] = (HOST_PYTHON, options["helper_wheels"]), helpers
         current = ((self._releases / "current" / link).resolve().name for link in (_DEPENDENCIES, _HELPERS))
         known = [*places.values(), *(self._releases / _ENVIRONMENTS / name for name in current)]
-        venv = functools.cache(Venv)  # so that an environment's files are checked only once
+        # Memoized, so that an environment's files are checked only once.
+        venv = functools.cache(functools.partial(Venv, cache=options["bytecode_cache"]))
         return {
             link: _Part(venv(places[link], python), wheels, [venv(place, python) for place in known])
             for link, (python, wheels) in wanted.items()
@@ -293,6 +295,7 @@ def main() -> None:
             "user": {"type": "str", "default": ""},
             "keep": {"type": "int", "default": 5},
             "helpers": {"type": "str", "default": ""},
+            "bytecode_cache": {"type": "str", "default": ""},
             "wheels": {"type": "dict", "default": {}},
             "app_wheels": {"type": "list", "elements": "str", "default": []},
             "helper_wheels": {"type": "dict", "default": {}},

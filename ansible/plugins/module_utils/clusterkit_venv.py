@@ -7,16 +7,21 @@ already resolved, so each wheel is just unpacked as the "Binary distribution for
 from __future__ import annotations
 
 import configparser
+import contextlib
 import functools
 import json
 import os
 import re
 import shlex
 import shutil
+import struct
 import subprocess
 import sys
+import tempfile
+import time
 import venv
 import zipfile
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -48,6 +53,8 @@ _LONGEST_SHEBANG = 127
 _NOT_COMPILED = re.compile(r"site-packages/(pip/|.+/tests?/)")
 # The number of files that justifies another compiler process.
 _CHUNK = 32
+# Seconds for which unused bytecode stays in the cache.
+_CACHED_FOR = 7 * 24 * 3600
 
 
 class Python(NamedTuple):
@@ -68,10 +75,12 @@ class Venv:
 
     `directory`/wheels.index records the size and modification time of each installed file. The index is
     written last, so a missing index means that the installation was interrupted.
+
+    `cache` is a directory that keeps each wheel's bytecode for other clusters on this machine, or "".
     """
 
-    def __init__(self, directory: Path, python: Python) -> None:
-        self._python = python
+    def __init__(self, directory: Path, python: Python, cache: str = "") -> None:
+        self._python, self._cache = python, cache
         self.path = directory / "venv"
         self._index = directory / "wheels.index"
 
@@ -114,7 +123,7 @@ class Venv:
         if not self.intact:
             self.clear()
             self._create()
-        files, unpacked = dict(self.intact), []
+        files, uncompiled = dict(self.intact), []
         for name, digest in wheels.items():
             if digest in files:
                 continue
@@ -123,8 +132,15 @@ class Venv:
                 self._link(source, files[digest])
             else:
                 files[digest] = list(self._unpack(folder / name))
-                unpacked += files[digest]
-        self._compile(unpacked)
+                if not self._restore_bytecode(digest, files[digest]):
+                    uncompiled.append(digest)
+        # If two wheels have a file, cached bytecode could be that of the overwritten one.
+        owners = Counter(name for names in files.values() for name in names)
+        shared = {name for name, count in owners.items() if count > 1}
+        self._compile(shared.union(*(files[digest] for digest in uncompiled)))
+        if self._cache and uncompiled:
+            with contextlib.suppress(OSError):  # the next installation compiles them again
+                self._save_bytecode({digest: set(files[digest]) - shared for digest in uncompiled})
         stamps = {digest: {name: self._stamp(name) for name in names} for digest, names in files.items()}
         replace(self._index, json.dumps({"python": str(self._python), "wheels": stamps}).encode(), 0o644)
         self.intact = files
@@ -135,12 +151,48 @@ class Venv:
         else:
             run(f"{self._python.prefix}/bin/python3", "-I", "-m", "venv", "--without-pip", self.path)
 
-    def _link(self, source: Venv, names: Collection[str]) -> None:
-        """Hard-link files and their bytecode from `source`. Copy scripts, whose shebang must change."""
+    def _bytecode(self, names: Collection[str]) -> dict[str, str]:
+        """Return the path of the bytecode -> the path of its source, for the Python files in `names`."""
         tag = f"cpython-{self._python.version.replace('.', '')}"  # PEP 3147
         modules = (name.removesuffix(".py").rpartition("/") for name in names if name.endswith(".py"))
-        cached = [f"{folder}/__pycache__/{module}.{tag}.pyc" for folder, _, module in modules]
-        cached = [name for name in cached if source._stamp(name)]
+        return {f"{top}/__pycache__/{module}.{tag}.pyc": f"{top}/{module}.py" for top, _, module in modules}
+
+    def _cache_file(self, digest: str) -> Path:
+        return Path(self._cache, f"{digest}-{self._python.version}.zip")
+
+    def _restore_bytecode(self, digest: str, names: Collection[str]) -> bool:
+        """Copy the cached bytecode of a wheel that was just unpacked. Return False if there is none."""
+        if not self._cache:
+            return False
+        sources = self._bytecode(names)
+        try:
+            os.utime(self._cache_file(digest))
+            with zipfile.ZipFile(self._cache_file(digest)) as archive:
+                for name in sources.keys() & archive.namelist():
+                    code, source = bytearray(archive.read(name)), (self.path / sources[name]).stat()
+                    # The header's flags and the source's modification time and size (PEP 552).
+                    struct.pack_into("<3I", code, 4, 0, int(source.st_mtime), source.st_size)
+                    self._write(name, bytes(code), executable=False)
+        except (OSError, zipfile.BadZipFile):
+            return False
+        return True
+
+    def _save_bytecode(self, wheels: Mapping[str, Collection[str]]) -> None:
+        """Cache the bytecode of `wheels` (digest -> paths), and delete the entries that have expired."""
+        Path(self._cache).mkdir(mode=0o700, parents=True, exist_ok=True)
+        for digest, names in wheels.items():
+            handle, partial = tempfile.mkstemp(dir=self._cache)
+            with os.fdopen(handle, "wb") as file, zipfile.ZipFile(file, "w") as archive:
+                for name in filter(self._stamp, self._bytecode(names)):
+                    archive.writestr(name, (self.path / name).read_bytes())
+            Path(partial).replace(self._cache_file(digest))
+        for path in Path(self._cache).iterdir():
+            if path.stat().st_mtime < time.time() - _CACHED_FOR:
+                path.unlink()
+
+    def _link(self, source: Venv, names: Collection[str]) -> None:
+        """Hard-link files and their bytecode from `source`. Copy scripts, whose shebang must change."""
+        cached = [name for name in self._bytecode(names) if source._stamp(name)]
         for folder in {name.rpartition("/")[0] for name in (*names, *cached)}:
             (self.path / folder).mkdir(parents=True, exist_ok=True)
         source_shebang = source._shebang()

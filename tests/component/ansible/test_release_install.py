@@ -82,6 +82,7 @@ class Host:
                 tar.add(self.python, f"python/{self.python.name}")
         options = {"directory": str(self.releases), "id": name, "archive": str(archive), "keep": 2}
         options |= {"app": "app", "cluster_file": "{}", **describe(archive)}
+        options["bytecode_cache"] = str(self.releases.parent / "bytecode")
         options["helpers"] = helpers_of(archive) if self.is_monitor and self.helpers else ""
         result = self.call("release_install", **options)
         self.uploaded = {file.partition("-")[0] for file in result.get("missing", ())}
@@ -126,6 +127,29 @@ def test_a_code_only_release_uploads_only_the_app_and_reuses_the_environment(hos
     assert f"{two}/venv/bin/python" in (two / "venv/bin/library").read_text()
     again = host.run("two", library="same")
     assert (again["changed"], again["current"], host.uploaded) == (False, True, set())
+
+
+def test_another_cluster_reuses_the_bytecode_of_the_same_wheel(host: Host) -> None:
+    def install(cluster: str, text: str) -> bytes:
+        release = Host(host.releases.with_name(cluster), host.call).install("one", library=text)
+        command: list[str | Path] = [
+            release / "venv/bin/python",
+            "-v",
+            "-c",
+            "import library; library.main()",
+        ]
+        done = subprocess.run(command, capture_output=True, text=True, check=True)
+        bytecode = installed(release, "__pycache__/library.*.pyc")
+        assert done.stdout.strip() == text
+        assert f"{bytecode} matches" in done.stderr
+        return bytecode.read_bytes()  # has the path at which it was compiled
+
+    install("first", "old")
+    assert b"/first/environments/" in install("second", "old")
+    assert b"/third/environments/" in install("third", "new")
+    for entry in host.releases.parent.glob("bytecode/*"):
+        entry.write_bytes(b"")
+    assert b"/fourth/environments/" in install("fourth", "old")
 
 
 def test_changed_dependencies_get_a_new_environment_that_links_the_unchanged_ones(host: Host) -> None:

@@ -16,6 +16,8 @@ if TYPE_CHECKING:
 
 #: Stands for the default queue, so that a host's cached manifest stays valid when that queue changes.
 _DEFAULT_QUEUE: Final = "(default)"
+#: In the project, for every installation on the control machine.
+BYTECODE_CACHE: Final = ".cluster/wheels/bytecode"
 _LOGIN: Final = re.compile(r"//[^@;]*@")
 
 
@@ -46,6 +48,8 @@ def entries(app: App, archives: Mapping[str, Path], helpers: Mapping[str, str]) 
             "outbox": cluster.outbox,
             "user": "nobody" if cluster.systemd else "",  # never import the app as root
             "helpers": helpers.get(host, ""),
+            # A host has only one cluster, whose environments already share their bytecode.
+            "bytecode_cache": "" if cluster.systemd else str(cluster.root / BYTECODE_CACHE),
         }
         for host, archive in archives.items()
     }

@@ -122,6 +122,7 @@ def import_here(cluster: Cluster, environment: AppEnvironment, built: release.Re
     here, host = _here(cluster), min(cluster.hosts.keys() - set(cluster.skipped))
     app = App(cluster, secrets.generate(cluster.own_users), environment, built.id)
     entry = release_role.entries(app, {host: built.archives[release.own_target()]}, {})[host]
+    entry["bytecode_cache"] = str(cluster.root / release_role.BYTECODE_CACHE)
     releases = here.state_dir / "releases"
     # A host imports a release only once, but the user may have edited a settings file outside of it.
     (releases / built.id / "import.sha256").unlink(missing_ok=True)
