@@ -24,12 +24,36 @@ Returns:
 from __future__ import annotations
 
 import subprocess
+from contextlib import closing
+from urllib.parse import urlsplit
 
 from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.clusterkit_files import DIRECTORIES, FILES, FileSetError
 from ansible.module_utils.clusterkit_service_options import SERVICES
 from ansible.module_utils.clusterkit_service_plan import Run
-from ansible.module_utils.clusterkit_services import ServiceFailedError, ServiceManagerError, backend_of
+from ansible.module_utils.clusterkit_services import (
+    ServiceFailedError,
+    ServiceManagerError,
+    backend_of,
+    wait_until,
+)
+
+# Seconds for a started service to respond, and for one request.
+_RESPONSE_TIMEOUT, _REQUEST_TIMEOUT = 120, 30
+
+
+def _problem(url: str) -> str:
+    """Return why `url` does not respond with HTTP 200, or "" if it does."""
+    import http.client  # noqa: PLC0415 - imports ssl and email, which most calls do not need
+
+    address = urlsplit(url)
+    try:
+        with closing(http.client.HTTPConnection(address.netloc, timeout=_REQUEST_TIMEOUT)) as connection:
+            connection.request("GET", address.path)
+            status = connection.getresponse().status
+    except (OSError, http.client.HTTPException) as error:
+        return f"{url} does not respond: {error}"
+    return "" if status == http.HTTPStatus.OK else f"{url} responds with HTTP {status}"
 
 
 def main() -> None:
@@ -42,6 +66,9 @@ def main() -> None:
         module.fail_json(msg=str(error), service=error.service)
     except (ServiceManagerError, FileSetError, ValueError, OSError, subprocess.SubprocessError) as error:
         module.fail_json(msg=f"cannot apply the service set {module.params['set']}: {error}")
+    urls = [] if module.check_mode else module.params["urls"]
+    if not wait_until(lambda: not any(map(_problem, urls)), _RESPONSE_TIMEOUT):
+        module.fail_json(msg=f"after {_RESPONSE_TIMEOUT} s, " + "; ".join(filter(None, map(_problem, urls))))
     module.exit_json(**result)
 
 

@@ -68,6 +68,7 @@ SERVICES: dict[str, dict[str, Any]] = {
     # are `joining`. If a service replaces another, the caller must check that the new services are ready.
     "keep_serving": _default(value=False),
     "wait": _default(value=True),  # if false, check later with the state `started` of `service_control`
+    "urls": _default([], elements="str"),  # wait until each responds with HTTP 200
     # Both are required with supervisor. supervisord must be in an environment that has the kit.
     "supervisor_bin": _default("", type="path"),
     "log_directory": _default("", type="path"),
