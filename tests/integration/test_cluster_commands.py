@@ -33,6 +33,7 @@ from clusterkit.ops.health import checks
 from clusterkit.ops.operations.deploy import baseline
 from clusterkit.ops.operations.deploy.baseline import Baseline
 from clusterkit.ops.queues import transport
+from clusterkit.ops.remote import session
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
@@ -345,14 +346,20 @@ def test_up_reports_a_port_in_use_and_its_setting_before_any_change(tmp_path: Pa
 
 
 @pytest.mark.long
-def test_a_refused_first_release_leaves_no_broker_behind(tmp_path: Path) -> None:
+def test_a_refused_first_release_leaves_only_the_servers_and_the_next_up_uses_them(tmp_path: Path) -> None:
     other = new_cluster("itest-refused", tmp_path, port_base=PORT_BASE + 1000, celery_app="tasks.missing:app")
     try:
         refused = other.make("cluster-up", code=8)
         assert "tasks.missing" in refused.stderr
         assert "the app failed to load" in refused.stderr
-        assert other.processes() == []
-        assert not (other.home / "rabbitmq").exists()
+        assert "broker and result store keep running" in refused.stderr
+        servers = {service.name: service.pid for service in checks.services(other.model)}
+        assert servers.keys() == {"epmd", "rabbitmq", "valkey"}
+        assert not session.monitor(other.model).queues(), "the queues may depend on the app"
+        other.variables.write_text(other.variables.read_text().replace("tasks.missing", "tasks.app"))
+        other.up()
+        other.healthy()
+        assert other.pid_of("rabbitmq") == servers["rabbitmq"]
     finally:
         other.make("cluster-destroy", "YES=1")
 

@@ -36,6 +36,14 @@ def test_the_first_up_is_brief_and_logs_each_step(cluster: LocalCluster) -> None
     assert "changed localhost: Run the worker nodes" in (cluster.home / "ansible/deployment.log").read_text()
 
 
+def test_a_new_broker_starts_once_before_the_import_and_gets_its_queues_after_it(
+    cluster: LocalCluster,
+) -> None:
+    steps = ["run epmd and the node", "import the app", "Apply the users, policies and queues"]
+    log = (cluster.home / "ansible/deployment.log").read_text()
+    assert re.findall(rf"(?:ok|changed) +localhost: .*({'|'.join(steps)})", log) == steps
+
+
 def test_the_cluster_is_healthy_with_a_node_of_each_pool(cluster: LocalCluster) -> None:
     nodes = cluster.healthy()["nodes"]
     assert {node["pool"]: node["queues"] for node in nodes} == {

@@ -303,7 +303,8 @@ def check(
 
 def limited(variables: dict[str, Any], plays: Plays) -> dict[str, Any]:
     """Return ``variables`` for a run that applies only the roles in ``plays``, each on its listed hosts."""
-    names = ("footprint", *variables["cluster_roles"])
+    plays = {"queues": plays.get("rabbitmq", []), **plays}
+    names = ("footprint", "queues", *variables["cluster_roles"])
     return {**variables, "cluster_plays": {name: ",".join(plays.get(name, ())) or "!all" for name in names}}
 
 

@@ -89,6 +89,7 @@ def test_release_passes_all_role_variables(kind: str, request: pytest.FixtureReq
     cluster: Cluster = request.getfixturevalue(kind)
     variables = for_release(cluster) | {"cluster_handover": ["true"]}
     assert complaints(cluster, "up", variables) == []
+    assert complaints(cluster, "first_install", variables) == []
     del variables["cluster_roles"]["rabbitmq"][cluster.group("brokers")[0]]["reload"]
     assert "'reload' is undefined" in str(complaints(cluster, "up", variables))
 

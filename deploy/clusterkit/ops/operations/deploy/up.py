@@ -23,8 +23,9 @@ from clusterkit.ops.operations.release.rollout import APP_ROLES, Rollout
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state.clone import Clone
 from clusterkit.ops.state.credentials import app_environment, secrets
-from clusterkit.ops.state.records import deployed, drain_marks, releases, scale_marks
+from clusterkit.ops.state.records import deployed, drain_marks, releases, scale_marks, servers
 from clusterkit.ops.state.sharing import shared
+from clusterkit.runtime.errors import ClusterkitError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -91,6 +92,8 @@ class Options:
 
 
 _DEFAULTS: Final = Options()
+#: The roles that ansible/playbooks/first_install.yml applies besides the packages and the release.
+_EARLY_ROLES: Final = ("logs", "host", "rabbitmq", "valkey")
 
 
 def up(cluster: Cluster, console: Console, options: Options = _DEFAULTS) -> Deployed:
@@ -99,7 +102,8 @@ def up(cluster: Cluster, console: Console, options: Options = _DEFAULTS) -> Depl
     Raises:
         PreflightError: a host or server failed a check, or this clone is outdated; the app was not changed.
         ReleaseError: a release hook or a new worker node failed. Also raised, before any service is changed,
-            if the app cannot be built or imported, or can break a waiting call.
+            if the app cannot be built or imported, or can break a waiting call. Only the servers of a new
+            cluster start before the import.
         DeployError: a step failed.
         ClusterUnhealthyError: a worker node did not respond to its probes.
     """
@@ -159,6 +163,8 @@ class Deployment:
             bundle.read(options.bundle)
             cluster = cluster.model_copy(update={"rabbitmq_packages": ""})  # the bundle provides RabbitMQ too
         self._console, self._options, self._servers = console, options, Report()
+        self._applied: baseline.Digests = {}
+        """The roles that `install` has already applied."""
         self._environment = app_environment.load(cluster)
         self.cluster = existing_servers.resolved(addresses.resolved(cluster), force=options.force)
 
@@ -218,8 +224,9 @@ class Deployment:
             self._clone.check_app(self.ready.built.id)
 
     def install(self, how: releases.How = "up", *, derive_queues: bool = True) -> None:
-        """Install and import the release, and check that it can replace the running one. Change no service.
+        """Install and import the release, and check that it can replace the running one.
 
+        No service changes, except that a new cluster's servers start meanwhile.
         ``how`` goes into the release history. ``derive_queues`` takes omitted queues from the app.
         """
         ready, record, kept, options = self.ready, self.record, self._kept, self._options
@@ -228,16 +235,53 @@ class Deployment:
         plays = _plays(self.cluster, ready, self._known, self._queried, self.progress)
         old_tasks = kept.tasks if kept else record.tasks()
         step = self.rollout = Rollout(self.cluster, ready, record, self.progress, how, plays, old_tasks)
-        step.install()
-        if step.manifest:
-            _follow_app(step, step.manifest, self._known, queues=derive_queues)
-        self.cluster = step.cluster
-        ready.variables["cluster_cold_start"] = not any(host.running for host in ready.hosts.values())
-        step.check(allow_missing=options.allow_missing, allow_stopped=options.allow_stopped)
+        is_cold = not any(host.running for host in ready.hosts.values())
+        with self._installed(with_servers=is_cold and self._is_new):
+            if step.manifest:
+                _follow_app(step, step.manifest, self._known, queues=derive_queues)
+            self.cluster = step.cluster
+            ready.variables["cluster_cold_start"] = is_cold
+            step.check(allow_missing=options.allow_missing, allow_stopped=options.allow_stopped)
         if plays.get("worker") and record.current and not (kept or step.is_cold or step.is_back):
             step.check_room(rollout.order_of(self.cluster, plays["worker"]))
         if plays:
             baseline.forget(self.cluster)
+
+    @property
+    def _is_new(self) -> bool:
+        """Whether this is the first deployment of a cluster with its own servers."""
+        return self.cluster.own_broker and self.cluster.own_store and not self.record.entries
+
+    @contextlib.contextmanager
+    def _installed(self, *, with_servers: bool) -> Iterator[None]:
+        """Install the release for the block that checks it. A refusal says if the servers were started."""
+        step, ready = self.rollout, self.ready
+        if not with_servers:
+            step.install()
+            yield
+            return
+        self._record_hosts()
+        ready.keys.write_operator_file(self.cluster)
+        step.run(
+            "first_install", step.install_plays | {role: step.plays.get(role, []) for role in _EARLY_ROLES}
+        )
+        digests = baseline.digests(ready.variables, ready.keys.secrets)
+        self._applied = {role: digests[role] for role in _EARLY_ROLES}
+        try:
+            if step.install_plays["release"] - step.outcome.manifests().keys():
+                step.install()
+            yield
+        except ClusterkitError as error:
+            error.args = (str(error).replace("nothing was changed", "the app was not started", 1),)
+            down = self.cluster.command("cluster down")
+            self.progress.notify(
+                f"the new cluster's broker and result store keep running; to stop them, run {down}"
+            )
+            raise
+
+    def _record_hosts(self) -> None:
+        membership.stop_leaving(self.cluster, self.progress)
+        shared.record_brokers(self.cluster)
 
     def converge_existing_servers(self) -> None:
         """Declare the users and queues on servers that clusterkit does not install, and probe the servers."""
@@ -253,10 +297,12 @@ class Deployment:
 
     def converge(self) -> None:
         """Configure and start the broker, the store and the other servers: ansible/playbooks/converge.yml."""
-        membership.stop_leaving(self.cluster, self.progress)
-        shared.record_brokers(self.cluster)
-        plays = self.rollout.plays
-        self.rollout.run("converge", {role: plays[role] for role in plays.keys() - {"packages", *APP_ROLES}})
+        self._record_hosts()
+        plays, wanted = self.rollout.plays, baseline.digests(self.ready.variables, self.ready.keys.secrets)
+        # The app's queues and settings may have changed a role's data since it was applied.
+        done = {role for role, digests in self._applied.items() if digests == wanted[role]}
+        remaining = {role: plays[role] for role in plays.keys() - {"packages", *APP_ROLES, *done}}
+        self.rollout.run("converge", remaining | {"queues": plays.get("rabbitmq", [])})
 
     def check_own_servers(self) -> None:
         """Raise `PreflightError` if a server that `converge` has started is unsafe. Warn of lesser flaws."""
@@ -315,7 +361,8 @@ def _plays(cluster: Cluster, ready: Prepared, known: Baseline, queried: Hosts, p
     for host in set(plays.get("packages", ())) - known.facts.keys():
         # The preflight has just looked for the same packages, except for a local cluster's servers.
         wanted = roles["packages"][host]["packages"]
-        if all(ready.hosts[host].programs.get(package["names"][0]) for package in wanted):
+        programs = {**ready.hosts[host].programs, **servers.programs(cluster)}
+        if all(programs.get(package["names"][0]) for package in wanted):
             plays["packages"].remove(host)
     # A change to the firewall alone needs no free port, package or disk space.
     changing = {host for role, hosts in plays.items() if role != "host" for host in hosts}

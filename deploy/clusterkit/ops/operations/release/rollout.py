@@ -390,8 +390,13 @@ class Rollout:
             ReleaseError: the app cannot be imported.
         """
         self.ready.keys.write_operator_file(self.cluster)
+        self.run("install", self.install_plays)
+
+    @property
+    def install_plays(self) -> Plays:
+        """The hosts that need packages, and those that need the release."""
         hosts = dict.fromkeys(host for role in APP_ROLES for host in self.plays.get(role, ()))
-        self.run("install", {"packages": self.plays.get("packages", []), "release": list(hosts)})
+        return {"packages": self.plays.get("packages", []), "release": list(hosts)}
 
     def adopt(self, cluster: Cluster) -> bool:
         """Continue with ``cluster`` and the installed app's settings. Return whether anything changed."""
