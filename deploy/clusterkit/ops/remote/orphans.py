@@ -62,11 +62,17 @@ def watched(artifacts: Path) -> Iterator[dict[str, str]]:
 
 
 def stop(artifacts: Path, grace: float = _GRACE) -> None:
-    """Kill ansible-playbook, give its running tasks ``grace`` seconds to finish, and delete ``artifacts``.
+    """`kill` a playbook, and delete ``artifacts``.
 
     ``artifacts`` is ansible-runner's directory for the run, and is named after the run's id. The directory
     is deleted because its unread Ansible events may contain secrets.
     """
+    kill(artifacts, grace)
+    shutil.rmtree(artifacts, ignore_errors=True)
+
+
+def kill(artifacts: Path, grace: float = _GRACE) -> None:
+    """Kill ansible-playbook, and give its running tasks ``grace`` seconds to finish."""
     deadline = time.monotonic() + grace
     with contextlib.suppress(FileNotFoundError):
         (artifacts / "running").rename(artifacts / "stopping")  # a process that starts from now on exits
@@ -79,7 +85,6 @@ def stop(artifacts: Path, grace: float = _GRACE) -> None:
         if expired:
             break
         time.sleep(_POLL_INTERVAL)
-    shutil.rmtree(artifacts, ignore_errors=True)
 
 
 def _is_locked(path: Path) -> bool:

@@ -13,6 +13,8 @@ import signal
 import sys
 import threading
 import uuid
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
@@ -45,6 +47,8 @@ _LAUNCHER = resources.KIT / "ansible" / "bin" / "ansible-playbook"
 _LOADER = yaml.CSafeLoader if yaml.__with_libyaml__ else yaml.SafeLoader  # ten times as fast
 #: Number of runs whose output is kept for debugging.
 _RUNS_KEPT = 10
+#: Seconds until the main thread handles a signal that the kernel has delivered to another thread.
+_SIGNAL_INTERVAL = 0.2
 #: Control-flow actions, which the progress display leaves out.
 _CONTROL_ACTIONS = {"include_role", "include_tasks", "set_fact", "assert"}
 _FAILED = {"runner_on_failed", "runner_on_unreachable"}
@@ -333,47 +337,20 @@ def _run(  # noqa: PLR0913 - options by name
     partial: bool = False,
     check_mode: bool = False,
 ) -> Outcome:
-    import ansible_runner  # noqa: PLC0415 - takes 0.3 s to import, which other commands need not pay
-
     if progress:
         progress.doing(f"starting the playbook {playbook}")
-    outcome, run_id = Outcome(), uuid.uuid4().hex
-    listener = _Listener(cluster, outcome, progress)
-    work = cluster.state_dir / "ansible"
-    artifacts = work / "artifacts" / run_id
-    artifacts.mkdir(mode=0o700, parents=True)
-    command = [str(_LAUNCHER), str(_path(playbook))]
-    handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
-    command += ["--check"] if check_mode else []
-    command += ["--limit", ",!".join(["all", *cluster.skipped])] if cluster.skipped else []
+    outcome, arguments = Outcome(), _arguments(cluster, playbook, check_mode=check_mode)
+    process = _preloaded.get({}).pop((cluster.directory, arguments), None) or _Process(cluster, arguments)
     try:
-        with orphans.watched(artifacts) as watched, _piped(artifacts / "variables.json", variables) as pipe:
-            runner = ansible_runner.run(
-                private_data_dir=str(work),
-                ident=run_id,
-                binary=sys.executable,
-                inventory=str(cluster.directory),
-                cmdline=shlex.join([*command, "--extra-vars", f"@{pipe}"]),
-                envvars={**_environment(cluster), **watched},
-                event_handler=listener.handle,
-                # Just before the playbook starts, ansible-runner writes the whole environment to this file.
-                status_handler=lambda *_, **__: (artifacts / "command").unlink(missing_ok=True),
-                # ansible-runner's default writes facts to disk, a host's environment among them.
-                fact_cache_type="memory",
-                suppress_env_files=True,
-                quiet=True,
-            )
-            if runner.status == "canceled":  # ansible-runner caught Ctrl-C and stopped the playbook
+        with process.cleanup:
+            runner = process.run(variables, _Listener(cluster, outcome, progress))
+            if runner.status == "canceled":
                 if check_mode:
                     raise InterruptedByUserError("interrupted; nothing was changed")
                 raise PlaybookInterruptedError(playbook, outcome.plays)
     finally:
-        _prune_artifacts(work)
+        _prune_artifacts(cluster.state_dir / "ansible")
         lock.add_to_audit(outcome.changed_hosts())
-        # ansible-runner never restores the signal handlers, so Ctrl-C would stop working.
-        if threading.current_thread() is threading.main_thread():
-            for number, handler in handlers.items():
-                signal.signal(number, handler)
     if progress:
         progress.idle()
     if runner.status != "successful" and not (partial and outcome.failures):
@@ -385,9 +362,103 @@ def _run(  # noqa: PLR0913 - options by name
     return outcome
 
 
+def _arguments(cluster: Cluster, playbook: str, *, check_mode: bool = False) -> tuple[str, ...]:
+    limit = ["--limit", ",!".join(["all", *cluster.skipped])] if cluster.skipped else []
+    return (str(_path(playbook)), *(["--check"] if check_mode else []), *limit)
+
+
+class _Process:
+    """A started ansible-playbook. It loads Ansible, and contacts no host until `run` sends its variables.
+
+    Either call `run` inside ``with process.cleanup``, or call `discard`.
+    """
+
+    def __init__(self, cluster: Cluster, arguments: tuple[str, ...]) -> None:
+        import ansible_runner  # noqa: PLC0415 - takes 0.3 s to import, which other commands need not pay
+
+        work = cluster.state_dir / "ansible"
+        artifacts = self._artifacts = work / "artifacts" / uuid.uuid4().hex
+        artifacts.mkdir(mode=0o700, parents=True)
+        self._pipe = artifacts / "variables.json"
+        os.mkfifo(self._pipe, 0o600)
+        self._listener, self._canceled = _Listener(cluster, Outcome(), None), threading.Event()
+        with contextlib.ExitStack() as cleanup:
+            thread = cleanup.enter_context(ThreadPoolExecutor(1))
+            watched = cleanup.enter_context(orphans.watched(artifacts))
+            runner = self._runner = ansible_runner.interface.init_runner(
+                private_data_dir=str(work),
+                ident=artifacts.name,
+                binary=sys.executable,
+                inventory=str(cluster.directory),
+                cmdline=shlex.join([str(_LAUNCHER), *arguments, "--extra-vars", f"@{self._pipe}"]),
+                envvars={**_environment(cluster), **watched},
+                event_handler=self._handle,
+                cancel_callback=self._canceled.is_set,
+                # Just before the playbook starts, ansible-runner writes the whole environment to this file.
+                status_handler=lambda *_, **__: (artifacts / "command").unlink(missing_ok=True),
+                # ansible-runner's default writes facts to disk, a host's environment among them.
+                fact_cache_type="memory",
+                suppress_env_files=True,
+                quiet=True,
+            )
+            self._finished = thread.submit(runner.run)
+            self.cleanup = cleanup.pop_all()
+
+    def _handle(self, event: dict[str, Any]) -> bool:
+        return self._listener.handle(event)
+
+    def run(self, variables: dict[str, Any], listener: _Listener) -> Any:
+        """Run the playbook, and return its `ansible_runner.Runner`. SIGINT and SIGTERM cancel the run."""
+        self._listener = listener
+        with contextlib.ExitStack() as stack:
+            if threading.current_thread() is threading.main_thread():
+                for number in (signal.SIGINT, signal.SIGTERM):
+                    stack.callback(
+                        signal.signal, number, signal.signal(number, lambda *_: self._canceled.set())
+                    )
+            stack.enter_context(_piped(self._pipe, variables))
+            while wait([self._finished], _SIGNAL_INTERVAL).not_done:
+                pass
+        self._finished.result()
+        return self._runner
+
+    def discard(self) -> None:
+        """End a process that was not needed."""
+        with self.cleanup:
+            orphans.kill(self._artifacts)
+        shutil.rmtree(self._artifacts, ignore_errors=True)
+
+
+#: The processes that wait for their `run`, by inventory and arguments.
+_preloaded: ContextVar[dict[tuple[Path, tuple[str, ...]], _Process]] = ContextVar("preloaded")
+
+
+@contextlib.contextmanager
+def preloading() -> Iterator[None]:
+    """Enable `preload` in the block, and then discard the playbooks that have not run."""
+    token = _preloaded.set({})
+    try:
+        yield
+    finally:
+        with contextlib.ExitStack() as stack:
+            for process in _preloaded.get().values():
+                stack.callback(process.discard)
+            _preloaded.reset(token)
+
+
+def preload(cluster: Cluster, playbook: str) -> None:
+    """Load Ansible, which takes a second, in the background for the next `run` of ``playbook``.
+
+    Do nothing outside of `preloading`.
+    """
+    waiting, arguments = _preloaded.get(None), _arguments(cluster, playbook)
+    if waiting is not None and (cluster.directory, arguments) not in waiting:
+        waiting[cluster.directory, arguments] = _Process(cluster, arguments)
+
+
 @contextlib.contextmanager
 def _piped(path: Path, variables: dict[str, Any]) -> Iterator[Path]:
-    """Pass ``variables`` as JSON to a single reader through a named pipe at ``path``.
+    """Pass ``variables`` as JSON to a single reader through the named pipe at ``path``.
 
     The variables include every password and key. A regular file would stay on disk if this process is killed.
     """
@@ -399,7 +470,6 @@ def _piped(path: Path, variables: dict[str, Any]) -> Iterator[Path]:
             path.unlink(missing_ok=True)  # a second reader would block forever
             pipe.write(content)
 
-    os.mkfifo(path, 0o600)
     threading.Thread(target=write, daemon=True).start()
     try:
         yield path

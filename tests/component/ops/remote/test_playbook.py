@@ -187,6 +187,20 @@ def playbook_processes(cluster: Cluster) -> list[psutil.Process]:
     ]
 
 
+def test_a_preloaded_playbook_runs_only_on_request(inventory: Inventory, tmp_path: Path) -> None:
+    cluster = with_playbook(inventory, {"name": "Count", "raw": f"echo ran >>{tmp_path}/runs"})
+    artifacts = cluster.state_dir / "ansible" / "artifacts"
+    with playbook.preloading():
+        playbook.preload(cluster, "sample")
+        preloaded = list(artifacts.iterdir())
+        assert len(playbook.run(cluster, "sample", {}).steps) == 1
+        playbook.preload(cluster, "sample")
+        eventually(lambda: playbook_processes(cluster), what="the unused playbook starts")
+    assert not playbook_processes(cluster)
+    assert list(artifacts.iterdir()) == preloaded
+    assert (tmp_path / "runs").read_text() == "ran\n"
+
+
 def test_killed_command_leaves_no_secret_and_no_playbook_without_the_lock(
     inventory: Inventory, tmp_path: Path
 ) -> None:

@@ -100,10 +100,11 @@ def check_and_build(
     """
     current = Record.load(cluster).current
     expected = set() if release_id else _expected_targets(cluster, current.id if current else "")
-    checked, steps = threading.Event(), [""]
+    checked, underway, steps = threading.Event(), threading.Event(), [""]
 
     def report(step: str) -> None:
         steps.append(step)
+        underway.set()
         if checked.is_set():  # until then, the display belongs to the preflight checks
             progress.doing(step)
 
@@ -114,6 +115,11 @@ def check_and_build(
         progress.start(BUILD)
         checked.set()
         progress.doing(steps[-1])
+        if early and known:
+            early.add_done_callback(lambda _: underway.set())
+            underway.wait()
+            if steps[-1]:  # the app has changed, so the known hosts will be checked too
+                playbook.preload(cluster, "preflight")
     targets = set(extra_vars.targets(cluster, hosts).values())
     if current and current.id == release_id:
         built = running_release(cluster, targets, progress)

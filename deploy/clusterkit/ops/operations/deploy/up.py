@@ -211,6 +211,8 @@ class Deployment:
         unknown = [host for host in cluster.hosts if host not in (*known.facts, *cluster.skipped)]
         release_id = kept.id if kept else stored
         self._known, self._kept, self._is_from_source = known, kept, not release_id
+        if self._is_new:
+            playbook.preload(cluster, "first_install")
         self.ready = prepare.prepare(
             cluster, self._environment, self.progress, release_id, check=unknown, known=known.facts
         )
@@ -252,10 +254,17 @@ class Deployment:
         """Whether this is the first deployment of a cluster with its own servers."""
         return self.cluster.own_broker and self.cluster.own_store and not self.record.entries
 
+    @property
+    def _server_plays(self) -> Plays:
+        plays = self.rollout.plays
+        return {role: plays[role] for role in plays.keys() - {"packages", *APP_ROLES}}
+
     @contextlib.contextmanager
     def _installed(self, *, with_servers: bool) -> Iterator[None]:
         """Install the release for the block that checks it. A refusal says if the servers were started."""
         step, ready = self.rollout, self.ready
+        if any(step.plays.values()):
+            playbook.preload(self.cluster, "converge" if any(self._server_plays.values()) else "rollout")
         if not with_servers:
             step.install()
             yield
@@ -298,10 +307,12 @@ class Deployment:
     def converge(self) -> None:
         """Configure and start the broker, the store and the other servers: ansible/playbooks/converge.yml."""
         self._record_hosts()
-        plays, wanted = self.rollout.plays, baseline.digests(self.ready.variables, self.ready.keys.secrets)
+        plays, wanted = self._server_plays, baseline.digests(self.ready.variables, self.ready.keys.secrets)
         # The app's queues and settings may have changed a role's data since it was applied.
         done = {role for role, digests in self._applied.items() if digests == wanted[role]}
-        remaining = {role: plays[role] for role in plays.keys() - {"packages", *APP_ROLES, *done}}
+        remaining = {role: plays[role] for role in plays.keys() - done}
+        if any(plays.values()):
+            playbook.preload(self.cluster, "rollout")
         self.rollout.run("converge", remaining | {"queues": plays.get("rabbitmq", [])})
 
     def check_own_servers(self) -> None:
@@ -366,6 +377,8 @@ def _plays(cluster: Cluster, ready: Prepared, known: Baseline, queried: Hosts, p
             plays["packages"].remove(host)
     # A change to the firewall alone needs no free port, package or disk space.
     changing = {host for role, hosts in plays.items() if role != "host" for host in hosts}
+    if known.facts and any(map(plays.get, APP_ROLES)):
+        playbook.preload(cluster, "install")
     prepare.check_hosts(cluster, progress, only=sorted(changing & known.facts.keys()))
     return plays
 

@@ -243,6 +243,7 @@ def _roll(  # noqa: PLR0913 - options by name
         app_hosts = sorted({host for hosts in groups for host in hosts}.difference(cluster.skipped))
         record = releases.Record.load(cluster)
         before = record.current
+        playbook.preload(cluster, "install")
         ready = prepare.prepare(cluster, environment, progress, release_id, check=app_hosts, known={})
         if not (release_id or options.allow_stopped):
             record.refuse_stopped(cluster, ready.built.id)
@@ -252,6 +253,7 @@ def _roll(  # noqa: PLR0913 - options by name
         plays["packages"] = [name for name, facts in ready.hosts.items() if not all(facts.programs.values())]
         old_tasks = record.tasks() or releases.tasks_of_clients(cluster)
         rollout = Rollout(cluster, ready, record, progress, how, plays, old_tasks)
+        playbook.preload(cluster, "rollout")
         rollout.install()
         rollout.adopt(cluster)
         _check_consumer_timeout(cluster, rollout.cluster)
@@ -287,6 +289,7 @@ def deploying(
             path.open("wb", buffering=0) as log,
             Progress(title, names, console, detail="verbose" if verbose else "brief", log=log) as progress,
             membership.offering_to_skip(cluster, how),
+            playbook.preloading(),
         ):
             yield progress
 
@@ -381,7 +384,10 @@ class Rollout:
         """Run the playbook ``name`` for the roles and hosts in ``plays``, unless there are none."""
         if any(plays.values()):
             given = playbook.limited(self.ready.variables | variables, plays)
-            self.outcome.add(playbook.run(self.cluster, name, given, self.progress))
+            with ThreadPoolExecutor(1) as pool:
+                if name.endswith("install"):  # the checks that follow need Celery
+                    pool.submit(importlib.import_module, "clusterkit.ops.health.status")
+                self.outcome.add(playbook.run(self.cluster, name, given, self.progress))
 
     def install(self) -> None:
         """Install and import the app wherever one of its services will change. No service changes yet.
