@@ -49,6 +49,7 @@ def test_a_new_cluster_runs_the_pinned_servers(cluster: LocalCluster) -> None:
     prefix = conda.prefix_of(conda.pinned(ROOT / servers.LOCK)).resolve()
     for service in ("epmd", "rabbitmq", "valkey"):
         assert psutil.Process(cluster.pid_of(service)).exe().startswith(str(prefix)), service
+    assert not list(prefix.glob("lib/rabbitmq/plugins/rabbitmq_mqtt*")), "unused plugins slow every start"
 
 
 def test_a_release_recognizes_connection_errors_of_the_result_store(cluster: LocalCluster) -> None:

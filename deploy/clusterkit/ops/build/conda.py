@@ -41,6 +41,8 @@ _TIMEOUT: Final = httpx.Timeout(60, connect=10)
 _DOWNLOADS: Final = 4
 #: Written last: an environment without this file was interrupted.
 _COMPLETE: Final = ".complete"
+#: The plugins that are kept: RabbitMQ's own, and the management plugin with its dependencies.
+_PLUGINS: Final = ("rabbitmq_prelaunch", "rabbitmq_management", "rabbitmq_web_dispatch")
 
 
 class UnavailableError(Exception):
@@ -89,7 +91,7 @@ def locked(entry: Path) -> Iterator[None]:
 
 def prefix_of(packages: Mapping[str, str]) -> Path:
     """Return the directory in the user's cache where ``packages`` are installed."""
-    digest = hashlib.sha256(json.dumps(packages, sort_keys=True).encode()).hexdigest()
+    digest = hashlib.sha256(json.dumps([packages, _PLUGINS], sort_keys=True).encode()).hexdigest()
     return cache() / f"servers-{digest[:12]}"
 
 
@@ -124,9 +126,17 @@ def install(packages: Mapping[str, str], prefix: Path, report: Callable[[str], N
                 asyncio.run(_link(archives, prefix, work))
             finally:
                 shutil.rmtree(work, ignore_errors=True)
+            _remove_unused_plugins(prefix)
             (prefix / _COMPLETE).touch()
     except OSError as error:
         raise UnavailableError(f"cannot install conda packages into {prefix.parent}: {error}") from error
+
+
+def _remove_unused_plugins(prefix: Path) -> None:
+    """Delete the plugins that no cluster enables. RabbitMQ loads their code and schemas at every start."""
+    for plugin in prefix.glob("lib/rabbitmq/plugins/rabbitmq_*/"):
+        if not plugin.name.startswith(_PLUGINS):
+            shutil.rmtree(plugin)
 
 
 def _channel() -> str:
