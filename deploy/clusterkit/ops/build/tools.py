@@ -52,6 +52,8 @@ def run(command: list[str], action: str, folder: Path | None = None) -> str:
     cache = conda.cache() / "uv" if resources.INSTALLED else Path(sys.prefix) / "cache"
     (cache / "tmp").mkdir(parents=True, exist_ok=True)
     caches = {"UV_CACHE_DIR": str(cache), "TMPDIR": str(cache / "tmp"), "PIP_NO_CACHE_DIR": "1"}
+    with resources.ENVIRONMENT_LOCK:
+        environment = os.environ | caches
     try:
         done = subprocess.run(
             [str(tool) if tool.exists() else command[0], *command[1:]],
@@ -60,7 +62,7 @@ def run(command: list[str], action: str, folder: Path | None = None) -> str:
             text=True,
             timeout=_TIMEOUT,
             cwd=folder,
-            env={**os.environ, **caches, "UV_PYTHON_DOWNLOADS": "never", "UV_NO_WRAP": "1", "NO_COLOR": "1"},
+            env={**environment, "UV_PYTHON_DOWNLOADS": "never", "UV_NO_WRAP": "1", "NO_COLOR": "1"},
         )
     except FileNotFoundError:
         raise ReleaseError(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import os
+import threading
 from pathlib import Path
 from typing import Final
 
@@ -16,6 +17,8 @@ INSTALLED: Final = (PACKAGE / "_kit").is_dir()
 KIT: Final = PACKAGE / "_kit" if INSTALLED else PACKAGE.parents[1]
 #: The guides, which messages name by paths such as `docs/howto/move.md`.
 DOCS: Final = KIT / "docs"
+#: Held to delete an environment variable, and to copy `os.environ` in a thread, which would raise KeyError.
+ENVIRONMENT_LOCK: Final = threading.Lock()
 
 
 def prepare_for_ansible() -> None:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Self
 
 from clusterkit.ops.build import broker_packages, release, servers
 from clusterkit.ops.common.errors import PreflightError, ReleaseError
@@ -57,6 +57,48 @@ class Prepared:
     """Changes to the app's environment variables, to be saved once all services have them."""
 
 
+class EarlyBuild:
+    """Builds the app in the background, unless ``release_id`` is given. A ``with`` block ends after it."""
+
+    def __init__(self, cluster: Cluster, release_id: str) -> None:
+        current = Record.load(cluster).current
+        self._targets = set() if release_id else _expected_targets(cluster, current.id if current else "")
+        self._step, self._decided, self._pool = "", threading.Event(), ThreadPoolExecutor(1)
+        self._progress: Progress | None = None
+        self._built: Future[release.Release] | None = None
+        # Several targets may include a Python from before a host upgrade, which later releases would inherit.
+        if len(self._targets) == 1:
+            self._built = self._pool.submit(release.build, cluster, self._targets, self._report)
+        self._pool.submit(self._decided.set)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._pool.shutdown()
+
+    def _report(self, step: str) -> None:
+        self._step = step
+        self._decided.set()
+        if self._progress:
+            self._progress.doing(step)
+
+    def has_new_source(self) -> bool:
+        """Return whether the app is really being built, and not taken from the cache."""
+        self._decided.wait()
+        return bool(self._step)
+
+    def show(self, progress: Progress) -> None:
+        """Show the build's steps from now on."""
+        progress.start(BUILD)
+        self._progress = progress
+        progress.doing(self._step)
+
+    def result(self, targets: set[release.Target]) -> release.Release | None:
+        """Return the release if it was built for ``targets``. Raise as `release.build` does."""
+        return self._built.result() if self._built and targets == self._targets else None
+
+
 def prepare(  # noqa: PLR0913 - options by name
     cluster: Cluster,
     environment: AppEnvironment,
@@ -65,17 +107,18 @@ def prepare(  # noqa: PLR0913 - options by name
     *,
     check: Collection[str],
     known: Mapping[str, HostFacts],
+    early: EarlyBuild | None = None,
 ) -> Prepared:
     """Check the hosts in ``check``, and build the app's release or find the existing release ``release_id``.
 
     ``known`` has the facts of other hosts. ``environment`` holds the app's variables and secrets; load it
-    before showing ``progress``, in case a secret prompts for a passphrase.
+    before showing ``progress``, in case a secret prompts for a passphrase. ``early`` has already started.
 
     Raises:
         PreflightError, ReleaseError: a check failed, or the release is unavailable; nothing was changed.
     """
     with servers.prefetched(cluster):
-        hosts, built = check_and_build(cluster, progress, release_id, check=check, known=known)
+        hosts, built = check_and_build(cluster, progress, release_id, check=check, known=known, early=early)
         progress.notify(*servers.provide(cluster, progress.doing))
     if cluster.on_hosts or advisories.exposure(cluster):  # for a cluster on loopback, only when the user asks
         _warn_of_advisories(cluster, {name: hosts[name] for name in check if name in hosts}, progress)
@@ -86,48 +129,30 @@ def prepare(  # noqa: PLR0913 - options by name
     return Prepared(hosts, keys, built, variables, environment, changes)
 
 
-def check_and_build(
+def check_and_build(  # noqa: PLR0913 - options by name
     cluster: Cluster,
     progress: Progress,
     release_id: str,
     *,
     check: Collection[str],
     known: Mapping[str, HostFacts],
+    early: EarlyBuild | None = None,
 ) -> tuple[dict[str, HostFacts], release.Release]:
     """Check the hosts in ``check`` and build the app. Return their facts with ``known``, and the release.
 
     If ``release_id`` is given, use that existing release. Nothing is deployed; only caches are written.
     """
     current = Record.load(cluster).current
-    expected = set() if release_id else _expected_targets(cluster, current.id if current else "")
-    checked, underway, steps = threading.Event(), threading.Event(), [""]
-
-    def report(step: str) -> None:
-        steps.append(step)
-        underway.set()
-        if checked.is_set():  # until then, the display belongs to the preflight checks
-            progress.doing(step)
-
-    with ThreadPoolExecutor(1) as pool:
-        # Several targets may include a Python from before a host upgrade, which later releases would inherit.
-        early = pool.submit(release.build, cluster, expected, report) if len(expected) == 1 else None
+    with early or EarlyBuild(cluster, release_id) as build:
         hosts = {**known, **check_hosts(cluster, progress, only=check)}
-        progress.start(BUILD)
-        checked.set()
-        progress.doing(steps[-1])
-        if early and known:
-            early.add_done_callback(lambda _: underway.set())
-            underway.wait()
-            if steps[-1]:  # the app has changed, so the known hosts will be checked too
-                playbook.preload(cluster, "preflight")
+        build.show(progress)
     targets = set(extra_vars.targets(cluster, hosts).values())
     if current and current.id == release_id:
         built = running_release(cluster, targets, progress)
     elif release_id:
         built = release.existing(cluster, release_id, targets)
     else:
-        prebuilt = early.result() if early and targets == expected else None
-        built = prebuilt or release.build(cluster, targets, progress.doing)
+        built = build.result(targets) or release.build(cluster, targets, progress.doing)
         progress.notify(*built.remarks)
     if release_id:
         release.check_pools(cluster, built)

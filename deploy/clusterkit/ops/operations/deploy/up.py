@@ -200,6 +200,24 @@ class Deployment:
 
         Nothing is built if the current release is ``kept``, or if ``stored`` is the id of an earlier build.
         """
+        cluster, release_id = self.cluster, kept.id if kept else stored
+        self._kept, self._is_from_source = kept, not release_id
+        with prepare.EarlyBuild(cluster, release_id) as early:
+            if is_edited := early.has_new_source():
+                playbook.preload(cluster, "preflight")
+            self._find_changes()
+            if self._is_new or is_edited:
+                playbook.preload(cluster, "first_install" if self._is_new else "install")
+            facts = self._known.facts
+            unknown = [host for host in cluster.hosts if host not in (*facts, *cluster.skipped)]
+            self.ready = prepare.prepare(
+                cluster, self._environment, self.progress, release_id, check=unknown, known=facts, early=early
+            )
+        refuse_mixed_stores(self.ready.hosts)
+        if self._options.bundle:
+            self.ready.variables["cluster_bundle"] = str(self._options.bundle.resolve())
+
+    def _find_changes(self) -> None:
         cluster, record = self.cluster, self.record
         if self._options.full or self._options.bundle or record.unfinished or not record.current:
             known, self._queried = Baseline(), Hosts(())
@@ -207,18 +225,7 @@ class Deployment:
             known, self._queried = baseline.confirmed(cluster, self.progress)
         # These hosts lose services during this run, whatever their roles' data says.
         losing = {*deployed.load(cluster).skipped, *membership.leaving(cluster)}
-        known = replace(known.of(cluster.hosts.keys() - losing), common=baseline.common_digest(cluster))
-        unknown = [host for host in cluster.hosts if host not in (*known.facts, *cluster.skipped)]
-        release_id = kept.id if kept else stored
-        self._known, self._kept, self._is_from_source = known, kept, not release_id
-        if self._is_new:
-            playbook.preload(cluster, "first_install")
-        self.ready = prepare.prepare(
-            cluster, self._environment, self.progress, release_id, check=unknown, known=known.facts
-        )
-        refuse_mixed_stores(self.ready.hosts)
-        if self._options.bundle:
-            self.ready.variables["cluster_bundle"] = str(self._options.bundle.resolve())
+        self._known = replace(known.of(cluster.hosts.keys() - losing), common=baseline.common_digest(cluster))
 
     def check_source(self) -> None:
         """Raise `PreflightError` if the release was built from a clone that lacks deployed changes."""
@@ -377,8 +384,6 @@ def _plays(cluster: Cluster, ready: Prepared, known: Baseline, queried: Hosts, p
             plays["packages"].remove(host)
     # A change to the firewall alone needs no free port, package or disk space.
     changing = {host for role, hosts in plays.items() if role != "host" for host in hosts}
-    if known.facts and any(map(plays.get, APP_ROLES)):
-        playbook.preload(cluster, "install")
     prepare.check_hosts(cluster, progress, only=sorted(changing & known.facts.keys()))
     return plays
 

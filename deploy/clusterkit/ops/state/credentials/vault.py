@@ -114,7 +114,8 @@ def _library(password: bytes) -> Any:
         from ansible.parsing.vault import VaultLib, VaultSecret  # noqa: PLC0415
     finally:
         if not given:
-            os.environ.pop("ANSIBLE_LOCAL_TEMP", None)
+            with resources.ENVIRONMENT_LOCK:
+                os.environ.pop("ANSIBLE_LOCAL_TEMP", None)
     return VaultLib([("default", VaultSecret(password))])
 
 
