@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from clusterkit.ops.operations.access import apps
-from clusterkit.ops.operations.deploy import existing_servers
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state.lock import cluster_lock, erase_state, locked_progress
 from clusterkit.ops.state.sharing import shared
@@ -33,7 +31,10 @@ def destroy(
         PreflightError: further apps may have tasks on the servers, and ``with_apps`` is false.
     """
     if cluster.on_hosts or cluster.state_dir.exists() or cluster.home.exists():
-        with cluster_lock(cluster, erase=True):
+        with cluster_lock(cluster, erase=True), playbook.preloading():
+            playbook.preload(cluster, "destroy")
+            from clusterkit.ops.operations.access import apps  # noqa: PLC0415 - while Ansible loads
+
             if not with_apps:
                 apps.refuse_destroy(cluster)
             _run(cluster, "destroy", console, cleans_servers=not keep_servers)
@@ -43,6 +44,8 @@ def destroy(
 
 
 def _run(cluster: Cluster, name: str, console: Console, *, cleans_servers: bool = False) -> None:
+    from clusterkit.ops.operations.deploy import existing_servers  # noqa: PLC0415 - as above
+
     with locked_progress(cluster, name, playbook.phases(cluster, name), console) as progress:
         playbook.run(cluster, name, session.base_variables(cluster), progress)
         try:
