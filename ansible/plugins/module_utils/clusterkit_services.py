@@ -170,7 +170,7 @@ def wait_until(condition: Callable[[], bool], timeout: float, pause: float = 0.0
         if (waited := time.monotonic() - started) > timeout:
             return False
         # Back off: 20 queries of supervisord a second take CPU time from the services that are starting.
-        time.sleep(max(pause, min(waited / 5, 0.3)))
+        time.sleep(max(pause, min(waited / 20, 0.3)))
     return True
 
 
