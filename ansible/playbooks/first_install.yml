@@ -9,6 +9,8 @@
 
 - name: Start the servers
   ansible.builtin.import_playbook: servers_start.yml
+  vars:
+    cluster_is_new: true
 
 - name: Release
   hosts: "{{ cluster_plays.release | default('workers:schedulers:monitors') }}"

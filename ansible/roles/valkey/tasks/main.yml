@@ -11,6 +11,8 @@
     files: "{{ valkey_data.service_set.files + __valkey_first_files }}"
     # Restarting all at once would be an outage; restart.yml restarts them one at a time.
     restart: false
+    # A single new server has no data to fail on, and the check below takes less than its `start_seconds`.
+    wait: "{{ valkey_data.replicated or not cluster_is_new | default(false) }}"
   args: "{{ valkey_data.service_set }}"
   register: __valkey_applied
 
