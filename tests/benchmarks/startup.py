@@ -27,9 +27,9 @@ if TYPE_CHECKING:
 
 NAME: Final = "startup"
 #: Seconds between two samples of CPU time. The end of each process is missed, so short ones are undercounted.
-_INTERVAL: Final = 0.2
+_INTERVAL: Final = 0.4
 #: Seconds from the end of a deployment until its cluster counts as idle.
-_SETTLE: Final = 10
+_SETTLE: Final = 15
 #: Kind of process -> a pattern of its command line. The first match counts.
 _KINDS: Final = {
     "RabbitMQ": r"beam\.smp|epmd|erl_child_setup|inet_gethost",
