@@ -536,3 +536,9 @@ def test_verifies_the_certificates_name_and_issuer(
     other = crawl_as("other.test")
     assert other["pages"] == []
     assert "CERTIFICATE_VERIFY_FAILED" in other["errors"][0]["error"]
+
+
+def test_loading_the_app_imports_no_http_client() -> None:
+    code = "import sys; from tasks.app import app; app.loader.import_default_modules(); print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+    assert {"tasks.crawl", "httpx", "httpcore"} & {*loaded} == {"tasks.crawl"}
