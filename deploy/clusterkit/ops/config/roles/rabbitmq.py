@@ -28,6 +28,8 @@ _COMMANDS: Final = ("rabbitmqctl", "rabbitmq-diagnostics", "rabbitmq-queues", "r
 _PLUGINS: Final = "[rabbitmq_management].\n"
 #: Seconds until an unresponsive node counts as down. Must be the same for all nodes and CLI tools.
 _NET_TICKTIME: Final = 30
+#: An eighth of RabbitMQ's process table saves 10 MiB. A connection takes about ten entries.
+_LOCAL_FLAGS: Final = "+P 131072"
 
 _render = partial(shapes.render, "rabbitmq")
 
@@ -259,6 +261,8 @@ class _Node:
             # Not in ERL_ZFLAGS: peer discovery starts a second VM, which refuses to get these flags twice.
             flags = f"-proto_dist inet_tls -ssl_dist_optfile {directory}/distribution.config"
             environment |= {"RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": flags, "RABBITMQ_CTL_ERL_ARGS": flags}
+        elif self.cluster.service_backend == "supervisor":
+            environment["RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS"] = _LOCAL_FLAGS
         return environment
 
     def _services(self, fingerprint: str, reads: list[str]) -> list[Service]:

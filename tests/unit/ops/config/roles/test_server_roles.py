@@ -14,6 +14,7 @@ from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config.roles import rabbitmq, valkey
 from clusterkit.ops.operations.deploy import extra_vars
 from clusterkit.ops.operations.deploy.credentials import Credentials
+from tests.unit.ops.inventory.test_inventory import ONE_HOST, PRIVATE
 
 if TYPE_CHECKING:
     from tests.unit.ops.conftest import Inventory
@@ -111,3 +112,12 @@ def test_refuses_an_edited_secret_that_would_break_a_configuration_file(
         rabbitmq.entries(cluster, replace(secrets, erlang_cookie=secret), None)
     with pytest.raises(PreflightError, match=r"results\.worker must be"):
         valkey.entries(cluster, replace(secrets, results={**secrets.results, "worker": secret}), None)
+
+
+def test_only_a_local_broker_has_a_smaller_process_table(inventory: Inventory) -> None:
+    assert "+P " not in str(entries(inventory)["rabbitmq", "h1"])
+    secrets = Credentials.load(vaults.writable(inventory.load())).secrets
+    inventory.hosts(ONE_HOST)
+    inventory.settings(**PRIVATE)
+    (entry,) = rabbitmq.entries(inventory.load(), secrets, None).values()
+    assert "+P " in entry["service_set"]["services"][-1]["environment"]["RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS"]
