@@ -1,0 +1,1 @@
+../../../../deploy/clusterkit/runtime/_compat/celery_command.py
