@@ -60,9 +60,9 @@ def test_rejects_a_missing_or_misplaced_shared_file(inventory: Inventory, name: 
 def test_an_old_kit_reports_its_version_instead_of_unknown_keys(inventory: Inventory) -> None:
     extend(inventory, f"min_clusterkit_version: {__version__}")
     assert inventory.load().min_clusterkit_version == __version__
-    extend(inventory, "min_clusterkit_version: 0.100.0", "new_key: 1")
+    extend(inventory, "min_clusterkit_version: 100.0.0rc1", "new_key: 1")
     [found] = inventory.problems
-    assert found.endswith(f"needs clusterkit 0.100.0 or later, but this is {__version__}")
+    assert found.endswith(f"needs clusterkit 100.0.0rc1 or later, but this is {__version__}")
 
 
 def test_a_changed_shared_file_is_deployed(inventory: Inventory) -> None:

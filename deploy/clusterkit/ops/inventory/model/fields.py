@@ -28,7 +28,7 @@ _SIGNAL = re.compile(r"/v1/(traces|logs)$")
 _OUTBOX = re.compile(r"django|[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*")
 #: A file beside the inventories. A restore writes it, so it must not be just anywhere.
 SHARED_FILE = re.compile(r"\.\./\w[\w.-]*\.ya?ml")
-KIT_VERSION = re.compile(r"\d+(\.\d+){1,2}(\.dev\d+)?")
+KIT_VERSION = re.compile(r"\d+(\.\d+){1,2}(rc\d+)?(\.dev\d+)?")
 _SCHEDULER = re.compile(r"cluster|app|[A-Za-z_]\w*(\.[A-Za-z_]\w*)*[:.][A-Za-z_]\w*")
 _SIZE = re.compile(r"[1-9]\d*[KMG]")
 
