@@ -54,10 +54,8 @@ def run(options: list[str]) -> NoReturn:
         options = [*node.options, *(_worker_options(node, options) if role == "worker" else ()), *options]
     # Some apps look for `celery` in sys.argv[0].
     script = Path(sys.argv[0]).with_name("celery")
-    celery = ["clusterkit.runtime._compat.celery_command", str(script)] if script.is_file() else ["celery"]
-    commands = [
-        [sys.executable, "-P", "-m", *celery, *APP, "worker" if role == "worker" else "beat", *options]
-    ]
+    celery = [str(script)] if script.is_file() else ["-P", "-m", "celery"]
+    commands = [[sys.executable, *celery, *APP, "worker" if role == "worker" else "beat", *options]]
     if node and node.outbox:
         commands.append([sys.executable, "-m", "clusterkit.runtime.outbox", node.outbox])
     if os.getpid() == 1 or len(commands) > 1:

@@ -173,22 +173,6 @@ def test_a_hung_main_process_is_not_alive(export: Export) -> None:
             process.kill()
 
 
-def test_the_app_starts_as_under_celery_but_without_its_interactive_shell(export: Export) -> None:
-    script = export.folder / "celery"
-    script.write_text(Path(sys.executable).with_name("celery").read_text())
-    (export.folder / "shop.py").write_text(
-        "import __main__, json, os, sys\n"
-        "has_shell = 'prompt_toolkit' in sys.modules\n"
-        "from click_repl import repl\n"
-        "seen = [sys.argv[:2], sys.path, __main__.__file__, __main__.__spec__]\n"
-        "print(json.dumps([has_shell, *seen]), flush=True)\n"
-        "os._exit(0)\n"
-    )
-    command = [sys.executable, str(script), "--app", "shop", "worker"]
-    _, *stock = json.loads(subprocess.check_output(command, cwd=export.folder, env={}))
-    assert export.started() == [False, *stock]
-
-
 def test_a_probe_imports_no_library() -> None:
     code = "import sys; old = {*sys.modules}; import clusterkit.runtime.services.command"
     code += "; print(*{*sys.modules} - old)"

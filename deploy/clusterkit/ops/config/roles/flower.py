@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.config import cluster_files
-from clusterkit.ops.config.roles.shapes import fingerprint, render, service_set, static_file
+from clusterkit.ops.config.roles.shapes import fingerprint, render, service_set
 from clusterkit.ops.config.servers import CA_FILE, Servers
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
 
@@ -113,9 +113,7 @@ def services_in(
         "content": json.dumps(options, indent=4, sort_keys=True),
     }
     services = [service("metrics", f"python -m clusterkit.runtime.services.exporter {file['path']}", file)]
-    launcher: File = {"path": f"{directory}/launcher", "content": static_file("flower", "celery_command.py")}
-    celery = f"python -P {launcher['path']} {programs}/celery"
-    files = [own, retry, file, launcher]
+    files = [own, retry, file]
     (admin,) = (instance for instance in instances(cluster) if not instance.read_only)
     page = {
         "admin_page": f"http://{address}:{admin.port}{admin.path}",
@@ -135,8 +133,7 @@ def services_in(
         services.append(
             service(
                 instance.name,
-                f"{celery} --app clusterkit.runtime.app:app flower --conf={file['path']}",
-                launcher,
+                f"celery --app clusterkit.runtime.app:app flower --conf={file['path']}",
                 retry,
                 file,
             )

@@ -1,1 +1,0 @@
-../../../../deploy/clusterkit/runtime/_compat/celery_command.py
