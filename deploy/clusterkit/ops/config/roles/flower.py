@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.config import cluster_files
-from clusterkit.ops.config.roles.shapes import fingerprint, render, service_set
+from clusterkit.ops.config.roles.shapes import fingerprint, render, service_set, static_file
 from clusterkit.ops.config.servers import CA_FILE, Servers
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
 
@@ -113,7 +113,8 @@ def services_in(
         "content": json.dumps(options, indent=4, sort_keys=True),
     }
     services = [service("metrics", f"python -m clusterkit.runtime.services.exporter {file['path']}", file)]
-    files = [own, retry, file]
+    launcher: File = {"path": f"{directory}/launcher", "content": static_file("flower", "launcher.py")}
+    files = [own, retry, file, launcher]
     (admin,) = (instance for instance in instances(cluster) if not instance.read_only)
     page = {
         "admin_page": f"http://{address}:{admin.port}{admin.path}",
@@ -133,7 +134,8 @@ def services_in(
         services.append(
             service(
                 instance.name,
-                f"celery --app clusterkit.runtime.app:app flower --conf={file['path']}",
+                f"python -P {launcher['path']} flower --conf={file['path']}",
+                launcher,
                 retry,
                 file,
             )
