@@ -253,6 +253,7 @@ def test_callers_are_notified_after_the_notifier_is_killed(cluster: LocalCluster
         if "clusterkit.runtime.services.deadletter_notifier" in arguments
     ]
     assert len(notifiers) == 1
+    assert "notifier_launcher" not in str(cluster.command_lines()), "no process waits to take over"
     notifiers[0].kill()
     result = group([app.signature(UNKNOWN, queue=queue) for queue in POOLS], app=app).apply_async()
     for member in result.results:
