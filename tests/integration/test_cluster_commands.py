@@ -357,6 +357,9 @@ def test_a_refused_first_release_leaves_only_the_servers_and_the_next_up_uses_th
         servers = {service.name: service.pid for service in checks.services(other.model)}
         assert servers.keys() == {"epmd", "rabbitmq", "valkey"}
         assert not session.monitor(other.model).queues(), "the queues may depend on the app"
+        status = other.status()
+        assert status["problems"][0].startswith("no release is deployed")
+        assert "restart worker" not in str(status)
         other.variables.write_text(other.variables.read_text().replace("tasks.missing", "tasks.app"))
         other.up()
         other.healthy()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.ops.common.errors import DeployError
+from clusterkit.ops.common.errors import DeployError, ReleaseError
 from clusterkit.ops.config import topology
 from clusterkit.ops.config.roles import scheduler, worker
 from clusterkit.ops.health.findings import Finding, Severity
@@ -440,15 +440,29 @@ def of_release(cluster: Cluster) -> list[Finding]:
     return [Finding(f"release {unfinished.id} did not reach all worker hosts", advice)]
 
 
+def _ups(cluster: Cluster) -> list[audit.AuditEntry]:
+    entries = audit.entries(cluster, _COMMANDS)
+    return [entry for entry in entries if entry.command.split()[:2] == ["cluster", "up"]]
+
+
+def of_refused_app(cluster: Cluster) -> list[Finding]:
+    """Return a problem if a new cluster has only its servers, because `cluster up` refused the app."""
+    if releases.Record.load(cluster).entries or (cluster.state_dir / snapshot.BASELINE).exists():
+        return []
+    advice = f"correct the app, then run `{up(cluster)}`"
+    return [
+        Finding(f"no release is deployed: the app was refused at {entry.since}", advice)
+        for entry in _ups(cluster)[-1:]
+        if entry.code == ReleaseError.exit_code
+    ]
+
+
 def of_deployment(cluster: Cluster) -> list[Finding]:
     """Return a problem if `cluster up` was interrupted, or a step failed, after it began to change hosts."""
     # `up` deletes the baseline before its first change, and saves a new one when it has succeeded.
     if (cluster.state_dir / snapshot.BASELINE).exists() or lock.holder(cluster):
         return []
-    ups = [
-        entry for entry in audit.entries(cluster, _COMMANDS) if entry.command.split()[:2] == ["cluster", "up"]
-    ]
-    for entry in reversed(ups):
+    for entry in reversed(_ups(cluster)):
         if entry.outcome == "ok":
             break
         if entry.outcome != "failed" or entry.code == DeployError.exit_code:

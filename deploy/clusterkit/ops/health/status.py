@@ -147,6 +147,8 @@ def judge(facts: Facts) -> Status:
         *problems.of_dev(hosts.dev_source),
         *dict.fromkeys(problem for node in statuses for problem in problems.of_degraded(node.degraded)),
     ]
+    if refused := problems.of_refused_app(cluster):
+        findings = [*refused, *(finding for finding in findings if not finding.in_app)]
     if hosts.dev_source:
         findings = [problems.under_dev(cluster, finding) for finding in findings]
     delayed = (queue.messages for name, queue in facts.queues.items() if name.startswith(DELAY_PREFIX))
