@@ -93,7 +93,8 @@ class Run:
         # Whether anything besides the affected services changed.
         self.changed = False
         self.ready_files = options["ready_files"]
-        self.pids = options["pids"]
+        self.pids = dict(options["pids"])
+        self.unchanged = set(options["unchanged"])
         self.log_starts = options["log_starts"]
         self.exited = options["exited"]
         # Log output of the discarded services.
@@ -113,6 +114,11 @@ class Run:
         states = self.backend.states(names)
         for name, state in states.items():
             if not state.running or state.pid != self.pids[name]:
+                if name in self.unchanged:  # a scheduler exits if it has lost its lock in a server's restart
+                    self.unchanged.remove(name)
+                    self.backend.start([name], set(), self.timeout)
+                    self.pids[name] = self.backend.states([name])[name].pid
+                    return False
                 raise ServiceFailedError(
                     name, f"{name} exited during start-up\n{self._log(name, exited=True)}"
                 )

@@ -59,6 +59,9 @@
         state: started
         pids: "{{ __worker_applied.pids | default({}) | combine(__scheduler_applied.pids | default({})) }}"
         log_starts: "{{ __worker_applied.log_starts | default({}) | combine(__scheduler_applied.log_starts | default({})) }}"
+        unchanged: >-
+          {{ __scheduler_applied.pids | default({}) | list
+             | difference(__scheduler_applied.started | default([]) + __scheduler_applied.restarted | default([])) }}
         ready_files:
           scheduler: "{{ service_home }}/scheduler/state/ready"
         timeout: 120

@@ -92,6 +92,7 @@ CONTROL: dict[str, dict[str, Any]] = {
     "set": _default(""),
     "ready_files": _default({}),  # service -> file; `started` waits for its process ID, up to `timeout`
     "pids": _default({}),  # from `services`; `started` fails as soon as one of these processes has exited
+    "unchanged": _default([], elements="str"),  # were running already, so `started` lets each exit once
     "log_starts": _default({}),  # from `services`; a failed service's log is shown from these positions
     "exited": _default([], elements="str"),  # `discarded` adds their exit status to that output
 }

@@ -189,8 +189,8 @@ def test_killed_service_restarts_automatically(supervised: Call, call: Call, hom
     wait_for(lambda: states(call, home)["a"]["pid"] not in {0, pid}, "another process")
 
 
-def wait_for_start(call: Call, home: Path, applied: dict[str, Any]) -> dict[str, Any]:
-    watched = {key: applied[key] for key in ("pids", "log_starts")}
+def wait_for_start(call: Call, home: Path, applied: dict[str, Any], **more: Any) -> dict[str, Any]:
+    watched = {key: applied[key] for key in ("pids", "log_starts")} | more
     return control(call, home, "started", ready_files={"a": f"{home}/ready"}, **watched)
 
 
@@ -204,11 +204,28 @@ def test_ready_file_ends_the_wait_for_a_starting_service(supervised: Call, call:
 def test_ready_file_of_another_process_hides_no_late_failure(
     supervised: Call, call: Call, home: Path
 ) -> None:
-    crash = "exec timeout --foreground 2 sleep 900"
+    # One process, because a child could outlive the stop of a service that keeps restarting.
+    crash = f'exec {sys.executable} -Sc "import sys, time; time.sleep(2); sys.exit(124)"'
     command = f"/bin/sh -c 'echo 1 > {home}/ready; echo what is wrong; {crash}'"
     message = wait_for_start(call, home, supervised([service("a", command)], wait=False))["msg"]
     assert "a exited during start-up\na: exit status 124" in message
     assert "  what is wrong" in message
+
+
+@pytest.mark.parametrize("recovers", [True, False])
+def test_a_service_that_was_running_already_may_exit_once(
+    supervised: Call, call: Call, home: Path, recovers: bool
+) -> None:
+    wait = f'exec {sys.executable} -Sc "import time; time.sleep({900 if recovers else 3})"'
+    ready = "$$" if recovers else "1"
+    first_run = f"[ -e {home}/again ] || {{ : > {home}/again; exec sleep 900; }}"
+    command = f"/bin/sh -c '{first_run}; echo {ready} > {home}/ready; {wait}'"
+    applied = supervised([service("a", command)], wait=False)
+    wait_for((home / "again").exists, "it runs")
+    os.kill(applied["pids"]["a"], signal.SIGKILL)
+    wait_for((home / "ready").exists, "it has restarted")
+    assert wait_for_start(call, home, applied)["failed"]
+    assert bool(wait_for_start(call, home, applied, unchanged=["a"]).get("failed")) != recovers
 
 
 def test_shows_log_of_service_that_exits_at_start(supervised: Call) -> None:
