@@ -63,16 +63,15 @@ class CallFuture(Future[T]):
 
     #: Revokes the task. Set once the call has been sent in a message of its own.
     revoke: Callable[[], bool] | None = None
+    _cancel_requested = False
 
     def cancel(self) -> bool:
         """Cancel the call unless it has started, and return whether it was cancelled."""
-        if self.revoke is None or self.done() or self.running():
+        # The dispatcher sets `revoke` and then reads this flag, so at least one thread sees the other.
+        self._cancel_requested = True
+        if self.revoke is None or self.done() or self.running() or self.revoke():
             return super().cancel()
-        if not self.revoke() or not super().cancel():
-            return False
-        with contextlib.suppress(RuntimeError):  # another thread already did
-            self.set_running_or_notify_cancel()
-        return True
+        return self.cancelled()
 
 
 class _Batch:

@@ -13,6 +13,7 @@ import socket
 import threading
 import time
 from collections import deque
+from concurrent.futures import CancelledError, Future
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
@@ -88,6 +89,11 @@ class Chunk:
     common: str = ""
     future: Any = None
     sent_at: float = 0.0
+
+    def cancel(self) -> None:
+        """Mark ``future`` as cancelled and wake its waiters, once no worker can run the call."""
+        Future.cancel(self.future)  # the subclass would ask the result store again
+        self.fail(CancelledError())  # only notifies, unless the future is marked as running
 
     def fail(self, error: BaseException) -> None:
         """Fail every call with ``error``."""
@@ -229,7 +235,8 @@ class Dispatcher:
         except _STORE_ERRORS as error:
             self._lose(error)
         while self._revoked:
-            self._sent.pop(self._revoked.popleft(), None)
+            if chunk := self._sent.pop(self._revoked.popleft(), None):
+                chunk.cancel()
         if self._pipeline is not None:
             self._publish(self._pipeline.poll)
         if time.monotonic() - self._polled_at > _POLL_INTERVAL:
@@ -292,9 +299,8 @@ class Dispatcher:
             return
         if chunk.claim:
             chunk.future.revoke = lambda: self._revoke(task_id)
-            if chunk.future.cancelled():  # before `revoke` was set
-                chunk.future.set_running_or_notify_cancel()
-                del self._sent[task_id]
+            if chunk.future._cancel_requested:  # noqa: SLF001 - not for the executor's users
+                self._sent.pop(task_id).cancel()
                 return
         self._pipeline.declare(maker.declare)
         self._pipeline.send(message)
@@ -406,7 +412,10 @@ class Dispatcher:
         if chunk is None:
             return  # cancelled, or a duplicate
         del self._sent[task_id]
-        if chunk.claim and not _cancelled(meta["result"]):
+        if _cancelled(meta["result"]):  # this answer can overtake the store's reply to `_revoke`
+            chunk.cancel()
+            return
+        if chunk.claim:
             self._claims.append(calls.CLAIM + task_id)
         try:
             values, errors = self._outcomes(chunk, meta)

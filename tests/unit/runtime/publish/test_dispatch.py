@@ -10,8 +10,10 @@ import resource
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import Future, wait
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import redis.exceptions
@@ -21,7 +23,7 @@ from celery.backends.base import Backend
 from clusterkit.runtime._publish.dispatch import Chunk, Dispatcher
 from clusterkit.runtime._setup import configure, protect
 from clusterkit.runtime.errors import BadInputError
-from clusterkit.runtime.executor import CallFuture, _Work
+from clusterkit.runtime.executor import CallFuture, _Submitted, _Work
 
 
 class Store:
@@ -60,6 +62,14 @@ def chunk(calls: list[Any], settled: Settled) -> Chunk:
     return Chunk(
         "m:f", json.dumps(calls), len(calls), lambda values, errors: settled.append((values, errors))
     )
+
+
+def single_call() -> Chunk:
+    batch = _Submitted("m:f")
+    batch.waiting.append(("[1]", CallFuture()))
+    taken = batch.take(1)
+    assert taken
+    return taken
 
 
 def outcome(task_id: str, values: list[Any]) -> bytes:
@@ -138,8 +148,8 @@ def test_no_call_is_accepted_after_the_main_thread_exits(
 
 def test_a_cancelled_chunk_is_forgotten_by_the_thread(dispatcher: Dispatcher) -> None:
     dispatcher._app.backend.claim = lambda *_: True
-    dispatcher._sent["a"] = chunk([[1]], [])
-    future = CallFuture[Any]()
+    dispatcher._sent["a"] = single_call()
+    future = dispatcher._sent["a"].future
     future.revoke = lambda: dispatcher._revoke("a")
     dispatcher._thread = threading.current_thread()
     assert future.cancel()
@@ -147,12 +157,47 @@ def test_a_cancelled_chunk_is_forgotten_by_the_thread(dispatcher: Dispatcher) ->
     dispatcher._polled_at = time.monotonic()
     dispatcher._round()
     assert not dispatcher._sent
+    assert wait([future], timeout=0).done == {future}
+
+
+def test_call_is_cancelled_if_the_worker_answers_before_the_store(
+    dispatcher: Dispatcher, caplog: pytest.LogCaptureFixture
+) -> None:
+    def revoke() -> bool:
+        error = {"exc_module": "concurrent.futures", "exc_type": "CancelledError", "traceback": ""}
+        result = {"error": error, "by": "n", "cancelled": True}
+        dispatcher._take(json.dumps({"status": "SUCCESS", "task_id": "a", "result": result}).encode())
+        return True
+
+    dispatcher._sent["a"] = call = single_call()
+    call.future.revoke = revoke
+    assert call.future.cancel()
+    assert call.future.cancelled()
+    assert wait([call.future], timeout=0).done == {call.future}
+    assert not caplog.records
+
+
+def test_call_is_not_sent_while_it_is_being_cancelled(
+    dispatcher: Dispatcher, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    call, cancel = single_call(), Future.cancel
+    dispatcher._pipeline = pipeline = Mock()
+    dispatcher._makers["m:f"] = Mock()
+
+    def interrupted(future: Future[Any]) -> bool:
+        monkeypatch.setattr(Future, "cancel", cancel)
+        dispatcher._dispatch(call)
+        return cancel(future)
+
+    monkeypatch.setattr(Future, "cancel", interrupted)
+    assert call.future.cancel()
+    pipeline.send.assert_not_called()
+    assert wait([call.future], timeout=0).done == {call.future}
 
 
 def test_received_results_and_claims_are_deleted(dispatcher: Dispatcher) -> None:
     for name in ("a", "b"):
-        dispatcher._sent[name] = chunk([[1]], [])
-        dispatcher._sent[name].claim = True
+        dispatcher._sent[name] = single_call()
     dispatcher._take(outcome("a", [1]))
     cancelled = {"error": {"exc_module": "m", "exc_type": "E", "traceback": ""}, "by": "n", "cancelled": True}
     for name in ("b", "cancelled and forgotten"):
