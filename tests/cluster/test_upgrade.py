@@ -70,7 +70,9 @@ RESULTS = {
 
 def previous_release() -> tuple[str, str]:
     """Return the commit and the version of the latest release other than this checkout's version."""
-    log = checkout.succeed(ROOT, "git log --format='%h %s' -E --grep='^Release [0-9]+[.][0-9]+[.][0-9]+$'")
+    log = checkout.succeed(
+        ROOT, "git log --format='%h %s' -E --grep='^Release [0-9]+[.][0-9]+[.][0-9]+(rc[0-9]+)?$'"
+    )
     releases = [(line.split()[0], line.split()[-1]) for line in log.splitlines()]
     return next(release for release in releases if release[1] != __version__)
 
