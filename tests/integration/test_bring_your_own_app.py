@@ -193,6 +193,7 @@ def test_refuses_a_release_that_needs_an_undeclared_environment_variable(
     monkeypatch.setitem(ENVIRONMENT, "SHOP_PARTNER", "only here")
     source = Path(shutil.copytree(SHOP, tmp_path / "source"))
     (source / "shop" / "orders.py").write_text('import os\n\nos.environ["SHOP_PARTNER"]\n')
+    eventually(lambda: not cluster.running("STOPPING"), what="the nodes of earlier releases have exited")
     before = cluster.running()
     settings = {**APP, "app_source": str(wheel_of(source, tmp_path / "dist"))}
     good = (cluster.variables).read_text()

@@ -123,6 +123,7 @@ def test_a_release_under_load_loses_no_task_and_runs_none_twice(cluster: LocalCl
     cluster.healthy()
     assert environment(cluster, rolled["release"]) == environment(cluster, rolled["before"])
     assert monitoring(cluster) == before, "a release that changes only code does not restart Flower"
+    wait_for_old_node(cluster)
 
 
 @pytest.mark.long

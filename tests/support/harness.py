@@ -250,10 +250,10 @@ class LocalCluster:
         return [item for item in found if item["statename"] in states.split("|")]
 
     def running(self, states: str = "RUNNING|STARTING|STOPPING") -> dict[str, int]:
-        """Return service name -> pid for the services in ``states``; 0 for one that is not RUNNING."""
+        """Return service name -> pid for the services in ``states``; 0 for one that is STOPPING."""
         programs = self._programs(states)
         return {
-            program["name"]: program["pid"] if program["statename"] == "RUNNING" else 0
+            program["name"]: 0 if program["statename"] == "STOPPING" else program["pid"]
             for program in programs
         }
 
