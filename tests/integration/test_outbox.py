@@ -132,6 +132,11 @@ def test_unroutable_messages_do_not_block_the_others(
         results = [outbox.add(call, connection) for call in [*calls, chord(calls[:2], calls[2])]]
         for result, change in ((results[3], "exchange = 'gone'"), (results[5], "routing_key = 'gone'")):
             connection.execute(text(f"UPDATE {MESSAGES} SET {change} WHERE task_id = :id"), {"id": result.id})
+
+    def stored() -> set[str]:
+        with engine.connect() as connection:
+            return set(connection.scalars(text(f"SELECT task_id FROM {MESSAGES}")))
+
     stop = threading.Event()
     relay = threading.Thread(target=Relay(operator, engine, stop).run)
     relay.start()
@@ -139,8 +144,8 @@ def test_unroutable_messages_do_not_block_the_others(
         held = {results.pop(5).id, results.pop(3).id}
         for result in results:
             result.get(timeout=WAIT_TIMEOUT)
-        with engine.connect() as connection:
-            assert set(connection.scalars(text(f"SELECT task_id FROM {MESSAGES}"))) == held
+        # A task can finish before the relay has deleted its row.
+        eventually(lambda: stored() == held, what="only the unroutable messages are left")
     finally:
         stop.set()
         relay.join()
