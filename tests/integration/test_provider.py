@@ -30,7 +30,6 @@ from labcluster import MEASUREMENTS
 
 from clusterkit.ops.state import audit
 from clusterkit.ops.state.credentials import secrets
-from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.errors import MessageTooLargeError
 from clusterkit.runtime.executor import ClusterExecutor
 
@@ -178,13 +177,13 @@ def stays_within_the_limits(app: App, broker: provider.Broker) -> None:
         assert list(executor.map(quote, texts, chunksize=12, timeout=WAIT_TIMEOUT)) == texts
 
     def prefetch_has_grown() -> bool:  # on its own broker, the node would add a consumer to each queue
-        submit_many("ledger.app.spare", [()] * 200, app=producer, queue="default", ignore_result=True)
         consumers = broker.api.request("GET", f"consumers/{app.name}")
         return any(
             consumer["queue"]["name"] == "e" and consumer["prefetch_count"] > 8 for consumer in consumers
         )
 
-    eventually(prefetch_has_grown, what="the node prefetches more", cluster=app, every=0.3)  # never idle
+    with load.busy(producer, "default", "ledger.app.spare"):  # a node that is idle for 1 s prefetches less
+        eventually(prefetch_has_grown, what="the node prefetches more", cluster=app, every=0.3)
     policy = broker.api.request("GET", f"queues/{app.name}/default")["effective_policy_definition"]
     assert policy["consumer-timeout"] > provider.AMAZON["consumer_timeout"]
 

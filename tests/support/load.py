@@ -34,14 +34,14 @@ SOURCE = ROOT / "tests" / "apps" / "ledger"
 
 
 @contextlib.contextmanager
-def busy(app: Celery, queue: str) -> Iterator[None]:
-    """Send tasks of the example app to ``queue`` as fast as they finish."""
+def busy(app: Celery, queue: str, task: str = "tasks.probes.echo") -> Iterator[None]:
+    """Send calls of ``task``, without arguments, to ``queue`` as fast as they finish."""
     stop = threading.Event()
 
     def produce() -> None:
         while not stop.is_set():
-            submit_many("tasks.probes.echo", [()] * 100, app=app, queue=queue, ignore_result=True)
-            app.send_task("tasks.probes.echo", queue=queue).get(timeout=WAIT_TIMEOUT)
+            submit_many(task, [()] * 100, app=app, queue=queue, ignore_result=True)
+            app.send_task(task, queue=queue).get(timeout=WAIT_TIMEOUT)
 
     with ThreadPoolExecutor(1) as thread:
         producing = thread.submit(produce)
