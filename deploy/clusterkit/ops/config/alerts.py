@@ -166,7 +166,7 @@ def _queue_alerts(cluster: Cluster) -> Iterator[Alert]:
         f' and on () clusterkit_queue_messages_ready{{queue="{DEAD_LETTERS}"}} > 0',
         "1m",
         "tasks from queue {{ $labels.queue }} were dead-lettered",
-        "Reason: {{ $labels.reason }}. These tasks will not run unless you replay them.",
+        "Reason: {{ $labels.reason }}. These tasks will not run unless you retry them.",
         cluster.command("failed list --dead"),
     )
     yield Alert(

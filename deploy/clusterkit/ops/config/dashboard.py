@@ -176,7 +176,7 @@ _SECTIONS: Final = (
         ),
         _Panel(
             "Newly dead-lettered tasks",
-            "Tasks that will not run unless they are replayed, by queue and RabbitMQ's dead-letter reason.",
+            "Tasks that will not run unless they are retried, by queue and RabbitMQ's dead-letter reason.",
             {"{{queue}} {{reason}}":
                 "sum by (queue, reason)"
                 f" (increase(clusterkit_dead_letters_total{_QUEUES}[$__rate_interval])) > 0"},

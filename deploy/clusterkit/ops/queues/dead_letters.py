@@ -227,13 +227,13 @@ def replay(  # noqa: PLR0913
             for dead in _parsed(cluster, reader, selection):
                 if interrupted():
                     raise InterruptedByUserError(
-                        f"interrupted: replayed {replayed.number} of {surveyed.matched}"
+                        f"interrupted: retried {replayed.number} of {surveyed.matched}"
                         f" {selection.source.noun}s; the rest are still in the queue",
                         next_step="run the same command to resume",
                     )
                 if _is_selected(dead, selection, surveyed):
                     results.replay(dead, destination, publisher, reader, replayed)
-                    report(f"{replayed.number} of {surveyed.matched} replayed")
+                    report(f"{replayed.number} of {surveyed.matched} retried")
     if replayed.left and not (replayed.queues or replayed.succeeded):
         raise _AllSkippedError(replayed.left, selection.source)
     return replayed
@@ -293,8 +293,8 @@ class _AllSkippedError(UnknownTaskError):
     def __init__(self, reasons: Counter[str], source: Source) -> None:
         summary = "; ".join(f"{count} x {reason}" for reason, count in reasons.most_common())
         super().__init__(
-            f"{reasons.total()} {source.noun}s not replayed: {summary}",
-            next_step="deploy a release that has the task, or pass --to QUEUE; --force replays unknown and"
+            f"{reasons.total()} {source.noun}s not retried: {summary}",
+            next_step="deploy a release that has the task, or pass --to QUEUE; --force retries unknown and"
             " expired tasks anyway, and clears `expires`",
         )
         self.reasons = reasons

@@ -179,7 +179,7 @@ def test_failed_retry_reports_skipped_messages_with_reason(capsys: pytest.Captur
         Replayed(Counter(cpu=2), Counter({"queue old is not in the inventory: --to QUEUE": 1})), "none"
     )
     assert capsys.readouterr().out.splitlines() == [
-        "2 replayed to queue cpu",
+        "2 retried in queue cpu",
         "1 skipped: queue old is not in the inventory: --to QUEUE",
     ]
 

@@ -250,7 +250,7 @@ def retry(
 
 def _show_replayed(done: Replayed, nothing: str) -> None:
     for queue, number in sorted(done.queues.items()):
-        print_line(f"{number} replayed to queue {queue}")
+        print_line(f"{number} retried in queue {queue}")
     for why, number in done.left.items():
         print_line(f"{number} skipped: {why}")
     if done.succeeded:
