@@ -208,9 +208,7 @@ def test_status_reports_a_stopped_broker_and_a_deleted_queue_and_up_restores_the
     with transport.connected(cluster.model) as connection, connection.channel() as channel:
         channel.queue_delete(DEAD_LETTERS)
     app.send_task("tasks.nobody.knows", queue="io")
-    eventually(
-        lambda: "dead letters cannot leave queue" in str(cluster.status()["problems"]), what="it is reported"
-    )
+    eventually(lambda: "cannot leave queue" in str(cluster.status()["problems"]), what="it is reported")
     supervisorctl = str(cluster.home / "bin" / "supervisorctl")
     subprocess.run([supervisorctl, "stop", "rabbitmq"], check=True, capture_output=True)
     try:

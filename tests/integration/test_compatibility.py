@@ -63,7 +63,7 @@ def wait_for(live: LiveCluster, text: str) -> None:
 def test_names_every_place_where_a_call_may_wait_and_uses_up_no_delivery(live: LiveCluster) -> None:
     live.producer().send_task("other", queue="io")
     live.producer().send_task("other", countdown=DELAY)
-    wait_for(live, "1 messages are delayed")
+    wait_for(live, "1 message is delayed")
     refused = check(live, OLD, RENAMED)
     assert refused.startswith("refused: nothing was changed")
     for part in ("send(to) becomes (address): has no parameter to", "safe way: keep", "queue io holds 1 "):
@@ -108,9 +108,9 @@ def test_an_idle_cluster_takes_a_change_unless_a_kept_or_scheduled_call_breaks(l
 
     later = live.producer().signature("send", kwargs={"to": "ann"}, immutable=True)
     keep(live, DEAD_LETTERS, "other", [[], {}, {"chain": [later]}])
-    wait_for(live, "1 calls of send among the dead letters")
+    wait_for(live, "1 call of send among the dead letters")
     keep(live, FAILED, "send", [[], {"to": "ann"}, {}])
-    wait_for(live, "1 calls of send among the failed tasks")
+    wait_for(live, "1 call of send among the failed tasks")
 
 
 def test_refuses_a_rollback_for_the_calls_that_a_worker_holds(live: LiveCluster, tmp_path: Path) -> None:
@@ -124,7 +124,7 @@ def test_refuses_a_rollback_for_the_calls_that_a_worker_holds(live: LiveCluster,
         producer.send_task("send", ["ben"], queue="io")
         producer.send_task("send", ["cy"], {"urgent": True}, queue="io")
         eventually(lambda: node in replies.listeners(live.model), what="the broker lists the node")
-        seen = "such calls are waiting:\n  1 calls of audit in the worker nodes\n  1 calls of send in the"
+        seen = "such calls are waiting:\n  1 call of audit in the worker nodes\n  1 call of send in the"
         eventually(lambda: seen in check(live, EXTENDED, OLD, is_back=True), what="both are seen", every=1)
         unrelated = app(send="(to, urgent=...)", audit="(result)", export="()")
         assert not check(live, unrelated, EXTENDED, is_back=True).startswith("refused")

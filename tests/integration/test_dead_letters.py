@@ -278,7 +278,7 @@ def test_reports_a_full_dead_letter_queue_and_loses_no_message(
 
         def is_reported() -> bool:
             output = str(cluster.status()["problems"])
-            return f"{DEAD_LETTERS} is full" in output and "dead letters cannot leave queue default" in output
+            return f"{DEAD_LETTERS} is full" in output and "cannot leave queue default" in output
 
         eventually(is_reported, what="the status reports it", cluster=cluster)
     finally:

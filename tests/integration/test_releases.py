@@ -370,7 +370,7 @@ def test_refuses_a_release_that_renames_a_parameter_while_old_calls_wait(
         for command in ("cluster-plan", "cluster-release"):
             refused = cluster.make(command, code=8).stderr.partition("nothing was changed")[2]
             assert "work(run, number, seconds) becomes (run, number, duration): has no parameter" in refused
-            assert re.search(r"queue default holds \d+ messages", refused), refused
+            assert re.search(r"queue default holds [\d,]+ message", refused), refused
             assert not re.search(r"spare|added", refused), "these changes are compatible"
         assert cluster.running() == before
     finally:

@@ -13,6 +13,7 @@ from clusterkit.ops.cli.options import ClusterName, Json  # noqa: TC001 - typer 
 from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory import loader, project_root
+from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 
 _STYLES: Final = {"error": "bold red", "warning": "bold yellow", "info": "bold", "accepted": "bold dim"}
@@ -60,7 +61,7 @@ def check(
         if warnings:
             step = f"fix each warning, or use `accepted_findings`; then {step}"
         lines = {
-            "checked": f"{loaded.celery_app}: {done.tasks} tasks; queues: {len(done.queues)}",
+            "checked": f"{loaded.celery_app}: {counted(done.tasks, 'task')}; queues: {len(done.queues)}",
             "started": ", ".join(done.started),
             "not tried": ", ".join(done.untried),
             "found": f"{report.summary()}; see --all, {REFERENCE}" if report.findings else "nothing",

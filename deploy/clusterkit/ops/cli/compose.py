@@ -19,6 +19,7 @@ from clusterkit.ops.cli.options import (
 )
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.ops.common import resources
+from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime.errors import BadInputError, NoClusterError
 
 if TYPE_CHECKING:
@@ -77,7 +78,7 @@ def up(
         )
         return
     views.show_probes(done.probes, stdout)
-    changes = f"{done.changes} containers started" if done.changes else "no change"
+    changes = f"{counted(done.changes, 'container')} started" if done.changes else "no change"
     summary = f"{changes}, {done.seconds:.0f} s, release {done.release}"
     views.show_up(project.cluster, summary, "compose status", stdout)
 

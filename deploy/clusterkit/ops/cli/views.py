@@ -16,6 +16,7 @@ from clusterkit.ops.config import urls
 from clusterkit.ops.health.models import RETIRING
 from clusterkit.ops.health.preflight.report import Verdict
 from clusterkit.runtime._util.durations import duration
+from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 if TYPE_CHECKING:
@@ -61,7 +62,9 @@ def show(status: Status, console: Console) -> None:
     for line in leak_lines(status.nodes):
         _print(console, "stuck", line, "yellow")
     serving = sum(not node.retiring for node in status.nodes)
-    healthy = "" if status.problems else f"{serving} worker nodes, RabbitMQ {status.broker_version}"
+    healthy = (
+        "" if status.problems else f"{counted(serving, 'worker node')}, RabbitMQ {status.broker_version}"
+    )
     show_findings(status.findings, healthy, console)
 
 
@@ -80,7 +83,10 @@ def _facts(status: Status) -> Iterator[tuple[str, str]]:
     if status.delayed:
         yield (
             "delayed",
-            f"{status.delayed} tasks wait for an ETA, a countdown, a retry, a key or a rate limit",
+            (
+                f"{counted(status.delayed, 'task')} waiting for an ETA, a countdown, a retry,"
+                " a key or a rate limit"
+            ),
         )
     if status.store_master:
         yield "results", f"the master is on {status.store_master}"
@@ -93,7 +99,7 @@ def _facts(status: Status) -> Iterator[tuple[str, str]]:
         yield "backup", "none was made on this machine"
     if status.outbox:
         since = f", the oldest for {duration(int(status.outbox.oldest))}" if status.outbox.tasks else ""
-        yield "outbox", f"{status.outbox.tasks} tasks waiting{since}"
+        yield "outbox", f"{counted(status.outbox.tasks, 'task')} waiting{since}"
 
 
 def _print(console: Console, label: str, text: str, style: str = "bold") -> None:
@@ -115,7 +121,8 @@ def leak_lines(nodes: Iterable[NodeStatus]) -> list[str]:
                 f"{stuck_task['task']}[{stuck_task['id']}]" for stuck_task in node.stuck.get("last", ())[-1:]
             ]
             lines.append(
-                f"{node.name} recovered {messages} leaked messages and {slots} leaked slots"
+                f"{node.name} recovered {counted(messages, 'leaked message')}"
+                f" and {counted(slots, 'leaked slot')}"
                 f"{', most recently ' if last else ''}{''.join(last)}; see its log"
             )
     return lines
@@ -179,7 +186,7 @@ def _node_table(status: Status) -> Table:
 
 def _node_state(node: NodeStatus) -> str:
     if node.retiring:
-        return f"retiring as {node.celery_name}, {node.running} tasks running"
+        return f"retiring as {node.celery_name}, {counted(node.running, 'task')} running"
     return node.problem or "ok"
 
 
@@ -343,7 +350,7 @@ def show_deployed(cluster: Cluster, deployed: Deployed, console: Console) -> Non
             answers = [node.problem or "external"]
         table.add_row(node.name, node.pool, str(node.concurrency), ", ".join(node.queues), ", ".join(answers))
     console.print(table)
-    changes = f"{deployed.changes} changes" if deployed.changes else "no change"
+    changes = counted(deployed.changes, "change") if deployed.changes else "no change"
     summary = f"{changes}, {deployed.seconds:.0f} s, release {deployed.release}"
     show_up(cluster, summary, "cluster status", console)
 

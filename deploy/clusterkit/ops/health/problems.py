@@ -19,6 +19,7 @@ from clusterkit.ops.state.sharing import snapshot
 from clusterkit.runtime._config.celery_settings import describe_tested
 from clusterkit.runtime._queues.health import list_names, of_broker
 from clusterkit.runtime._queues.pausing import UNSUPPORTED
+from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime.contract.counters import CLOCK_TOLERANCE
 from clusterkit.runtime.contract.node_name import logical
 
@@ -486,7 +487,9 @@ def of_outbox(cluster: Cluster, waiting: Backlog | None) -> list[Finding]:
         return []
     if waiting:
         logs = cluster.log_command("outbox", "scheduler")
-        what = f"{waiting.tasks} tasks wait in the outbox, the oldest for {waiting.oldest:.0f} s"
+        what = (
+            f"{counted(waiting.tasks, 'task')} waiting in the outbox, the oldest for {waiting.oldest:.0f} s"
+        )
         return [Finding(what, f"check the relay's log with `{logs}`")]
     what = "no outbox relay is reporting the backlog"
     return [Finding(what, f"{_IF_PERSISTENT}, {restart(cluster, 'outbox')}", in_app=True)]

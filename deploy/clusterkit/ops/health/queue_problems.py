@@ -14,6 +14,7 @@ from clusterkit.ops.inventory import loader
 from clusterkit.ops.remote.replies import listening
 from clusterkit.runtime._config.capabilities import fitted
 from clusterkit.runtime._queues import health
+from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime._util.quorum_members import UNKNOWN
 from clusterkit.runtime.contract import app_queues
 from clusterkit.runtime.contract.failure_record import FAILED
@@ -68,7 +69,7 @@ def check(facts: Facts, consumed: Collection[str]) -> Iterator[Finding]:
         if name in queues and belongs_to_app(cluster, queues[name]):
             continue
         yield Finding(
-            f"{held} dead letters cannot leave queue {name}",
+            f"{counted(held, 'dead letter')} cannot leave queue {name}",
             f"run `{up(cluster)}` to declare missing queues, or `{cluster.command('failed drop --dead')}`"
             " if the dead-letter queue is full",
         )
@@ -76,7 +77,7 @@ def check(facts: Facts, consumed: Collection[str]) -> Iterator[Finding]:
     if facts.unchecked:
         yield Finding(f"the queues' replicas could not be checked: {facts.unchecked}", "try again")
     if DEAD_LETTERS in queues and (dead := queues[DEAD_LETTERS].ready):
-        what = f"{dead} dead letters, which no worker could run"
+        what = f"{counted(dead, 'dead letter')}, which no worker could run"
         yield Finding(what, cluster.command("failed list --dead"), Severity.REMARK)
     yield from _obsolete(cluster, queues, declared["bindings"])
 
@@ -228,7 +229,8 @@ def _obsolete(
         if own or queue.consumers or belongs_to_app(cluster, queue):
             continue
         messages = queue.messages
-        what = f"queue {name} is not in the inventory any more and holds {messages or 'no'} messages"
+        contents = counted(messages, "message") if messages else "no messages"
+        what = f"queue {name} is not in the inventory any more and holds {contents}"
         advice = _removal_advice(cluster, name)
         if queue.type != "quorum" and not cluster.stock:
             advice = f"if the app uses it through kombu, add it to `app_queues`; if it has tasks, {advice}"

@@ -33,6 +33,7 @@ from clusterkit.runtime._queues.health import list_names
 from clusterkit.runtime._queues.messages import MAX_PREFETCH, check_delivery_limit
 from clusterkit.runtime._queues.replay import Destination, Replayed, Report, Results, announce, with_reasons
 from clusterkit.runtime._store.connection import store_client
+from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.errors import (
@@ -293,7 +294,7 @@ class _AllSkippedError(UnknownTaskError):
     def __init__(self, reasons: Counter[str], source: Source) -> None:
         summary = "; ".join(f"{count} x {reason}" for reason, count in reasons.most_common())
         super().__init__(
-            f"{reasons.total()} {source.noun}s not retried: {summary}",
+            f"{counted(reasons.total(), source.noun)} not retried: {summary}",
             next_step="deploy a release that has the task, or pass --to QUEUE; --force retries unknown and"
             " expired tasks anyway, and clears `expires`",
         )

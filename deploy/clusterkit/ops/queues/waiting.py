@@ -22,6 +22,7 @@ from clusterkit.ops.remote import replies, session
 from clusterkit.ops.remote.management import STATS_DELAY
 from clusterkit.runtime._queues.dead_message import DeadLetter
 from clusterkit.runtime._store import rejections
+from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime.contract import calls
 from clusterkit.runtime.contract.calls import Call
 from clusterkit.runtime.contract.failure_record import FAILED
@@ -55,7 +56,8 @@ def unread(cluster: Cluster, *, confirm: bool) -> list[str]:
         with session.store(cluster) as store:
             unsent = backlog.read(store)
         if unsent is None or unsent.tasks:
-            found.append(f"the outbox holds {unsent.tasks if unsent else 'an unknown number of'} tasks")
+            contents = counted(unsent.tasks, "task") if unsent else "an unknown number of tasks"
+            found.append(f"the outbox holds {contents}")
     return found
 
 
@@ -76,10 +78,11 @@ def _in_queues(cluster: Cluster) -> list[str]:
             if name.startswith(DELAY_PREFIX):
                 delayed += messages
             elif messages or not queue.counted:
-                found.append(f"queue {name} holds {messages or 'an unknown number of'} messages")
+                contents = counted(messages, "message") if messages else "an unknown number of messages"
+                found.append(f"queue {name} holds {contents}")
             elif queue.in_rate or queue.out_rate:
                 found.append(f"queue {name} is receiving messages")
-    return [*found, *([f"{delayed} messages are delayed"] if delayed else [])]
+    return [*found, *([f"{counted(delayed, 'message is', 'messages are')} delayed"] if delayed else [])]
 
 
 def in_workers(cluster: Cluster) -> Counter[Call]:

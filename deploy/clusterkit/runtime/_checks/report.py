@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from clusterkit.runtime._checks import rules
 from clusterkit.runtime._checks.findings import RULES, SEVERITIES
+from clusterkit.runtime._util.plurals import counted
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
@@ -118,7 +119,7 @@ class Report:
     def summary(self) -> str:
         """Return the number of findings of each kind, as in ``0 errors, 1 warning, 2 infos, 1 accepted``."""
         counts = {name: sum(finding.severity == name for finding in self.open) for name in SEVERITIES}
-        parts = [f"{count} {name}{'' if count == 1 else 's'}" for name, count in counts.items()]
+        parts = [counted(count, name) for name, count in counts.items()]
         return ", ".join([*parts, f"{len(self.findings) - len(self.open)} accepted"])
 
     def to_json(self) -> list[dict[str, Any]]:

@@ -46,9 +46,9 @@ _STORE_TIMEOUT: Final = 2.0  # seconds
 #: Headers that a replay removes. With its old `SINCE`, a unique task would reuse an earlier run's result.
 _NOT_REPLAYED: Final = frozenset({FAILURE, SINCE, DELIVERIES, DEFERRED})
 
-#: Follows the number of `Replayed.chords`.
+#: Follows the number of `Replayed.chords` and its noun.
 CHORDS_STAY_FAILED: Final = (
-    "chords had a retried member. A chord that has already failed stays failed, and its callback does not"
+    "had a retried member. A chord that has already failed stays failed, and its callback does not"
     " run: send it again."
 )
 

@@ -71,7 +71,7 @@ def test_a_dry_run_lists_the_obstacles_and_the_import_then_moves_everything(
         store.set(LOCK, "a scheduler")
         pausing.save(store, "cpu", "ann", "moved")
         import_tasks(str(old.directory), str(live.directory), allow_missing=True, dry_run=True)
-        assert "1 results" in capsys.readouterr().out
+        assert "1 result and" in capsys.readouterr().out
         assert (stops.called, store.exists(RESULT)) == (False, 0)
         import_tasks(str(old.directory), str(live.directory), allow_missing=True, yes=True, as_json=True)
         assert store.exists(RESULT)

@@ -655,7 +655,7 @@ def test_every_problem_names_a_command() -> None:
             '{"tasks": 7, "oldest": 130.0}',
             "outbox    7 tasks waiting, the oldest for 2m",
             (
-                "7 tasks wait in the outbox, the oldest for 130 s: check the relay's log with"
+                "7 tasks waiting in the outbox, the oldest for 130 s: check the relay's log with"
                 " `clusterkit cluster logs --service outbox`"
             ),
         ),
@@ -758,7 +758,7 @@ def test_shows_recovered_message_and_slot_leaks() -> None:
     out = io.StringIO()
     views.show(found, Console(file=out, width=200))
     assert (
-        "cpu@localhost recovered 2 leaked messages and 1 leaked slots, most recently shop.ping[1]"
+        "cpu@localhost recovered 2 leaked messages and 1 leaked slot, most recently shop.ping[1]"
         in out.getvalue()
     )
     node = next(node for node in found.to_json()["nodes"] if node["name"] == "cpu@localhost")

@@ -267,7 +267,7 @@ def test_refuses_a_chord_whose_counter_would_stay_behind(
     assert job(inventory, server, 1).survey(dry_run=True).problems == []
     for results in (0, None):
         (problem,) = job(inventory, server, results).survey(dry_run=True).problems
-        assert "for 1 chords whose tasks are waiting" in problem
+        assert "for 1 chord whose tasks are waiting" in problem
     assert job(inventory, server, 0, allow_missing=True).survey(dry_run=True).problems == []
 
 

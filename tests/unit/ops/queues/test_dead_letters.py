@@ -169,7 +169,7 @@ def test_replay_skips_messages_from_unknown_queues(cluster: Cluster, dead: DeadL
 )
 def test_replay_fails_if_it_skips_every_message(only: Message, cluster: Cluster, dead: DeadLetters) -> None:
     dead.queued = [only]
-    with pytest.raises(UnknownTaskError, match="1 dead letters not retried: 1 x "):
+    with pytest.raises(UnknownTaskError, match="1 dead letter not retried: 1 x "):
         replay(cluster)
     dead.queued = []
     assert replay(cluster).number == 0, "an empty selection is not an error"

@@ -12,6 +12,7 @@ from clusterkit.ops.cli.console import print_json, print_line, stderr
 from clusterkit.ops.cli.options import ROOT, ClusterName, Json, load, load_deployed
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.ops.inventory import project_root
+from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import BadInputError
 
@@ -70,7 +71,8 @@ def backup(
         )
         return
     print_line(
-        f"{path}: {path.stat().st_size // 1000} kB, {len(made.schedule)} schedule entries. {_EXCLUDED}",
+        f"{path}: {path.stat().st_size // 1000} kB,"
+        f" {counted(len(made.schedule), 'schedule entry', 'schedule entries')}. {_EXCLUDED}",
         markup=False,
     )
     print_line("Store the file and its password on another machine.")
@@ -171,7 +173,7 @@ def _show(done: Restored, content: Backup, *, has_later_secrets: bool) -> None:
         f"secrets    {whose}",
         f"release    {done.deployed.release}",
         *(f"declared   {what}" for what in done.definitions),
-        f"schedule   {done.schedule} entries restored{kept}",
+        f"schedule   {counted(done.schedule, 'entry', 'entries')} restored{kept}",
         *(f"paused     {pause}" for pause in content.paused),
         *(f"drained    {mark}" for mark in done.drained),
         f"restored   cluster {content.cluster}, {done.deployed.seconds:.0f} s",

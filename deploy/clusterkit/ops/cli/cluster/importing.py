@@ -15,6 +15,7 @@ from clusterkit.ops.common.errors import ClusterUnhealthyError, PreflightError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.common.tables import new_table
 from clusterkit.runtime._queues.dead_message import readable
+from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import BadInputError
 
@@ -172,4 +173,6 @@ def _show(report: Report, title: str, verb: str, *, as_json: bool) -> None:
     for queue in sorted(report.waiting + report.delayed + report.kept):
         table.add_row(escape(readable(queue)), *(f"{counts[queue]:,}" for counts in columns.values()))
     stdout.print(table)
-    print_line(f"{verb:9} {report.results:,} results and {report.chords:,} unfinished chords")
+    print_line(
+        f"{verb:9} {counted(report.results, 'result')} and {counted(report.chords, 'unfinished chord')}"
+    )

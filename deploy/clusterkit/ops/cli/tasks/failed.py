@@ -25,6 +25,7 @@ from clusterkit.runtime._queues.dead_message import (
     readable,
 )
 from clusterkit.runtime._util import task_ids
+from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
 
@@ -100,15 +101,13 @@ def list_failed(
     for _, failed in dead_letters.read(loaded, selection, _warn, totals.append):
         groups.add(failed)
         newest.appendleft(failed.to_json(redact=redact))
-    counted = [asdict(replace(group, error=HIDDEN) if redact else group) for group in groups.largest_first()]
+    rows = [asdict(replace(group, error=HIDDEN) if redact else group) for group in groups.largest_first()]
     if as_json:
         counts = {"shown": len(newest), "matched": groups.total, "total": totals[0]}
-        print_json(
-            {"groups": counted, "failed": list(newest), **counts} | ({"incomplete": gap} if gap else {})
-        )
+        print_json({"groups": rows, "failed": list(newest), **counts} | ({"incomplete": gap} if gap else {}))
         return
     if newest:
-        _print_table(("count", "kind", "task", "last", "error"), counted, source)
+        _print_table(("count", "kind", "task", "last", "error"), rows, source)
         print_line("")
         deaths = ("reason", "times") if source == DEAD else ()
         _print_table(("id", "time", "queue", "task", "kind", *deaths, "arguments"), newest, source)
@@ -240,7 +239,8 @@ def retry(
         _warn(f"the tasks will wait, because {pause}")
     if done.chords:
         show = loaded.command("task show", min(done.chords))
-        _warn(f"{len(done.chords)} {CHORDS_STAY_FAILED} See {show}; --json lists all their callbacks")
+        chords = counted(len(done.chords), "chord")
+        _warn(f"{chords} {CHORDS_STAY_FAILED} See {show}; --json lists all their callbacks")
     if as_json:
         counts = {"retried": done.number, "queues": dict(done.queues), "left": dict(done.left)}
         print_json(counts | {"succeeded": done.succeeded, "chords": sorted(done.chords)})

@@ -12,6 +12,7 @@ from clusterkit.ops.cli.options import ClusterName, Json, command_group, load_de
 from clusterkit.ops.cli.tasks import pause
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.ops.common.tables import new_table
+from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 
 commands = command_group("List, pause, resume, dump, load and remove queues.")
@@ -85,7 +86,7 @@ def dump(
         print_json({"queue": queue, "file": str(file), "messages": taken})
     else:
         print_line(
-            f"{taken} messages of queue {queue} are in {file}. To restore them:"
+            f"{counted(taken, 'message')} of queue {queue} saved in {file}. To restore them:"
             f" {loaded.command('queue load', file)}"
         )
         if queue in loaded.queues:
@@ -127,7 +128,7 @@ def load_file(
         )
         return
     earlier = f", {done.before} were loaded earlier" if done.before else ""
-    print_line(f"{done.now} messages published to queue {done.queue}{earlier}")
+    print_line(f"{counted(done.now, 'message')} published to queue {done.queue}{earlier}")
 
 
 @commands.command()
@@ -158,4 +159,4 @@ def remove(
     if as_json:
         print_json({"queue": queue, "to": to, "messages": moved})
     else:
-        print_line(f"deleted queue {queue}; moved {moved} messages to queue {to}")
+        print_line(f"deleted queue {queue}; moved {counted(moved, 'message')} to queue {to}")

@@ -28,6 +28,7 @@ from clusterkit.ops.state.records import releases
 from clusterkit.runtime._checks import review
 from clusterkit.runtime._store import revokes
 from clusterkit.runtime._store.connection import RETRY_TIMEOUT, store_addresses, store_client
+from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.cluster_file import NODE, ClusterFile
 from clusterkit.runtime.contract.failure_record import FAILED
@@ -324,7 +325,10 @@ def _move_results(old: Cluster, new: Cluster, report: Report, progress: Progress
         if target.exists(revokes.KEY):
             _broadcast_revokes(new, target)
     report.results, report.chords, report.warnings = copier.results, copier.chords, [*copier.problems()]
-    progress.done(f"{copier.results:,} results, {copier.chords:,} chords", changed=bool(copier.results))
+    progress.done(
+        f"{counted(copier.results, 'result')}, {counted(copier.chords, 'chord')}",
+        changed=bool(copier.results),
+    )
 
 
 def _broadcast_revokes(cluster: Cluster, store: redis.Redis) -> None:

@@ -30,6 +30,7 @@ from clusterkit.ops.remote.replies import from_all
 from clusterkit.ops.state.lock import audited
 from clusterkit.runtime._queues.dead_message import readable
 from clusterkit.runtime._store.connection import RETRY_TIMEOUT, store_client
+from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.contract import priority_order
 from clusterkit.runtime.contract.cluster_file import ClusterFile
@@ -229,7 +230,7 @@ class Import:
             # If others have one, the backend is right: a producer may still be sending the chord's header.
             is_certain = lost == chords and not self._request.allow_missing
             (report.problems if is_certain else report.warnings).append(
-                f"found no counter{place} for {len(lost):,} chords whose tasks are waiting, such as"
+                f"found no counter{place} for {counted(len(lost), 'chord')} whose tasks are waiting, such as"
                 f" {readable(min(lost))}, so they would never finish: {advice}, set `result_backend: app`"
                 " in the inventory, or pass --allow-missing to give them up"
             )
@@ -258,7 +259,8 @@ class Import:
                 if copier.revoked and (silent := unresponsive_nodes(cluster)):
                     progress.notify(f"these nodes did not confirm the revoked tasks: {', '.join(silent)}")
                 progress.done(
-                    f"{copier.results:,} results, {copier.chords:,} chords", changed=bool(copier.size)
+                    f"{counted(copier.results, 'result')}, {counted(copier.chords, 'chord')}",
+                    changed=bool(copier.size),
                 )
             progress.start(MESSAGES)
             self._forward(Publisher(connection, cluster), copier, report, progress, idle)
@@ -305,15 +307,15 @@ class Import:
                 # The last read must follow an earlier quiet round: a producer may just have sent and left.
                 quiet_since = None if batch or awaited else quiet_since or time.monotonic()
                 if quiet_since and is_last:
-                    progress.done(f"{report.total:,} tasks forwarded", changed=bool(report.total))
+                    progress.done(f"{counted(report.total, 'task')} forwarded", changed=bool(report.total))
                     return
                 is_last = quiet_since is not None and started - quiet_since >= idle
                 if not (batch or is_last):
                     state = f"waiting for {awaited}" if awaited else f"finishing after {idle:g} s without one"
-                    progress.doing(f"{report.total:,} tasks forwarded; {state}")
+                    progress.doing(f"{counted(report.total, 'task')} forwarded; {state}")
                     time.sleep(_POLL_INTERVAL)
             raise InterruptedByUserError(
-                f"interrupted after forwarding {report.total:,} tasks",
+                f"interrupted after forwarding {counted(report.total, 'task')}",
                 next_step="nothing is lost; run the same command to resume",
             )
 
@@ -342,7 +344,7 @@ class Import:
                 remove = self._request.broker.errors()(item.remove)
                 publisher.move(replace(message, properties=properties), target, remove, delay=delay)
                 (report.delayed if delay else report.waiting)[queue] += 1
-                progress.doing(f"{report.total:,} tasks forwarded")
+                progress.doing(f"{counted(report.total, 'task')} forwarded")
                 continue
             report.kept[queue] += bool(message)
             if report.kept[queue] == 1:

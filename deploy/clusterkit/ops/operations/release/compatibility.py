@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.runtime._checks import review, signatures
+from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.errors import ClusterkitError
@@ -158,7 +159,7 @@ def _broken(
             )
         )
     }
-    return [f"{number} calls of {task} {where}" for task, number in numbers.items()]
+    return [f"{counted(number, 'call')} of {task} {where}" for task, number in numbers.items()]
 
 
 def _section(title: str, lines: Iterable[str]) -> str:

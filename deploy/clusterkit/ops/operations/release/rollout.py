@@ -38,6 +38,7 @@ from clusterkit.ops.state.records import deployed, releases
 from clusterkit.ops.state.sharing import snapshot
 from clusterkit.runtime._checks import review
 from clusterkit.runtime._queues.dead_message import readable
+from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime._util.redaction import redacted
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, InterruptedByUserError
 
@@ -858,7 +859,8 @@ def show(rolled: RolloutResult, console: Console) -> None:
     for node in rolled.nodes:
         if node.retiring:
             console.print(
-                f"          {node.celery_name} is finishing {node.running} tasks on the previous release",
+                f"          {node.celery_name} is finishing {counted(node.running, 'task')}"
+                " on the previous release",
                 highlight=False,
             )
     show_missing_evidence(rolled.missing_evidence, console)

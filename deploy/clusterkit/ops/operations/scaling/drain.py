@@ -22,6 +22,7 @@ from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.remote.replies import from_all
 from clusterkit.ops.state.lock import add_to_audit, cluster_lock, locked_progress
 from clusterkit.ops.state.records import drain_marks
+from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.contract.replies import REQUEUE_COMMAND, Requeued
 from clusterkit.runtime.errors import (
@@ -301,7 +302,7 @@ def _wait_for_tasks(
             )
         time.sleep(_POLL_INTERVAL)
     progress.start(_RUNNING)
-    progress.done(f"no tasks are running on {host}; requeued {nodes.requeued} prefetched messages")
+    progress.done(f"no tasks are running on {host}; requeued {counted(nodes.requeued, 'prefetched message')}")
 
 
 def _wait_for_exit(cluster: Cluster, host: str, progress: Progress, timeout: float | None) -> None:
@@ -323,7 +324,10 @@ def _describe_pending(unresponsive: list[str], running: list[RunningTask]) -> st
         each = ", ".join(
             f"{number} {name}" for name, number in Counter(task.task for task in running).most_common(3)
         )
-        parts.append(f"{len(running)} tasks left ({each}); the oldest has run for {running[0].seconds:.0f} s")
+        parts.append(
+            f"{counted(len(running), 'task')} left ({each});"
+            f" the oldest has run for {running[0].seconds:.0f} s"
+        )
     if unresponsive:
         parts.append(f"no reply from {', '.join(unresponsive)}")
     return "; ".join(parts)

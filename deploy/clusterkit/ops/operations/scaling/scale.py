@@ -16,6 +16,7 @@ from clusterkit.ops.remote import playbook
 from clusterkit.ops.remote.session import base_variables, operator_app
 from clusterkit.ops.state.lock import locked_progress
 from clusterkit.ops.state.records import scale_marks
+from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.errors import BadInputError
 
@@ -164,7 +165,8 @@ def _sized(found: NodeStatus, before: dict[str, int], size: int) -> Sized:
 def _describe(node: Sized) -> str:
     if not node.after:
         return f"{node.node} is not responding"
-    return f"{node.node}: {node.processes} processes, {node.running} running tasks"
+    processes = counted(node.processes, "process", "processes")
+    return f"{node.node}: {processes}, {counted(node.running, 'running task')}"
 
 
 def show(cluster: Cluster, scaled: Scaled, console: Console) -> None:

@@ -24,6 +24,7 @@ from clusterkit.runtime._queues.dead_message import (
 from clusterkit.runtime._queues.messages import check_delivery_limit
 from clusterkit.runtime._queues.replay import CHORDS_STAY_FAILED
 from clusterkit.runtime._util import task_ids
+from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.replies import with_short_paths
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
@@ -138,14 +139,14 @@ class FailuresPage(Page):
             raise BadInputError(f"no {source.noun}s in the queue are selected", next_step=advice)
         groups = Groups(selected.values()).largest_first()
         counts = [f"{group.count:,} {group.kind} in {group.task or 'none'}" for group in groups[:_CONFIRMED]]
-        counts += [f"{len(groups) - _CONFIRMED} more groups"] if groups[_CONFIRMED:] else []
+        counts += [counted(len(groups) - _CONFIRMED, "more group")] if groups[_CONFIRMED:] else []
         effect = (
             "Each is sent to its queue once." if is_retry else "This cannot be undone: no backup is saved."
         )
         names = [message.name for message in selected.values()] if len(selected) <= _SHOWN else []
         return Action(
             tuple(command),
-            f"{verb} {len(selected):,} {source.noun}{'s' if len(selected) > 1 else ''}?",
+            f"{verb} {counted(len(selected), source.noun)}?",
             verb,
             f"{'; '.join(counts)}. {effect} Later failures are not affected. {note}",
             fields=(("keys", " ".join(selected)), ("names", " ".join(names))),
@@ -184,12 +185,13 @@ def _progress(job: Job) -> dict[str, Any]:
     counts = {
         "removed without a retry: already succeeded after a redelivery.": done.succeeded,
         "had already left the queue.": gone,
-        CHORDS_STAY_FAILED: len(done.chords),
         **{f"skipped (use the command line): {why}.": number for why, number in dict(done.left).items()},
     }
     sent = sum(dict(done.queues).values())  # a copy, because the job's thread adds to it
     texts = [f"Retried {sent:,} of {total:,}." if job.is_retry else f"Deleted {seen:,} of {total:,}."]
-    texts += [f"{number:,} {what}" for what, number in counts.items() if number] + job.warnings
+    texts += [f"{number:,} {what}" for what, number in counts.items() if number]
+    texts += [f"{counted(len(done.chords), 'chord')} {CHORDS_STAY_FAILED}"] if done.chords else []
+    texts += job.warnings
     texts += [f"Stopped; the rest are still listed: {explained(job.error)}"] if job.error else []
     is_ok = not (job.error or done.left or job.warnings)
     return {
