@@ -55,11 +55,16 @@ def export(
 
     loaded = load_deployed(cluster, containers=True)
     written = producers.export(loaded, name, out)
-    if loaded.client_networks:
+    if not loaded.firewall:
+        note = ""
+    elif loaded.client_networks:
         note = f"the firewall allows {', '.join(loaded.client_networks)} (`client_networks`)"
     else:
         up = loaded.command("cluster up")
-        note = f"the firewall blocks all clients: add the machine to `client_networks`, then run {up}"
+        note = (
+            "the firewall allows only the cluster's hosts and its operators' machines:"
+            f" add any other machine to `client_networks`, then run {up}"
+        )
     then = f"copy the folder to the producer's machine and follow {out}/README.md"
     print_export(loaded, written, note, then, as_json=as_json)
 

@@ -14,11 +14,12 @@ import vaults
 from typer.testing import CliRunner, Result
 
 from clusterkit.entry.main import app
-from clusterkit.ops.cli import console, options
+from clusterkit.ops.cli import console, options, producer
 from clusterkit.ops.cli.cluster import backup, importing, release
 from clusterkit.ops.cli.tasks import failed
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.health.models import NodeStatus
+from clusterkit.ops.operations.access import producers
 from clusterkit.ops.operations.recovery import backup as backups
 from clusterkit.ops.operations.release.rollout import RolloutResult
 from clusterkit.ops.queues.dead_letters import Survey
@@ -182,6 +183,18 @@ def test_failed_retry_reports_skipped_messages_with_reason(capsys: pytest.Captur
         "2 retried in queue cpu",
         "1 skipped: queue old is not in the inventory: --to QUEUE",
     ]
+
+
+@pytest.mark.parametrize("firewall", [True, False])
+def test_producer_export_says_whom_the_firewall_allows(
+    call: Call, inventory: Inventory, monkeypatch: pytest.MonkeyPatch, firewall: bool
+) -> None:
+    cluster = inventory.load().model_copy(update={"service_backend": "systemd", "firewall": firewall})
+    monkeypatch.setattr(producer, "load_deployed", lambda *_, **__: cluster)
+    monkeypatch.setattr(producers, "export", lambda *_: [])
+    output = call("producer", "export", "web", "out").output
+    assert "follow out/README.md" in output
+    assert ("firewall" in output, "operators' machines" in output) == (firewall, firewall)
 
 
 def test_release_prints_json(capsys: pytest.CaptureFixture[str]) -> None:
