@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import time
+from collections import Counter
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
 
@@ -345,20 +346,30 @@ def show_deployed(cluster: Cluster, deployed: Deployed, console: Console) -> Non
         f"Cluster {cluster.name}", "node", "pool", "slots", "queues", "probes answered in", right=("slots",)
     )
     for node in (node for node in deployed.nodes if not node.retiring):
-        answers = [_answer(deployed.probes, queue, node.name) for queue in node.queues]
+        answers = _answers(deployed.probes, node)
         if node.name.partition("@")[0] in cluster.external:
-            answers = [node.problem or "external"]
-        table.add_row(node.name, node.pool, str(node.concurrency), ", ".join(node.queues), ", ".join(answers))
+            answers = node.problem or "external"
+        table.add_row(node.name, node.pool, str(node.concurrency), ", ".join(node.queues), answers)
     console.print(table)
     changes = counted(deployed.changes, "change") if deployed.changes else "no change"
     summary = f"{changes}, {deployed.seconds:.0f} s, release {deployed.release}"
     show_up(cluster, summary, "cluster status", console)
 
 
-def _answer(probes: Probes, queue: str, node: str) -> str:
-    if (milliseconds := probes.answers.get(queue, {}).get(node)) is not None:
-        return f"{milliseconds:.0f} ms"
-    return "paused" if queue in probes.paused else "busy with tasks"
+def _answers(probes: Probes, node: NodeStatus) -> str:
+    """Return the range of the node's probe times, and the number of its queues that ran no probe."""
+    times = []
+    skipped: Counter[str] = Counter()
+    for queue in node.queues:
+        if (milliseconds := probes.answers.get(queue, {}).get(node.name)) is not None:
+            times.append(round(milliseconds))
+        else:
+            skipped["paused" if queue in probes.paused else "busy with tasks"] += 1
+    parts = [f"{counted(number, 'queue')} {reason}" for reason, number in skipped.items()]
+    if times:
+        fastest, slowest = min(times), max(times)
+        parts.insert(0, f"{fastest} ms" if fastest == slowest else f"{fastest} to {slowest} ms")
+    return ", ".join(parts)
 
 
 def show_up(cluster: Cluster, summary: str, status: str, console: Console) -> None:

@@ -14,6 +14,7 @@ from clusterkit.ops.cli import views
 from clusterkit.ops.config import cluster_files
 from clusterkit.ops.health.findings import Finding
 from clusterkit.ops.health.models import NodeStatus
+from clusterkit.ops.health.probes import Probes
 from clusterkit.ops.health.status import Status
 from clusterkit.ops.operations.release.rollout import KnownRelease
 from clusterkit.ops.state.credentials.secrets import generate
@@ -40,6 +41,18 @@ def test_suggests_sample_task_only_if_the_app_has_it(inventory: Inventory, task:
     output = io.StringIO()
     views.show_next(cluster, "cluster status", Console(file=output))
     assert output.getvalue().splitlines()[0] == f"next      {advised}"
+
+
+@pytest.mark.parametrize(
+    ("queues", "shown"),
+    [(1, "10 ms"), (40, "10 to 49 ms"), (43, "10 to 49 ms, 1 queue paused, 2 queues busy with tasks")],
+)
+def test_summarizes_the_probe_times_of_a_node(queues: int, shown: str) -> None:
+    probes = Probes(
+        {f"q{index}": {"cpu@h1": 10.2 + index} for index in range(40)}, paused={"q40": ["cpu@h1"]}
+    )
+    node = NodeStatus("cpu@h1", "prefork", 2, tuple(f"q{index}" for index in range(queues)), 2, 0, 0, 0, "")
+    assert views._answers(probes, node) == shown
 
 
 def test_brackets_are_not_parsed_as_markup(inventory: Inventory) -> None:
