@@ -27,6 +27,9 @@ PASSWORD = "a-password-for-all"
 #: The ACL line of the default user, from the Ansible role's template.
 DEFAULT_USER = (ROOT / "ansible/roles/valkey/templates/users.acl.j2").read_text().splitlines()[0]
 ADDRESSES = ("127.0.0.1", "127.0.0.2", "127.0.0.3")
+#: As on a cluster. A Sentinel that stalls for 2 s notices no failure for 30 s, and then promotes no replica
+#: that was cut off for ten times this long.
+DOWN_AFTER_MS = 5_000
 
 #: A cluster with a default producer, and three that may not read results.
 CLUSTER = loader.load("local", ROOT).model_copy(
@@ -68,7 +71,7 @@ class Store:
     sentinel_port: int = field(default_factory=lambda: free_ports(1)[0])
     processes: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
     database: int = 0
-    down_after_ms: int = 1_000
+    down_after_ms: int = DOWN_AFTER_MS
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -210,7 +213,7 @@ def cluster_file(role: str = "producer", **more: Any) -> ClusterFile:
 
 
 @contextlib.contextmanager
-def running(home: Path, *, replicated: bool, down_after_ms: int = 1_000) -> Iterator[Store]:
+def running(home: Path, *, replicated: bool, down_after_ms: int = DOWN_AFTER_MS) -> Iterator[Store]:
     """Run one server, or three servers with three Sentinels, for the duration of the block."""
     store = Store(home, replicated, down_after_ms=down_after_ms)
     try:
