@@ -15,6 +15,7 @@ from celery.exceptions import Reject
 from celery.worker import state
 from fuzz import Fuzzed, messages
 from greenlet import GreenletExit
+from harness import eventually
 from hypothesis import HealthCheck, given, settings
 from redis.exceptions import ConnectionError as StoreAwayError
 from workernode import Node
@@ -53,7 +54,6 @@ def test_every_fuzzed_message_is_settled_without_crashing_the_worker(node: Node)
         deadline=None,
         database=None,
         suppress_health_check=[*HealthCheck],
-        derandomize=False,
     )
     @given(fuzzed=messages(NAME))
     def receive(fuzzed: Fuzzed) -> None:
@@ -62,8 +62,13 @@ def test_every_fuzzed_message_is_settled_without_crashing_the_worker(node: Node)
             outcome = node.outcome(node.number)
             assert outcome in {"ack", "dead"}, fuzzed
             outcomes.add(outcome)
-        held = [request for request in state.reserved_requests.copy() if request.message is message]
-        assert not held or state.active_requests, "no request is left behind"
+
+        def is_released() -> bool:
+            held = [request for request in state.reserved_requests.copy() if request.message is message]
+            return not held or bool(state.active_requests)
+
+        # A pool thread rejects a message before it releases the request.
+        eventually(is_released, what="no request is left behind", every=0.001)
 
     receive()
     assert outcomes == {"ack", "dead"}, "the examples cover both outcomes"
