@@ -130,9 +130,12 @@ def test_celery_inspect_ping_reaches_every_node_with_operator_credentials(cluste
             env={**ENVIRONMENT, "CLUSTERKIT_CONFIG": str(cluster.model.operator_file)},
             capture_output=True,
             text=True,
-            check=True,
+            check=False,
             timeout=WAIT_TIMEOUT,
         )
+        if "No nodes replied" in done.stdout + done.stderr:
+            return set()
+        assert done.returncode == 0, done.stderr
         return set(json.loads(done.stdout))
 
     expected = {name for name, _ in cluster.model.expected_nodes()}

@@ -23,6 +23,7 @@ from clusterkit.ops.health.findings import Finding
 from clusterkit.ops.queues import removal
 from clusterkit.ops.remote import management
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
+from clusterkit.runtime.errors import ClusterUnreachableError
 
 #: RabbitMQ truncates a log after 4,096 entries at the earliest.
 MESSAGES = 10_000
@@ -56,18 +57,23 @@ def pass_messages(channel: Any, exchange: str, key: str, queue: str) -> None:
     """Publish `MESSAGES` messages, and remove them when they have reached ``queue``."""
     for _ in range(MESSAGES):
         channel.basic_publish(amqp.Message(b"x"), exchange, key)
+    # Dead-lettering is at least once.
     eventually(
-        lambda: channel.queue_declare(queue, passive=True).message_count == MESSAGES, what="they arrive"
+        lambda: channel.queue_declare(queue, passive=True).message_count >= MESSAGES, what="they arrive"
     )
     channel.queue_purge(queue)
 
 
 def finding_with(live: LiveCluster, text: str) -> Finding:
     def findings() -> list[Finding]:
+        try:
+            collected = doctor.collect(live.model, dict, dict)
+        except ClusterUnreachableError as error:
+            # The export of all definitions can fail while another test file deletes its virtual host.
+            print(error)  # noqa: T201 - pytest shows it for a failure
+            return []
         return [
-            item
-            for item in doctor.judge(doctor.collect(live.model, dict, dict))
-            if text in item.seen and item.rule == "queue-fills-disk"
+            item for item in doctor.judge(collected) if text in item.seen and item.rule == "queue-fills-disk"
         ]
 
     matches: list[Finding] = eventually(findings, what=f"the doctor reports {text}", every=1)

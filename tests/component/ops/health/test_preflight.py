@@ -44,7 +44,7 @@ def flaws(live: LiveCluster, *, probe: bool = False) -> list[Check]:
 
 
 def test_probes_pass_and_leave_nothing_behind(live: LiveCluster) -> None:
-    api = session.administrator(live.model)
+    api = live.administrator()
     before = api.declared(), set(api.queues())
     report = checks.of_servers(live.model, own=True, probe=True)
     verdicts = {check.name: check.verdict for check in report.checks}
@@ -111,7 +111,7 @@ def test_only_the_highest_policy_counts_unless_its_pattern_is_unreadable(live: L
 def test_what_cannot_be_read_or_understood_is_unknown(live: LiveCluster) -> None:
     new = {"name": "new", "pattern": "", "priority": 0, "apply-to": "all", "definition": {"future": [1]}}
     assert [policy.verdict for policy in broker.of_policies(live.model, "/", {}, [], [new])] == ["unknown"]
-    api = session.administrator(live.model)
+    api = live.administrator()
     api.vhost = "missing"
     assert {check.verdict for check in broker.check(live.model, api, {}).checks} == {"unknown"}
 
