@@ -85,5 +85,5 @@ def test_up_converges_after_each_of_its_steps_has_failed_once(cluster: LocalClus
         assert failed.read_text() != before, done.stderr
     assert failed.read_text() == before, "a step failed, and the deployment succeeded"
     assert live_state(cluster) == clean
-    for step in ("Load the consumer timeout", "Apply the users", "Promote the new", "Wait until Flower"):
+    for step in ("Load the consumer timeout", "Apply the users", "Promote the new", "Run Flower"):
         assert step in before
