@@ -9,10 +9,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import Any, Final, Literal, Self
+from typing import TYPE_CHECKING, Any, Final, Literal, Self
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.runtime._config.capabilities import TABLE, parts
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
 
 Series = tuple[int, int]
 
@@ -65,6 +68,9 @@ NEWEST_TESTED: Final[Series] = TABLE[0][0][:2]
 _NEWER: Final = (
     f"is newer than RabbitMQ {NEWEST_TESTED[0]}.{NEWEST_TESTED[1]}, the newest version tested with clusterkit"
 )
+#: These require the `configure` permission for a passive declare, which external nodes lack
+#: (https://github.com/rabbitmq/rabbitmq-server/pull/16272).
+_STRICT_PASSIVE_DECLARE: Final = {(4, 2, 6), (4, 3, 0)}
 _DOCS = "https://www.rabbitmq.com/docs/upgrade"
 
 
@@ -119,13 +125,18 @@ class Offer:
         )
 
 
-def validate(offers: list[Offer], *, allow_untested: bool) -> tuple[str, ...]:
+def validate(offers: list[Offer], *, allow_untested: bool, external: Collection[str] = ()) -> tuple[str, ...]:
     """Check that the brokers can run apt's candidate version. Return warnings about untested versions.
+
+    ``external`` names the cluster's external nodes.
 
     Raises:
         PreflightError: the upgrade is not supported; nothing was changed.
     """
     reasons = problems(offers, allow_untested=allow_untested)
+    for offer in offers:
+        if offer.due and (problem := external_problem(offer.candidate, external)):
+            reasons.append(f"{offer.host}: {problem}; use a later patch release")
     if reasons:
         raise PreflightError(
             "nothing was changed; cannot install this RabbitMQ version on the brokers:",
@@ -151,6 +162,16 @@ def problems(offers: list[Offer], *, allow_untested: bool = False) -> list[str]:
             " or --bundle"
         )
     return found + _mixed_versions(offers)
+
+
+def external_problem(version: str, nodes: Collection[str]) -> str:
+    """Return why the external ``nodes`` cannot use RabbitMQ ``version``, or "" if they can."""
+    if not nodes or parts(version) not in _STRICT_PASSIVE_DECLARE:
+        return ""
+    return (
+        f"external node {', '.join(nodes)} cannot use {_name(parts(version))},"
+        " where reading a queue's length needs the permission to delete the queue"
+    )
 
 
 def needs_khepri(offers: list[Offer]) -> bool:

@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config.broker_versions import ERLANG, STEPS, Offer, needs_khepri, problems, validate
+from clusterkit.ops.config.servers import Servers
+from clusterkit.ops.health.preflight import preflight
+from clusterkit.ops.remote import session
+from clusterkit.ops.state.credentials.secrets import generate
+from tests.unit.ops.conftest import Inventory
 
 OFFER = Offer(
     host="h1",
@@ -165,3 +171,23 @@ def test_migrates_to_khepri_only_before_the_first_broker_leaves_4_2() -> None:
     assert needs_khepri([offer("4.2.9", "4.4.1-1")])
     assert not needs_khepri([offer("4.0.5", "4.2.9-1")])
     assert not needs_khepri([offer("4.3.8", "4.3.8-1"), offer("4.2.9", "4.3.8-1")])
+
+
+@pytest.mark.parametrize(("refused", "fixed"), [("4.2.6", "4.2.7"), ("4.3.0", "4.3.1")])
+def test_refuses_a_version_that_external_nodes_cannot_use(refused: str, fixed: str) -> None:
+    offers = [offer("4.2.5", f"{refused}-1", "27.3")]
+    with pytest.raises(PreflightError, match=f"h1: external node gpu cannot use RabbitMQ {refused}"):
+        validate(offers, allow_untested=True, external=["gpu"])
+    assert validate(offers, allow_untested=False) == ()
+    assert validate([offer(refused, f"{fixed}-1", "27.3")], allow_untested=False, external=["gpu"]) == ()
+
+
+def test_refuses_external_nodes_on_such_a_running_version(
+    inventory: Inventory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    inventory.nodes("name: all, queues: [default, cpu]", "name: gpu, queues: [io], external: true")
+    api = Mock(version=lambda: "4.3.0", listing=lambda _: None)
+    monkeypatch.setattr(session, "broker_of", lambda *_: api)
+    report = preflight._of_broker(Servers(inventory.load(), generate()), probe=False)
+    with pytest.raises(PreflightError, match=r"external node gpu cannot use RabbitMQ 4\.3\.0"):
+        report.refuse()

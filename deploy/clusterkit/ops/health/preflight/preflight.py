@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from celery import Celery
 from redis.exceptions import RedisError
 
-from clusterkit.ops.config import cluster_files
+from clusterkit.ops.config import broker_versions, cluster_files
 from clusterkit.ops.health.preflight import broker, probes, store
 from clusterkit.ops.health.preflight.report import Check, Report, Verdict
 from clusterkit.ops.remote import session
@@ -55,6 +55,10 @@ def _of_broker(servers: Servers, *, probe: bool) -> Report:
     cluster, api = servers.cluster, session.broker_of(servers, "operator")
     api.timeout = _TIMEOUT
     version = api.version()
+    # A shared login has every permission.
+    if not servers.shared_login and (what := broker_versions.external_problem(version, cluster.external)):
+        fix = "upgrade RabbitMQ to a later patch release"
+        return Report((Check("external-nodes", Verdict.REFUSED, what, fix),))
     if api.listing(f"{api.scoped('queues')}?columns=name") is None:
         what = f"virtual host {api.vhost!r} does not exist yet, or the login has no access to it"
         return Report(

@@ -116,7 +116,11 @@ def upgrade(
             str(bundle_path.resolve()) if bundle_path else broker_packages.pack(cluster)
         )
         offers = _offers(playbook.run(cluster, _VERSIONS, variables, progress))
-        progress.notify(*broker_versions.validate(offers, allow_untested=cluster.allow_untested))
+        progress.notify(
+            *broker_versions.validate(
+                offers, allow_untested=cluster.allow_untested, external=cluster.external
+            )
+        )
         waiting = {offer.host: offer for offer in offers if offer.due}
         kept = {offer.host: offer.installed for offer in offers if not offer.due}
         if not waiting:

@@ -302,7 +302,9 @@ def _check_offers(cluster: Cluster, hosts: dict[str, HostFacts], progress: Progr
     results = playbook.run(cluster, "broker_offers", variables).of(playbook.Task.QUERY_PACKAGE)
     others = _running_version(cluster)
     offers = [Offer.of_new(host, package, others) for host, package in results.items()]
-    progress.notify(*broker_versions.validate(offers, allow_untested=cluster.allow_untested))
+    progress.notify(
+        *broker_versions.validate(offers, allow_untested=cluster.allow_untested, external=cluster.external)
+    )
 
 
 def _running_version(cluster: Cluster) -> str:
