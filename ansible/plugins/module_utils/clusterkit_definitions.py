@@ -1,1 +1,1 @@
-../../../deploy/clusterkit/ops/operations/broker/definitions.py
+../../../deploy/clusterkit/ops/remote/definitions.py

@@ -21,10 +21,9 @@ from clusterkit.ops.config import app_report, app_settings, cluster_files, route
 from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.health import checks, status
 from clusterkit.ops.health.models import Hosts, ServiceStatus
-from clusterkit.ops.operations.broker import definitions
 from clusterkit.ops.operations.release import compatibility
 from clusterkit.ops.operations.release.compatibility import Interface
-from clusterkit.ops.remote import session
+from clusterkit.ops.remote import definitions, session
 from clusterkit.ops.remote.hooks import ReleaseHooks
 from clusterkit.ops.remote.log_files import entries_of
 from clusterkit.ops.remote.playbook import Failure, Outcome, Task

@@ -15,7 +15,7 @@ from urllib.parse import quote
 
 from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.ops.config import topology
-from clusterkit.ops.operations.broker.definitions import identity, obsolete_bindings, title
+from clusterkit.ops.remote.definitions import identity, obsolete_bindings, title
 from clusterkit.ops.remote.management import ApiError
 from clusterkit.runtime._config.capabilities import fitted
 from clusterkit.runtime.contract.queues import COMMANDS_EXCHANGE
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from clusterkit.ops.config.servers import Servers
-    from clusterkit.ops.operations.broker.definitions import Definitions
+    from clusterkit.ops.remote.definitions import Definitions
     from clusterkit.ops.remote.management import Broker
 
 #: The exchange whose arguments name the virtual host's cluster. Declaring it again does not change them.

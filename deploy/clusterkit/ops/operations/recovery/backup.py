@@ -27,10 +27,9 @@ from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import apps, topology
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.operations import schedule
-from clusterkit.ops.operations.broker import definitions
 from clusterkit.ops.operations.deploy import up
 from clusterkit.ops.operations.schedule import ScheduleEntry
-from clusterkit.ops.remote import session
+from clusterkit.ops.remote import definitions, session
 from clusterkit.ops.state.credentials import keystore, secrets
 from clusterkit.ops.state.credentials.vault import ENCRYPTED, PASSWORD_VARIABLE, Vault, write_private
 from clusterkit.ops.state.lock import cluster_lock, locked_progress

@@ -49,7 +49,7 @@ def additions(found: Definitions, own: Definitions) -> tuple[Definitions, list[s
         for item in found.get(section, []):
             if identity(section, item) in managed or _is_automatic(item):
                 continue
-            if section == "bindings" and _shortcuts(item, own):
+            if section == "bindings" and _shortcuts_in_vhost(item, own):
                 continue
             if section in _RESTORABLE or (section == "policies" and item["name"] in queues):
                 restorable.setdefault(section, []).append(item)
@@ -73,16 +73,19 @@ def identity(section: str, item: dict[str, Any]) -> str:
     return json.dumps([item.get(key) for key in KEYS[section]], sort_keys=True)
 
 
-def _shortcuts(binding: dict[str, Any], wanted: Definitions) -> list[dict[str, Any]]:
+def shortcuts(binding: dict[str, Any], wanted: Definitions) -> list[dict[str, Any]]:
     """Return the ``wanted`` bindings that together route the same messages as ``binding``, at less cost."""
     if (binding["source"], binding["destination"], binding["routing_key"]) != _DELAY_CHAIN:
         return []
     return [
         other
         for other in wanted.get("bindings", [])
-        if (other["vhost"], other["source"]) == (binding["vhost"], binding["source"])
-        and other["routing_key"].startswith(("0.0.", "0.1."))
+        if other["source"] == binding["source"] and other["routing_key"].startswith(("0.0.", "0.1."))
     ]
+
+
+def _shortcuts_in_vhost(binding: dict[str, Any], wanted: Definitions) -> list[dict[str, Any]]:
+    return [other for other in shortcuts(binding, wanted) if other["vhost"] == binding["vhost"]]
 
 
 def obsolete_bindings(actual: Definitions, wanted: Definitions) -> list[dict[str, Any]]:
@@ -93,7 +96,7 @@ def obsolete_bindings(actual: Definitions, wanted: Definitions) -> list[dict[str
     present = {identity("bindings", binding) for binding in actual["bindings"]}
     obsolete = _second_bindings(actual, wanted)
     for binding in actual["bindings"]:
-        replacements = {identity("bindings", shortcut) for shortcut in _shortcuts(binding, wanted)}
+        replacements = {identity("bindings", shortcut) for shortcut in _shortcuts_in_vhost(binding, wanted)}
         if replacements and replacements <= present:
             obsolete.append(binding)
     return obsolete

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from clusterkit.ops.operations.broker.definitions import additions, obsolete_bindings
+from clusterkit.ops.remote.definitions import additions, obsolete_bindings
 
 OWN: dict[str, list[dict[str, Any]]] = {
     "users": [{"name": "worker"}],
