@@ -55,7 +55,8 @@ def test_only_the_administrators_instance_gets_the_credentials_for_the_queues(in
     assert admin["page"] == {
         "retry_file": "/opt/clusterkit/flower/retry.json",
         "broker_api": admin["broker_api"],
-    }, "a rollback to 0.5.0 needs exactly these"
+        "broker_ca": "",
+    }
 
 
 def test_passwords_may_contain_special_characters(inventory: Inventory) -> None:
