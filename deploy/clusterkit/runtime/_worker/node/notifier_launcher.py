@@ -32,7 +32,6 @@ class Notifier:
     """Starts and restarts a worker's dead-letter notifier process, which reports dead-lettered tasks."""
 
     def __init__(self, node: str, settings: dict[str, float]) -> None:
-
         self._arguments = node, json.dumps(settings)
         self._socket: socket.socket | None = None
         self._started_at = -_RESTART_DELAY
