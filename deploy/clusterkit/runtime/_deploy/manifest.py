@@ -290,6 +290,7 @@ def _routes(app: Celery) -> Iterator[tuple[str, Any]]:
 def _inspect_app(name: str, outbox: str, *, with_schedule: bool) -> Manifest:
     """Import the app `name`. Return its tasks, its queues and its own settings."""
     app = load(name)
+    apps.load_configuration(app)
     if not app.conf.get("clusterkit_cluster_file"):  # as in an image
         protect(app)
     described = manifest(app, with_schedule=with_schedule, outbox=outbox)

@@ -253,6 +253,16 @@ def test_an_app_that_no_worker_could_run_is_refused(
     assert message in done.stderr
 
 
+@pytest.mark.parametrize("source", ["django.conf:settings", "plain"])
+def test_names_the_variable_that_lazily_loaded_settings_lack(tmp_path: Path, source: str) -> None:
+    (tmp_path / "plain.py").write_text("import os\nSECRET_KEY = os.environ['SECRET_KEY']")
+    django = "os.environ['DJANGO_SETTINGS_MODULE'] = 'plain'" if "django" in source else ""
+    code = f"import os, celery\n{django}\napp = celery.Celery()\napp.config_from_object({source!r})"
+    done = run_manifest(tmp_path, code)
+    assert done.returncode == 1
+    assert done.stderr.endswith(f"KeyError: 'SECRET_KEY' ({tmp_path}/plain.py:2)\n")
+
+
 def test_an_app_without_tasks_is_refused(tmp_path: Path) -> None:
     assert errors_of(tmp_path, NOISY_APP.replace("@app.task", "")).startswith("error no-tasks: ")
 

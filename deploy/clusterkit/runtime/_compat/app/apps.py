@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from celery import Celery, _state
 from celery.app.amqp import AMQP
 from celery.app.annotations import resolve_all
+from celery.app.base import PendingConfiguration
 from celery.app.defaults import _TO_NEW_KEY, _TO_OLD_KEY, DEFAULTS
 from celery.app.utils import Settings
 from celery.fixups.django import DjangoFixup
@@ -179,6 +180,16 @@ def derive(app: Celery, settings: Callable[[], Mapping[str, Any]]) -> None:
     overrides.derive = settings
     if app.configured:
         overrides.after_load()
+
+
+def load_configuration(app: Celery) -> None:
+    """Load the configuration of ``app`` unless it is loaded, and raise whatever its modules raise.
+
+    Celery 5.7 loads it during the first read of a setting. It then mistakes a KeyError, such as that of
+    `os.environ["SECRET_KEY"]`, for a missing setting. `Settings.finalize` discards that error too.
+    """
+    if isinstance(app.conf.changes, PendingConfiguration):
+        app._finalize_pending_conf()
 
 
 def own(app: Celery) -> Settings:
