@@ -29,7 +29,7 @@ def main() -> None:
     if not (options.wait or result.ready()):
         message = f"{options.id} has no result: the task is unfinished or unknown, or its result expired"
         raise WaitTimeoutError(message, next_step=f"python3 clients/result.py {options.id} --wait")
-    print(json.dumps(client.wait(result, timeout=options.timeout)))
+    print(json.dumps(client.wait(result, timeout=options.timeout), default=str))
 
 
 if __name__ == "__main__":

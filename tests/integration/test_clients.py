@@ -10,13 +10,17 @@ import signal
 import subprocess
 import threading
 from collections.abc import Iterator
+from datetime import date
+from decimal import Decimal
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from uuid import UUID
 
 import checkout
 import psutil
 import pytest
 from harness import BIN, ENVIRONMENT, ROOT, LocalCluster, eventually
+from kombu.utils import json as kombu_json
 from PIL import Image
 
 from clusterkit.ops.operations import pause
@@ -27,6 +31,15 @@ LICENCES = Path("/usr/share/common-licenses")
 def test_submit_prints_the_result(cluster: LocalCluster) -> None:
     done = cluster.run_client("submit.py", "tasks.compute.fibonacci", "[30]", "--wait")
     assert (done.returncode, json.loads(done.stdout)) == (0, 832040)
+
+
+def test_prints_results_whose_types_json_lacks(cluster: LocalCluster) -> None:
+    values = [Decimal("12.00"), date(2027, 1, 2), UUID(int=1)]
+    done = cluster.run_client("submit.py", "tasks.probes.echo", kombu_json.dumps([values]), "--wait")
+    assert done.returncode == 0, done.stderr
+    assert json.loads(done.stdout) == [str(value) for value in values]
+    (task_id,) = re.findall(r"submitted task (\S+)", done.stderr)
+    assert cluster.run_client("result.py", task_id).stdout == done.stdout
 
 
 def test_minimal_client_runs_from_a_clone_as_the_readme_says(cluster: LocalCluster) -> None:

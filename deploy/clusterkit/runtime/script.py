@@ -106,7 +106,8 @@ def submit(  # noqa: PLR0913 - the options of a command
         sys.stderr.write(f"the task waits until its queue is resumed: {paused}\n")
     if not wait:
         return str(result.id)
-    return json.dumps(client.wait(result, timeout=timeout, on_progress=on_progress, resume=resume(result.id)))
+    value = client.wait(result, timeout=timeout, on_progress=on_progress, resume=resume(result.id))
+    return json.dumps(value, default=str)  # kombu restores decimals, dates, UUIDs and bytes
 
 
 def run(main: Callable[[], int | None], *, on_error: Callable[[ClusterkitError], int] = report) -> NoReturn:
