@@ -117,4 +117,5 @@ class Manifest(_Async, total=False):
     # The control machine adds these:
     defaults_by_host: dict[str, dict[str, Any]]  # `defaults` on each host that has imported the app
     build_notes: list[str]
+    dotenv_only: list[str]  # variables that a `.env` file sets, but not the inventory
     start_failures: dict[str, str]  # a role that `clusterkit check` has started -> how it failed

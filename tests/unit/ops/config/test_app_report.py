@@ -21,6 +21,8 @@ from clusterkit.runtime._checks.report import Report
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from tests.unit.ops.conftest import Inventory
 
 
@@ -100,6 +102,18 @@ def test_names_a_loader_that_producers_lose(
 ) -> None:
     inventory.write(f"celery_app: shop\nproducers: {producers}\nenvironment: {{CELERY_LOADER: 'a:B'}}")
     assert subjects("replaced-loader", inventory.load(), {}) == expected
+
+
+def test_names_the_variables_that_only_a_dotenv_file_sets(inventory: Inventory, tmp_path: Path) -> None:
+    source = tmp_path / "shop"
+    (source / "venvs" / ".env").mkdir(parents=True)
+    inventory.write(
+        f"celery_app: shop\napp_source: {source}\nenvironment: {{A: a}}\nsecrets: {{B: {{variable: B}}}}"
+    )
+    assert not check.dotenv_only(inventory.load())
+    (source / ".env").write_text('A=1\nB=2\n# C=3\nexport VAT = 20\nKEY="first\nsecret=part"\nEMPTY=\n')
+    names = check.dotenv_only(inventory.load())
+    assert subjects("dotenv-only", inventory.load(), {"dotenv_only": names}) == ["KEY, VAT"]
 
 
 def test_asks_for_the_permissions_and_queues_that_the_code_uses(inventory: Inventory) -> None:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
+import re
 import sys
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.build import release
@@ -29,6 +32,11 @@ if TYPE_CHECKING:
     from clusterkit.runtime.contract.manifest import Manifest
 
 _IMPORT: Final = "Import"
+#: An assignment in a `.env` file. A quoted value may span lines, which must not be taken for names.
+_ASSIGNMENT: Final = re.compile(
+    r"""^[ \t]*(?:export[ \t]+)?(\w+)[ \t]*=[ \t]*(?:"(?:\\.|[^"\\])*"|'[^']*'|[^\s=])""",
+    re.MULTILINE | re.DOTALL,
+)
 
 
 @dataclass(frozen=True)
@@ -82,6 +90,7 @@ def check(cluster: Cluster, console: Console, *, static: bool = False) -> Checke
             progress.notify(*built.notes)  # a file that was left out may be the cause
             raise
         manifest["build_notes"] = list(built.notes)
+        manifest["dotenv_only"] = dotenv_only(cluster)
         cluster = app_settings.adopted(routes.derived(cluster, manifest, lambda _: None), manifest)
         if static or app_report.of(cluster, {"": manifest}).errors:
             outcome = trial.Trial(untried=["starting the worker nodes, the scheduler and the producers"])
@@ -98,6 +107,18 @@ def check(cluster: Cluster, console: Console, *, static: bool = False) -> Checke
         tuple(outcome.started),
         tuple(outcome.untried),
     )
+
+
+def dotenv_only(cluster: Cluster) -> list[str]:
+    """Return the names of the variables that the app's `.env` files set, and that the inventory does not."""
+    if cluster.app.kind in {"git", "index", "wheel"}:
+        return []
+    folder, names = Path(cluster.app.location), set[str]()
+    for path in (folder / ".env", *folder.glob("*/.env")):
+        with contextlib.suppress(PermissionError):
+            if path.is_file():  # not a virtual environment, or a password manager's pipe
+                names.update(_ASSIGNMENT.findall(path.read_text(errors="replace")))
+    return sorted(names.difference(*app_environment.declared(cluster).values()))
 
 
 def _here(cluster: Cluster) -> Cluster:

@@ -158,6 +158,17 @@ def unknown_scheduled_task(_: Cluster, manifest: Manifest) -> Iterator[str]:
 
 
 @rule(
+    "warning",
+    "workers lack these variables, which only a `.env` file sets",
+    fix="add those that the app needs to `environment` or `secrets`, then accept this finding",
+)
+def dotenv_only(_: Cluster, manifest: Manifest) -> Iterator[str]:
+    """`.env` files are not deployed, so the app uses its defaults. Only `clusterkit check` reads them."""
+    if names := manifest.get("dotenv_only"):
+        yield ", ".join(names)
+
+
+@rule(
     "info",
     "the build left something out, or changed a version",
     fix="nothing, unless the app needs what is missing",
