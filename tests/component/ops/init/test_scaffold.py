@@ -52,7 +52,7 @@ def test_inventories_load_after_the_project_has_moved(shop: Path, name: str) -> 
     assert (cluster.celery_app, cluster.app.location) == ("shop:app", str(moved / "jobs"))
     assert (cluster.python, cluster.warnings) == ("3.12", ())
     assert cluster.derivation
-    assert cluster.derivation.listed == (() if name == "lab" else ("urgent",))
+    assert cluster.derivation.listed == ("urgent",)
 
 
 def test_an_app_from_an_index_needs_no_code(tmp_path: Path) -> None:
