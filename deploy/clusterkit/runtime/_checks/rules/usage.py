@@ -158,11 +158,11 @@ def no_persistent_database(cluster: Cluster, manifest: Manifest) -> Iterator[str
 
 @rule(
     "warning",
-    "the app keeps data inside its release, which each host has a copy of and the next release replaces",
+    "the app keeps data inside its release, which is read-only on hosts, so writes fail there",
     fix="use a database server, or a path outside the app that the inventory's `writable` lists",
 )
 def data_in_release(_: Cluster, manifest: Manifest) -> Iterator[str]:
-    """Tasks would not see your web process's data. On hosts, a release is also read-only.
+    """Tasks would not see your web process's data. Locally, the next release replaces the data.
 
     The check reads Django's `DATABASES`, `MEDIA_ROOT` and the log files in `LOGGING`.
     """
