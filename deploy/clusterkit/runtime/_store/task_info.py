@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 from collections import Counter
 from datetime import UTC, datetime
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final
+from uuid import UUID
 
 from celery import states
 
@@ -36,6 +38,8 @@ _MAX_OUTCOME_BYTES: Final = 4_000_000
 _FINISHED: Final = "FINISHED"
 #: The state of an attempt whose outcome was lost, and of an id that looks shortened and has no record.
 UNKNOWN: Final = "UNKNOWN"
+#: The error that Celery gives a chord's body when a member has failed.
+_MEMBER_FAILED: Final = re.compile(r"ChordError\(.Dependency ")
 #: State -> its sign, for readers who cannot tell colours apart, and its colour. Other states are running.
 _SIGNS: Final = {
     **dict.fromkeys(FAILURES, ("✕", "red")),
@@ -332,6 +336,16 @@ def _waiting(steps: list[Json]) -> str:
     unstarted = states.PENDING, states.IGNORED  # the last step of a replacement has the replaced task's state
     reached = max((number for number, step in enumerate(steps) if step["state"] not in unstarted), default=0)
     failed = [step for step in steps if step["state"] in FAILURES]
+    if failed and _MEMBER_FAILED.match(failed[0].get("error", "")):
+        # Celery stores this error under the last step of the chord's body, although no step of the body ran.
+        first = steps.index(failed[0])
+        while first and (steps[first - 1]["kind"], steps[first - 1]["state"]) == ("task", states.PENDING):
+            first -= 1
+        if first and steps[first - 1]["kind"] == "chord":
+            return (
+                f"Stopped before {steps[first]['name']}: its chord failed, and a retry"
+                " does not resume it. Send the chord again."
+            )
     for step in (*failed, *(step for step in steps[reached:] if step["state"] != states.SUCCESS)):
         if step["kind"] == "task":
             return f"{'Stopped at' if failed else 'Waiting for'} {step['name']} ({step['state']})."
@@ -383,7 +397,19 @@ def _error(value: Any) -> str:
     return f"{value['exc_type']}({', '.join(map(repr, message if isinstance(message, list) else [message]))})"
 
 
+def _unwrapped(fields: Json) -> Any:
+    """Return the text of a standard type in kombu's JSON envelope, or else ``fields``."""
+    match fields:
+        case {"__type__": "decimal" | "datetime" | "date" | "time", "__value__": str(text)}:
+            return text
+        case {"__type__": "uuid", "__value__": {"hex": str(digits)}}:
+            with contextlib.suppress(ValueError):
+                return str(UUID(digits))
+    return fields
+
+
 def _text(value: Any) -> str | None:
+    value = json.loads(json.dumps(value), object_hook=_unwrapped)
     text = value if value is None or isinstance(value, str) else json.dumps(value, ensure_ascii=False)
     return f"{text[:_LONGEST]}…" if text and len(text) > _LONGEST else text
 
