@@ -37,7 +37,13 @@ class _PipeSafeConsole(Console):
         os.dup2(os.open(os.devnull, os.O_WRONLY), self.file.fileno())
 
 
-stdout = Console()
+def _standard_output() -> Console:
+    # A pipe has no width. At Rich's default of 80 columns, tables would split the names that grep looks for.
+    has_width = Console().is_terminal or "COLUMNS" in os.environ
+    return Console(width=None if has_width else 200)
+
+
+stdout = _standard_output()
 #: Standard output of a command that must keep running when its reader is gone.
 live_stdout = _PipeSafeConsole()
 stderr = _PipeSafeConsole(stderr=True)

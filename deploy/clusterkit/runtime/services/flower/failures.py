@@ -141,7 +141,10 @@ class FailuresPage(Page):
         counts = [f"{group.count:,} {group.kind} in {group.task or 'none'}" for group in groups[:_CONFIRMED]]
         counts += [counted(len(groups) - _CONFIRMED, "more group")] if groups[_CONFIRMED:] else []
         effect = (
-            "Each is sent to its queue once." if is_retry else "This cannot be undone: no backup is saved."
+            "Each is sent to its queue once. A chord that has already failed is not resumed: its callback and"
+            " later steps will not run."
+            if is_retry
+            else "This cannot be undone: no backup is saved."
         )
         names = [message.name for message in selected.values()] if len(selected) <= _SHOWN else []
         return Action(
