@@ -82,6 +82,7 @@ class Progress:
         self._console = console
         self._started = clock()
         self._current: _Phase | None = None
+        self._current_since = 0.0
         self._spinner = Spinner("dots")
         self._live: Live | None = None
         if console.is_terminal and detail != "verbose":
@@ -129,7 +130,7 @@ class Progress:
                 self._phases.insert(place, phase)
             # A phase that is repeated for other hosts keeps its start time.
             phase.started, phase.finished = phase.started or self._clock(), None
-            self._current = phase
+            self._current, self._current_since = phase, self.seconds
             self._reset_idle_timer()
             self._record(name)
 
@@ -194,7 +195,7 @@ class Progress:
             return
         if phase.changes or phase.failed or self._clock() - phase.started >= _SLOW_PHASE:
             phase.is_shown = True
-            self._print(f"[{phase.started - self._started:6.1f} s] {phase.name}")
+            self._print(f"[{self._current_since:6.1f} s] {phase.name}")
 
     def _reset_idle_timer(self) -> None:
         self._idle_timer.clear()

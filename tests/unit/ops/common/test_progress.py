@@ -71,6 +71,15 @@ def test_brief_output_omits_phases_that_do_nothing(terminal: bool) -> None:
     assert log.getvalue().count(b"a step") == 3
 
 
+def test_times_ascend_if_a_phase_is_first_shown_when_it_is_repeated() -> None:
+    output, clock = io.StringIO(), Clock()
+    with Progress("t", [], Console(file=output), clock, detail="brief") as progress:
+        for clock.now, name in ((1, "Broker"), (2, "Hook"), (9, "Broker")):
+            progress.start(name)
+        progress.done("a step", changed=True)
+    assert output.getvalue().splitlines()[1:] == ["[   2.0 s] Hook", "[   9.0 s] Broker"]
+
+
 def test_marks_failed_phase() -> None:
     assert "✘" in printed(terminal=True, fail=True)
 
