@@ -249,7 +249,7 @@ def test_correct_release_with_a_new_task_and_keyword_fails_nothing(site: Site) -
     assert [cluster.waiting(queue) for queue in (FAILED, DEAD_LETTERS)] == before
     assert any(deferred.values()), "old nodes got some of the new calls"
     assert json.loads(done.stdout)["verdict"] == "passed", done.stderr
-    assert "comparison: 0 on the new release, 0 on the old release" in done.stderr
+    assert json.loads(done.stdout)["failures"] == []
     site.note(
         f"a correct release passed: {CHORDS} of {CHORDS} chords, {sum(deferred.values())} deferrals,"
         f" 0 failures, 0 dead letters; all {load.sent} tasks have their result"

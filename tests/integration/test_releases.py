@@ -279,22 +279,39 @@ def test_refuses_a_release_on_unsafe_servers(cluster: LocalCluster, source: Path
     assert cluster.running() == before
 
 
-def test_failed_release_says_how_far_it_got_and_what_failed_meanwhile(
-    cluster: LocalCluster, settings: dict[str, Any], tmp_path: Path
-) -> None:
+def release_while_a_task_fails(
+    cluster: LocalCluster, settings: dict[str, Any], tmp_path: Path, *, code: int
+) -> subprocess.CompletedProcess[str]:
+    """Fail a task during a release's last hook, which then exits with ``code``, as the release must."""
     started, ended, kept = tmp_path / "started", tmp_path / "ended", cluster.waiting(FAILED)
-    hook = f"touch {started}; until test -e {ended}; do sleep 0.2; done; false"
+    hook = f"touch {started}; until test -e {ended}; do sleep 0.2; done; exit {code}"
     cluster.settings(**settings, hooks={"after_release": [hook]})
     with ThreadPoolExecutor(1) as pool:
-        releasing = pool.submit(cluster.make, "cluster-release", code=8)
+        releasing = pool.submit(cluster.make, "cluster-release", code=code)
         try:
             eventually(lambda: started.exists() or releasing.done(), what="the hook runs")
             cluster.producer().send_task("ledger.app.work", ["meanwhile", 0, "soon"])
             eventually(lambda: cluster.waiting(FAILED) > kept, what="the task fails")
         finally:
             ended.touch()
-    error = releasing.result().stderr
+    done = releasing.result()
     cluster.make("failed-drop", "TASK=ledger.app.work", "YES=1")
+    return done
+
+
+def test_successful_release_warns_of_a_task_that_failed_meanwhile(
+    cluster: LocalCluster, settings: dict[str, Any], tmp_path: Path
+) -> None:
+    output = release_while_a_task_fails(cluster, settings, tmp_path, code=0).stdout
+    assert "warning   failed tasks meanwhile: 1 (ledger.app.work: 1)" in output
+    assert "run clusterkit failed retry --since" in output
+    wait_for_old_node(cluster)
+
+
+def test_failed_release_says_how_far_it_got_and_what_failed_meanwhile(
+    cluster: LocalCluster, settings: dict[str, Any], tmp_path: Path
+) -> None:
+    error = release_while_a_task_fails(cluster, settings, tmp_path, code=8).stderr
     assert "is deployed on 1 of 1 worker hosts: localhost" in error
     assert "failed tasks meanwhile: 1 (ledger.app.work: 1); see clusterkit failed list --since" in error
     assert "dead letters meanwhile: 0" in error

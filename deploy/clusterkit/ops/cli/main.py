@@ -222,7 +222,7 @@ def up(
         stdout.print(timings.table(done.ran, done.seconds))
     views.show_deployed(loaded, done, stdout)
     views.show_drained(drain_marks.marks(loaded), stdout)
-    rollout.show_missing_evidence(done.missing_evidence, stdout)
+    rollout.show_warnings(done.failures, done.missing_evidence, stdout)
 
 
 @cluster_commands.command("status")

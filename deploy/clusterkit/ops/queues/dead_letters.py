@@ -91,8 +91,11 @@ def read(
             yield reader.ready, dead
 
 
-def describe_since(cluster: Cluster, since: datetime) -> Iterator[str]:
-    """Yield a line about the failed tasks ``since`` a time, and one about the dead letters. Never raise."""
+def describe_since(cluster: Cluster, since: datetime, *, as_warnings: bool = False) -> Iterator[str]:
+    """Yield a line about the failed tasks ``since`` a time, and one about the dead letters. Never raise.
+
+    With ``as_warnings``, omit a count of zero, and add the command that retries the others.
+    """
 
     def refuse_many(total: int) -> None:
         if total > _QUICKLY_READ:
@@ -100,6 +103,9 @@ def describe_since(cluster: Cluster, since: datetime) -> Iterator[str]:
 
     for source in (DEAD,) if cluster.stock else (FAILURES, DEAD):
         command = cluster.command(source.command("list"), "--since", since.isoformat())
+        if as_warnings:
+            retry = cluster.command(source.command("retry"), "--since", since.isoformat())
+            command += f"; once the cause is gone, run {retry}"
         try:
             messages = read(cluster, Selection(source=source, since=since), lambda _: None, refuse_many)
             tasks = Counter(readable(dead.task) for _, dead in messages)
@@ -107,9 +113,10 @@ def describe_since(cluster: Cluster, since: datetime) -> Iterator[str]:
             yield f"{source.noun}s meanwhile: not counted, because {error}; see {command}"
         else:
             names = list_names([f"{task}: {number}" for task, number in tasks.most_common()])
-            yield f"{source.noun}s meanwhile: {tasks.total()}" + (
-                f" ({names}); see {command}" if tasks else ""
-            )
+            if tasks:
+                yield f"{source.noun}s meanwhile: {tasks.total()} ({names}); see {command}"
+            elif not as_warnings:
+                yield f"{source.noun}s meanwhile: 0"
 
 
 def count(cluster: Cluster) -> int:

@@ -31,6 +31,7 @@ from clusterkit.ops.operations.release import compatibility, rollout
 from clusterkit.ops.operations.release.canary import Watch
 from clusterkit.ops.operations.release.rollout import Rollout, batches
 from clusterkit.ops.operations.scaling import scale
+from clusterkit.ops.queues import dead_letters
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.remote.handover import Pair
 from clusterkit.ops.remote.handover_server import Checks
@@ -369,6 +370,35 @@ def test_withdrawal_names_the_tasks_that_only_the_new_release_has(start: Start, 
         step.activate((("h1",),), step.new_entry())
     warning = str(interrupted.value).partition("calls that the old release cannot run")[2]
     assert ("tasks.b" in warning, bool(warning)) == (new != A, new != A)
+
+
+def test_good_release_mentions_no_failures(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Watch, "was_idle", lambda _: False)
+    monkeypatch.setattr(dead_letters, "read", lambda *_: [])
+    step, _ = start(A, A)
+    output = io.StringIO()
+    step.progress = Progress("", [], Console(file=output))
+    with step.accounting():
+        step.activate((("h1",),), step.new_entry())
+    assert "the canary check" in output.getvalue()
+    assert "fail" not in output.getvalue()
+    assert step.failures == ()
+
+
+@pytest.mark.parametrize("how", ["up", "release", "rollback"])
+def test_warns_of_failures_that_the_comparison_did_not_see(
+    start: Start, monkeypatch: pytest.MonkeyPatch, how: releases.How
+) -> None:
+    monkeypatch.setattr(dead_letters, "read", lambda *_: [(1, SimpleNamespace(task="tasks.a"))])
+    step, _ = start(A, A, how)
+    with step.accounting():
+        step.activate((("h1",),), step.new_entry())
+    output = io.StringIO()
+    rollout.show(rollout.RolloutResult("new", "old", (), 1, (), failures=step.failures), Console(file=output))
+    failed, dead = output.getvalue().splitlines()[1:]
+    assert failed.startswith("warning   failed tasks meanwhile: 1 (tasks.a: 1); see clusterkit failed list")
+    assert "run clusterkit failed retry --since " in failed
+    assert "run clusterkit failed retry --dead --since " in dead
 
 
 def test_ctrl_c_does_not_undo_a_rollback(start: Start) -> None:

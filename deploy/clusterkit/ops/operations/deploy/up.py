@@ -58,6 +58,7 @@ class Deployed:
     """The checks of the existing servers."""
     verdict: releases.Verdict
     missing_evidence: str
+    failures: tuple[str, ...]
 
     def to_json(self, cluster: Cluster) -> dict[str, Any]:
         """Return the result as a JSON-serializable dict."""
@@ -69,6 +70,7 @@ class Deployed:
             "release": self.release,
             "verdict": self.verdict,
             "missing_evidence": self.missing_evidence,
+            "failures": self.failures,
             "probes_ms": self.probes.answers,
             "busy": self.probes.busy,
             "urls": urls.pages(cluster),
@@ -357,6 +359,7 @@ class Deployment:
             self._servers,
             step.verdict,
             step.missing_evidence,
+            step.failures,
         )
 
 

@@ -124,7 +124,11 @@ class Watch:
 
     def was_idle(self) -> bool:
         """Return whether every node was compared, and there was no run or failure to report."""
-        return not (self._unjudged or self._seen.successes().total() or self._seen.has_failures())
+        return not (self._unjudged or self._seen.successes().total() or self.has_failures())
+
+    def has_failures(self) -> bool:
+        """Return whether the last of the `remarks` counts any failure or deferral."""
+        return self._seen.has_failures()
 
     def remarks(self) -> list[str]:
         """Return notes about what was not seen, and then one about the failures of both sides."""

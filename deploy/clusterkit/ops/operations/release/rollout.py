@@ -94,6 +94,7 @@ class RolloutResult:
     """The result of a rollout: the new and previous release ids, the batches of hosts and the duration.
 
     ``verdict`` is that of the canary check, and ``missing_evidence`` says why a new release has not passed.
+    ``failures`` are warnings about the tasks that failed meanwhile, on either release.
     """
 
     release: str
@@ -103,6 +104,7 @@ class RolloutResult:
     nodes: tuple[NodeStatus, ...]
     verdict: releases.Verdict = ""
     missing_evidence: str = ""
+    failures: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -271,7 +273,7 @@ def _roll(  # noqa: PLR0913 - options by name
         if cluster.external:
             progress.notify(f"external nodes keep their version of the app: {', '.join(cluster.external)}")
         nodes = node_status(cluster)  # only for the report, so it must not fail the hooks
-        judged = rollout.verdict, rollout.missing_evidence
+        judged = rollout.verdict, rollout.missing_evidence, rollout.failures
         return RolloutResult(
             ready.built.id, before.id if before else "", order, progress.seconds, nodes, *judged
         )
@@ -316,6 +318,7 @@ class Rollout:
         old_tasks: The tasks of the release that is being replaced.
         outcome: The results of the playbooks that have run so far.
         verdict, missing_evidence: As in `RolloutResult`, after `activate`.
+        failures: As in `RolloutResult`, after `accounting`.
     """
 
     cluster: Cluster
@@ -328,6 +331,7 @@ class Rollout:
     outcome: Outcome = field(default_factory=playbook.Outcome)
     verdict: releases.Verdict = ""
     missing_evidence: str = ""
+    failures: tuple[str, ...] = ()
     _stops: Sequence[ReleaseEntry] = ()
     _allow_stopped: bool = False
     _switched: Sequence[str] = ()
@@ -467,7 +471,7 @@ class Rollout:
 
     @contextlib.contextmanager
     def accounting(self) -> Iterator[None]:
-        """Add to any error of the block how far the release got, and which tasks have failed meanwhile."""
+        """Set `failures` after the block, or add them to its error, with how far the release got."""
         cluster, release_id, current = self.cluster, self.ready.built.id, self.record.current
         is_release = current and (self.how != "up" or current.id != release_id)
         since = datetime.now(UTC).replace(microsecond=0)  # RabbitMQ dates dead letters in whole seconds
@@ -482,6 +486,10 @@ class Rollout:
                 lines = str(error), f"release {release_id} is deployed on {hosts}{names}"
                 error.args = ("\n".join([*lines, *dead_letters.describe_since(cluster, since)]),)
             raise
+        if is_release and not cluster.servers_only:
+            from clusterkit.ops.queues import dead_letters  # noqa: PLC0415 - imports Celery
+
+            self.failures = tuple(dead_letters.describe_since(cluster, since, as_warnings=True))
 
     def new_entry(self, *, pinned: bool = False) -> ReleaseEntry:
         """Return the entry for the release history."""
@@ -540,8 +548,8 @@ class Rollout:
         if watch.was_idle():  # the command's last line says that evidence is missing
             self.progress.done(watch.summary())
         else:
-            *remarks, failures = watch.remarks()
-            self.progress.notify(watch.summary(), *remarks, f"{failures}; {self._repair}")
+            remarks = watch.remarks()
+            self.progress.notify(watch.summary(), *(remarks if watch.has_failures() else remarks[:-1]))
 
     def _recover(  # noqa: PLR0913 - the state of the rollout
         self,
@@ -863,11 +871,11 @@ def show(rolled: RolloutResult, console: Console) -> None:
                 " on the previous release",
                 highlight=False,
             )
-    show_missing_evidence(rolled.missing_evidence, console)
+    show_warnings(rolled.failures, rolled.missing_evidence, console)
 
 
-def show_missing_evidence(reason: str, console: Console) -> None:
-    """Print the last line of a deployment whose release has not passed the canary check for ``reason``."""
-    if reason:
-        line = f"[yellow]warning[/]   released with not enough evidence: {escape(reason)}"
-        console.print(line, highlight=False, soft_wrap=True)
+def show_warnings(failures: Sequence[str], missing_evidence: str, console: Console) -> None:
+    """Print the last lines of a deployment. `RolloutResult` describes the arguments."""
+    unproven = [f"released with not enough evidence: {missing_evidence}"] if missing_evidence else []
+    for warning in (*failures, *unproven):
+        console.print(f"[yellow]warning[/]   {escape(warning)}", highlight=False, emoji=False, soft_wrap=True)
