@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -15,8 +14,8 @@ import vaults
 from typer.testing import CliRunner, Result
 
 from clusterkit.entry.main import app
-from clusterkit.ops.cli import console, options, producer, views
-from clusterkit.ops.cli.cluster import backup, importing, release, status
+from clusterkit.ops.cli import console, options, producer
+from clusterkit.ops.cli.cluster import backup, importing, release
 from clusterkit.ops.cli.tasks import failed
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.health.models import NodeStatus
@@ -203,19 +202,6 @@ def test_release_prints_json(capsys: pytest.CaptureFixture[str]) -> None:
     release._show(RolloutResult("two", "one", (("h1",), ("h2", "h3")), 9.5, (node,)), as_json=True)
     found = json.loads(capsys.readouterr().out)
     assert (found["release"], found["before"], found["batches"]) == ("two", "one", [["h1"], ["h2", "h3"]])
-
-
-@pytest.mark.parametrize("as_json", [False, True])
-def test_status_error_repeats_a_problem_only_after_json(
-    monkeypatch: pytest.MonkeyPatch, as_json: bool
-) -> None:
-    monkeypatch.setattr(views, "show", lambda *_: None)
-    unhealthy: Any = SimpleNamespace(
-        cluster="lab", problems=["tasks fail"], broker_version="4", next_step="", to_json=dict
-    )
-    with pytest.raises(ClusterkitError, match="with cluster 'lab'") as raised:
-        status.print_once(unhealthy, as_json=as_json)
-    assert ("tasks fail" in str(raised.value)) is as_json
 
 
 # User input must be printed verbatim, although Rich treats brackets as markup.

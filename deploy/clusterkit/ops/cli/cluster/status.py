@@ -35,9 +35,8 @@ def print_once(found: Status, *, as_json: bool) -> None:
         views.show(found, stdout)
     if found.problems:
         kind = ClusterUnhealthyError if found.broker_version else ClusterUnreachableError
-        first = f": {found.problems[0]}" if as_json else ""  # the text output ends with the problems
         raise kind(
-            f"{len(found.problems)} problem(s) with cluster {found.cluster!r}{first}",
+            f"{len(found.problems)} problem(s) with cluster {found.cluster!r}: {found.problems[0]}",
             next_step=found.next_step,
         )
 
