@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import socket
 from collections.abc import Callable, Iterator
+from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import Any
 
@@ -128,6 +129,19 @@ def test_an_import_that_keeps_failing_uses_up_no_delivery(live: LiveCluster, old
         assert old.run().waiting == {"cpu": 10}
         assert contents(connection.default_channel, "cpu") == UNTOUCHED
     assert not contents(old.channel, "cpu")
+
+
+def test_a_release_does_not_start_to_read_too_many_failures(
+    live: LiveCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dead_letters, "_QUICKLY_READ", 0)
+    with connected(live.model) as connection:
+        channel = connection.default_channel
+        channel.basic_publish_confirm(amqp.Message("a"), "", FAILURES.queue)
+        warning = next(dead_letters.describe_since(live.model, datetime.now(UTC)))
+        message = eventually(lambda: channel.basic_get(FAILURES.queue, no_ack=True), what="the message")
+    assert "not counted, because the queue has 1 message" in warning
+    assert not message.delivery_info["redelivered"]
 
 
 def lister(live: LiveCluster, source: Source, where: str) -> Callable[[], list[str]]:

@@ -55,7 +55,7 @@ if TYPE_CHECKING:
 #: The number of messages to write to a file before acknowledging them.
 _SYNC_EVERY: Final = 500
 _REPORT_EVERY: Final = 100
-#: The most messages that are read for an error message, which an operator may be waiting for.
+#: The most messages that are read for the report of a release, which an operator may be waiting for.
 _QUICKLY_READ: Final = 5_000
 
 
@@ -96,19 +96,13 @@ def describe_since(cluster: Cluster, since: datetime, *, as_warnings: bool = Fal
 
     With ``as_warnings``, omit a count of zero, and add the command that retries the others.
     """
-
-    def refuse_many(total: int) -> None:
-        if total > _QUICKLY_READ:
-            raise ClusterkitError(f"the queue has {total:,} messages")
-
     for source in (DEAD,) if cluster.stock else (FAILURES, DEAD):
         command = cluster.command(source.command("list"), "--since", since.isoformat())
         if as_warnings:
             retry = cluster.command(source.command("retry"), "--since", since.isoformat())
             command += f"; once the cause is gone, run {retry}"
         try:
-            messages = read(cluster, Selection(source=source, since=since), lambda _: None, refuse_many)
-            tasks = Counter(readable(dead.task) for _, dead in messages)
+            tasks = _count_since(cluster, source, since)
         except ClusterkitError as error:
             yield f"{source.noun}s meanwhile: not counted, because {error}; see {command}"
         else:
@@ -117,6 +111,16 @@ def describe_since(cluster: Cluster, since: datetime, *, as_warnings: bool = Fal
                 yield f"{source.noun}s meanwhile: {tasks.total()} ({names}); see {command}"
             elif not as_warnings:
                 yield f"{source.noun}s meanwhile: 0"
+
+
+def _count_since(cluster: Cluster, source: Source, since: datetime) -> Counter[str]:
+    # Before consuming, because the messages of an abandoned read would be requeued out of order.
+    with connected(cluster) as connection:
+        total = check_queue(connection, source.queue)
+    if total > _QUICKLY_READ:
+        raise ClusterkitError(f"the queue has {total:,} messages")
+    messages = read(cluster, Selection(source=source, since=since), lambda _: None)
+    return Counter(readable(dead.task) for _, dead in messages)
 
 
 def count(cluster: Cluster) -> int:
