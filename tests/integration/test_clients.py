@@ -35,9 +35,9 @@ def test_submit_prints_the_result(cluster: LocalCluster) -> None:
 
 def test_prints_results_whose_types_json_lacks(cluster: LocalCluster) -> None:
     values = [Decimal("12.00"), date(2027, 1, 2), UUID(int=1)]
-    done = cluster.run_client("submit.py", "tasks.probes.echo", kombu_json.dumps([values]), "--wait")
+    done = cluster.run_client("submit.py", "clusterkit.probe", kombu_json.dumps([values]), "--wait")
     assert done.returncode == 0, done.stderr
-    assert json.loads(done.stdout) == [str(value) for value in values]
+    assert json.loads(done.stdout)["note"] == [str(value) for value in values]
     (task_id,) = re.findall(r"submitted task (\S+)", done.stderr)
     assert cluster.run_client("result.py", task_id).stdout == done.stdout
 
