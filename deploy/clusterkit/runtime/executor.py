@@ -63,12 +63,13 @@ class CallFuture(Future[T]):
 
     #: Revokes the task. Set once the call has been sent in a message of its own.
     revoke: Callable[[], bool] | None = None
-    _cancel_requested = False
+    #: Whether `cancel` was called.
+    cancel_requested: bool = False
 
     def cancel(self) -> bool:
         """Cancel the call unless it has started, and return whether it was cancelled."""
         # The dispatcher sets `revoke` and then reads this flag, so at least one thread sees the other.
-        self._cancel_requested = True
+        self.cancel_requested = True
         if self.revoke is None or self.done() or self.running() or self.revoke():
             return super().cancel()
         return self.cancelled()

@@ -299,7 +299,7 @@ class Dispatcher:
             return
         if chunk.claim:
             chunk.future.revoke = lambda: self._revoke(task_id)
-            if chunk.future._cancel_requested:  # noqa: SLF001 - not for the executor's users
+            if chunk.future.cancel_requested:
                 self._sent.pop(task_id).cancel()
                 return
         self._pipeline.declare(maker.declare)
