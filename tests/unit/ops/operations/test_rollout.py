@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import io
 import json
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from dataclasses import replace
@@ -374,7 +375,7 @@ def test_withdrawal_names_the_tasks_that_only_the_new_release_has(start: Start, 
 
 def test_good_release_mentions_no_failures(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Watch, "was_idle", lambda _: False)
-    monkeypatch.setattr(dead_letters, "read", lambda *_: [])
+    monkeypatch.setattr(dead_letters, "_count_since", lambda *_: Counter())
     step, _ = start(A, A)
     output = io.StringIO()
     step.progress = Progress("", [], Console(file=output))
@@ -389,7 +390,7 @@ def test_good_release_mentions_no_failures(start: Start, monkeypatch: pytest.Mon
 def test_warns_of_failures_that_the_comparison_did_not_see(
     start: Start, monkeypatch: pytest.MonkeyPatch, how: releases.How
 ) -> None:
-    monkeypatch.setattr(dead_letters, "read", lambda *_: [(1, SimpleNamespace(task="tasks.a"))])
+    monkeypatch.setattr(dead_letters, "_count_since", lambda *_: Counter(["tasks.a"]))
     step, _ = start(A, A, how)
     with step.accounting():
         step.activate((("h1",),), step.new_entry())
