@@ -7,6 +7,7 @@ installed are then disabled. Unlike `ansible.builtin.apt`, the module does not n
 States:
     present: Install each of `packages` (the first available of its `names`), unless a path in `provides`
         exists. Returns `missing`, `installed`, and `programs`: first name -> the path that exists, or "".
+        After an installation, `servers` has the versions of the new servers.
     inspected: Update the package lists and report what `upgraded` would change. Returns the installed
         `version`, the `candidate`, their `order` (newer, same, older), and `changes` and `versions`
         (package -> version).
@@ -34,7 +35,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ansible.module_utils.basic import AnsibleModule
-from ansible.module_utils.clusterkit_packages import PACKAGE, found
+from ansible.module_utils.clusterkit_packages import PACKAGE, found, server_versions
 from ansible.module_utils.common.sys_info import get_distribution_codename
 
 if TYPE_CHECKING:
@@ -468,7 +469,13 @@ def install_missing(module: AnsibleModule) -> dict[str, Any]:
         module.fail_json(
             msg=f"installed {', '.join(absent)}, but the expected files are missing", missing=missing
         )
-    return {"changed": True, "programs": programs, "missing": missing, "installed": installed}
+    return {
+        "changed": True,
+        "programs": programs,
+        "missing": missing,
+        "installed": installed,
+        "servers": server_versions(missing),
+    }
 
 
 if __name__ == "__main__":

@@ -44,7 +44,7 @@ from typing import TYPE_CHECKING, Any
 from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.clusterkit_capacity import cores_of
 from ansible.module_utils.clusterkit_firewall import admitted_operators, kernel_problem, rules_file
-from ansible.module_utils.clusterkit_packages import PACKAGE, described, found
+from ansible.module_utils.clusterkit_packages import PACKAGE, found, server_versions
 from ansible.module_utils.clusterkit_processes import (
     Listener,
     Process,
@@ -68,7 +68,6 @@ _DISTRIBUTIONS = {"debian", "ubuntu"}
 _SUPPORTED_RELEASES = {"debian": ("bookworm", "trixie", "forky"), "ubuntu": ("noble", "resolute")}
 # File in the cluster's home that names the cluster that owns the host.
 CLUSTER_FILE = "cluster"
-_SERVERS = ("rabbitmq-server", "valkey-server")
 _MEGABYTE = 1024 * 1024
 
 # Maximum number of leftover processes listed in a message.
@@ -574,9 +573,7 @@ def main() -> None:
         module.fail_json(msg=format_problems(problems), **result)
     ca = Path(home, "ca.pem")
     result["ca"] = ca.read_text(errors="replace") if ca.exists() else ""
-    result["servers"] = {
-        name: description for name in _SERVERS if name in programs and (description := described(name))
-    }
+    result["servers"] = server_versions(programs)
     result["store"] = store_program(programs)
     module.exit_json(changed=False, packages=missing, programs=programs, **result)
 

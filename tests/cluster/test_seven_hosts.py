@@ -29,7 +29,9 @@ TASK = "promises.app.again"
 def lab() -> Iterator[LabCluster]:
     """The example app on three brokers, three worker hosts and a monitor."""
     with new_lab(f"{LAB}-seven", HOSTS, blank=True) as made:
-        MEASUREMENTS.append(f"{HOSTS} hosts from blank to serving: {made.up()['seconds']} s")
+        done = made.make("cluster-up", "JSON=1")
+        assert done.stderr.count("RabbitMQ 4.0.5 has known vulnerabilities") == 1
+        MEASUREMENTS.append(f"{HOSTS} hosts from blank to serving: {up_result(done)['seconds']} s")
         yield made
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Collection, Mapping
 
 # Argument specification for one item of the `packages` option.
 PACKAGE: dict[str, Any] = {
@@ -19,6 +19,7 @@ PACKAGE: dict[str, Any] = {
 }
 
 _LIST = ["dpkg-query", "--show", "--showformat=${db:Status-Status}\t${Package}\t${Provides}\n"]
+_SERVERS = ("rabbitmq-server", "valkey-server")
 _DOCUMENTATION = Path("/usr/share/doc")
 
 
@@ -39,6 +40,11 @@ def found(packages: list[Mapping[str, Any]]) -> dict[str, str]:
         )
         for package in packages
     }
+
+
+def server_versions(packages: Collection[str]) -> dict[str, dict[str, Any]]:
+    """Return the servers among `packages` whose version is known, each as `described`."""
+    return {name: details for name in _SERVERS if name in packages and (details := described(name))}
 
 
 def described(package: str) -> dict[str, Any] | None:

@@ -12,6 +12,7 @@
         bundle: "{{ __packages_directory if packages_bundle else '' }}"
         cache_valid_time: "{{ packages_cache_valid_time }}"
         lock_timeout: "{{ packages_lock_timeout }}"
+      register: packages_installed
 
   always:
     - name: Remove the unpacked bundle

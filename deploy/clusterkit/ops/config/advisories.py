@@ -104,17 +104,22 @@ def exposure(cluster: Cluster) -> str:
     return ", ".join(networks) if cluster.firewall else "every network"
 
 
-def of_installed(cluster: Cluster, hosts: Mapping[str, HostFacts]) -> Iterator[Affected]:
-    """Yield the affected versions among the packages that ``hosts`` have, or that apt would install."""
+def concern_deployments(cluster: Cluster) -> bool:
+    """Return whether deployments warn. For a cluster on loopback, only the doctor and the preflight do."""
+    return cluster.on_hosts or bool(exposure(cluster))
+
+
+def of_installed(
+    cluster: Cluster, hosts: Mapping[str, HostFacts], *, candidates: bool = False
+) -> Iterator[Affected]:
+    """Yield the affected versions that ``hosts`` have. ``candidates`` adds those that apt would install."""
     for package, group in _GROUPS.items():
-        known = [hosts[name].servers.get(package) for name in cluster.group(group) if name in hosts]
-        replaced = package == RABBITMQ and cluster.rabbitmq_packages  # apt's candidate would not be installed
+        known = filter(
+            None, (hosts[name].servers.get(package) for name in cluster.group(group) if name in hosts)
+        )
+        gets_candidate = candidates and not (package == RABBITMQ and cluster.rabbitmq_packages)
         for version in sorted(
-            {
-                installed["version"]
-                for installed in known
-                if installed and (installed["installed"] or not replaced)
-            }
+            {server["version"] for server in known if server["installed"] or gets_candidate}
         ):
             yield from of_version(cluster, package, version, hosts)
 

@@ -76,6 +76,7 @@ class Task(StrEnum):
 
     QUERY_UNITS = "status_units"
     FIND_PROBLEMS = "preflight_result"
+    INSTALL_PACKAGES = "packages_installed"
     INSTALL_RELEASE = "release_result"
     RECORD_RESTART = "rabbitmq_restart_record"
     LIST_FILES = "footprint_files"

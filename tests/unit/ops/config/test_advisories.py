@@ -23,7 +23,7 @@ def warnings(
 ) -> str:
     servers = {package: {"version": version, "installed": installed, "fixed": fixed}}
     hosts = dict.fromkeys(cluster.hosts, HostFacts("3.13", "x86_64", "", {}, servers=servers))
-    return "\n".join(map(str, advisories.of_installed(cluster, hosts)))
+    return "\n".join(map(str, advisories.of_installed(cluster, hosts, candidates=True)))
 
 
 @pytest.mark.parametrize(

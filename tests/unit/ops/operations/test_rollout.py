@@ -22,6 +22,7 @@ from clusterkit.ops.build.release import Release
 from clusterkit.ops.cli import views
 from clusterkit.ops.common.errors import ClusterUnhealthyError, ReleaseError
 from clusterkit.ops.common.progress import Progress
+from clusterkit.ops.config.host_requirements import HostFacts
 from clusterkit.ops.health import probes
 from clusterkit.ops.health.probes import Probes
 from clusterkit.ops.inventory import loader
@@ -371,6 +372,22 @@ def test_withdrawal_names_the_tasks_that_only_the_new_release_has(start: Start, 
         step.activate((("h1",),), step.new_entry())
     warning = str(interrupted.value).partition("calls that the old release cannot run")[2]
     assert ("tasks.b" in warning, bool(warning)) == (new != A, new != A)
+
+
+@pytest.mark.parametrize(("address", "warnings"), [("192.0.2.1", 1), ("127.0.0.1", 0)])
+def test_warns_once_of_a_vulnerable_server_that_it_has_installed(
+    start: Start, address: str, warnings: int
+) -> None:
+    step, _ = start(A, A)
+    output = io.StringIO()
+    step.progress = Progress("", [], Console(file=output))
+    step.cluster = CLUSTER.model_copy(update={"bind_address": address})
+    step.ready.hosts["localhost"] = HostFacts("3.13", "x86_64", "", {})
+    servers = {"rabbitmq-server": {"version": "4.0.5-6", "installed": True, "fixed": []}}
+    step.outcome.add(Outcome({Task.INSTALL_PACKAGES: {"localhost": {"servers": servers}}}))
+    step.install()
+    step.install()
+    assert output.getvalue().count("RabbitMQ 4.0.5 has known vulnerabilities") == warnings
 
 
 def test_good_release_mentions_no_failures(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -120,7 +120,7 @@ def prepare(  # noqa: PLR0913 - options by name
     with servers.prefetched(cluster):
         hosts, built = check_and_build(cluster, progress, release_id, check=check, known=known, early=early)
         progress.notify(*servers.provide(cluster, progress.doing))
-    if cluster.on_hosts or advisories.exposure(cluster):  # for a cluster on loopback, only when the user asks
+    if advisories.concern_deployments(cluster):
         _warn_of_advisories(cluster, {name: hosts[name] for name in check if name in hosts}, progress)
     keys = Credentials.load(cluster)
     changes = variable_changes.compare(cluster, environment, keys.secrets)
@@ -239,7 +239,7 @@ def preflight(cluster: Cluster, console: Console) -> tuple[dict[str, HostFacts],
     with Progress(f"cluster {cluster.name}: preflight", [PREFLIGHT], console) as progress:
         hosts = check_hosts(cluster, progress)
         refuse_mixed_stores(hosts)
-        _warn_of_advisories(cluster, hosts, progress)
+        _warn_of_advisories(cluster, hosts, progress, candidates=True)
         with vault.read_only():
             report = checks.of_servers(cluster, own=False, probe=True)
             if cluster.operator_file.exists() and any(host.running for host in hosts.values()):
@@ -247,8 +247,10 @@ def preflight(cluster: Cluster, console: Console) -> tuple[dict[str, HostFacts],
         return hosts, report
 
 
-def _warn_of_advisories(cluster: Cluster, hosts: Mapping[str, HostFacts], progress: Progress) -> None:
-    warnings = list(advisories.of_installed(cluster, hosts))
+def _warn_of_advisories(
+    cluster: Cluster, hosts: Mapping[str, HostFacts], progress: Progress, *, candidates: bool = False
+) -> None:
+    warnings = list(advisories.of_installed(cluster, hosts, candidates=candidates))
     for package, version in servers.conda_versions(cluster).items():
         warnings += advisories.of_version(cluster, package, version, {})
     progress.notify(*map(str, warnings))

@@ -279,8 +279,7 @@ class Deployment:
             yield
             return
         self._record_hosts()
-        ready.keys.write_operator_file(self.cluster)
-        step.run(
+        step.run_installer(
             "first_install", step.install_plays | {role: step.plays.get(role, []) for role in _EARLY_ROLES}
         )
         digests = baseline.digests(ready.variables, ready.keys.secrets)

@@ -19,7 +19,7 @@ from rich.markup import escape
 
 from clusterkit.ops.common.errors import DeployError, ReleaseError
 from clusterkit.ops.common.progress import Progress
-from clusterkit.ops.config import addresses, app_report, app_settings, topology
+from clusterkit.ops.config import addresses, advisories, app_report, app_settings, topology
 from clusterkit.ops.health import checks
 from clusterkit.ops.inventory.hooks import Hooks
 from clusterkit.ops.inventory.model.app import checked_source
@@ -389,10 +389,24 @@ class Rollout:
         """Run the playbook ``name`` for the roles and hosts in ``plays``, unless there are none."""
         if any(plays.values()):
             given = playbook.limited(self.ready.variables | variables, plays)
-            with ThreadPoolExecutor(1) as pool:
-                if name.endswith("install"):  # the checks that follow need Celery
-                    pool.submit(importlib.import_module, "clusterkit.ops.health.status")
-                self.outcome.add(playbook.run(self.cluster, name, given, self.progress))
+            self.outcome.add(playbook.run(self.cluster, name, given, self.progress))
+
+    def run_installer(self, name: str, plays: Plays) -> None:
+        """Run a playbook that installs the packages and the release. Warn of new, vulnerable servers."""
+        self.ready.keys.write_operator_file(self.cluster)
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(
+                importlib.import_module, "clusterkit.ops.health.status"
+            )  # the next checks need Celery
+            self.run(name, plays)
+        # The preflight cannot tell these versions: a blank host has no package lists.
+        results = self.outcome.results.pop(playbook.Task.INSTALL_PACKAGES, {})
+        hosts = {
+            host: replace(self.ready.hosts[host], servers=result.get("servers", {}))
+            for host, result in results.items()
+        }
+        if advisories.concern_deployments(self.cluster):
+            self.progress.notify(*map(str, advisories.of_installed(self.cluster, hosts)))
 
     def install(self) -> None:
         """Install and import the app wherever one of its services will change. No service changes yet.
@@ -400,8 +414,7 @@ class Rollout:
         Raises:
             ReleaseError: the app cannot be imported.
         """
-        self.ready.keys.write_operator_file(self.cluster)
-        self.run("install", self.install_plays)
+        self.run_installer("install", self.install_plays)
 
     @property
     def install_plays(self) -> Plays:
