@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -388,6 +388,17 @@ def test_warns_once_of_a_vulnerable_server_that_it_has_installed(
     step.install()
     step.install()
     assert output.getvalue().count("RabbitMQ 4.0.5 has known vulnerabilities") == warnings
+
+
+def test_the_period_of_a_release_includes_its_hooks(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dead_letters, "_count_since", lambda *_: Counter())
+    step, _ = start(A, A)
+    with step.accounting():
+        migrated_at = datetime.now(UTC)
+        monkeypatch.setattr(releases, "_now", (migrated_at + timedelta(minutes=5)).isoformat)
+        step.activate((("h1",),), step.new_entry())
+    ((first, last),) = step.record.periods("new")
+    assert first <= migrated_at < last
 
 
 def test_good_release_mentions_no_failures(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -334,6 +334,7 @@ class Rollout:
     failures: tuple[str, ...] = ()
     _stops: Sequence[ReleaseEntry] = ()
     _allow_stopped: bool = False
+    _since: str = ""
     _switched: Sequence[str] = ()
     _before: Cluster | None = None
     _may_break_calls: bool = False
@@ -488,6 +489,7 @@ class Rollout:
         cluster, release_id, current = self.cluster, self.ready.built.id, self.record.current
         is_release = current and (self.how != "up" or current.id != release_id)
         since = datetime.now(UTC).replace(microsecond=0)  # RabbitMQ dates dead letters in whole seconds
+        self._since = since.isoformat()
         try:
             yield
         except ClusterkitError as error:
@@ -505,10 +507,12 @@ class Rollout:
             self.failures = tuple(dead_letters.describe_since(cluster, since, as_warnings=True))
 
     def new_entry(self, *, pinned: bool = False) -> ReleaseEntry:
-        """Return the entry for the release history."""
+        """Return the history's entry. It starts before the hooks, as a migration can fail tasks."""
         source = self.cluster.app_source
         entry = releases.new_entry(self.ready.built.id, self.how, source, self.tasks, pinned=pinned)
-        return replace(entry, signatures=self.signatures, findings=self._findings)
+        return replace(
+            entry, when=self._since or entry.when, signatures=self.signatures, findings=self._findings
+        )
 
     def activate(self, order: tuple[tuple[str, ...], ...], entry: ReleaseEntry | None) -> None:
         """Switch the worker hosts batch by batch in ``order``, then the schedulers and Flower.
