@@ -141,7 +141,7 @@ def traffic(site: Site, long: tuple[float, ...] = ()) -> Iterator[Load]:
 def assert_repaired(site: Site, load: Load, error: str, expected: str) -> None:
     (verdict,) = re.findall(r"release \w+ was (?:stopped|interrupted).*", error)
     assert re.search(expected, verdict), error
-    (failures,) = re.findall("failures during the comparison: .*", error)
+    failures = "".join(re.findall("failures during the comparison: .*", error)) or "no failures"
     site.workers()
     repaired = repair(site.cluster, error).strip()
     eventually(

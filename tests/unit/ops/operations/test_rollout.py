@@ -302,7 +302,7 @@ def test_regression_returns_every_host_to_the_old_release(
     assert stopped.value.next_step.startswith("run clusterkit failed retry --release new ")
     assert not step.record.unfinished
     assert [(release.id, release.outcome) for release in step.record.withdrawn] == [("new", "stopped")]
-    assert "failures during the comparison: 0 on the new release, 0 on the old" in str(stopped.value)
+    assert "failures during the comparison" not in str(stopped.value)
 
 
 def test_stopped_release_is_refused_until_it_has_reached_all_hosts(record: Record) -> None:

@@ -124,20 +124,16 @@ class Watch:
 
     def was_idle(self) -> bool:
         """Return whether every node was compared, and there was no run or failure to report."""
-        return not (self._unjudged or self._seen.successes().total() or self.has_failures())
-
-    def has_failures(self) -> bool:
-        """Return whether the last of the `remarks` counts any failure or deferral."""
-        return self._seen.has_failures()
+        return not (self._unjudged or self._seen.successes().total() or self._seen.failures())
 
     def remarks(self) -> list[str]:
-        """Return notes about what was not seen, and then one about the failures of both sides."""
+        """Return notes about what was not seen, and then one about any failures of both sides."""
         unseen = set() if self.regression else set(self._releases.tasks) - self._seen.successes().keys()
         return [
             *([f"not seen to succeed on the new release: {listed(unseen)}"] if unseen else []),
             *(f"the canary check left out {node}: {why}" for node, why in self._unjudged.items()),
             *([_SENT_BY_NEW] if self.as_sender else []),
-            self._seen.failures(),
+            *filter(None, [self._seen.failures()]),
         ]
 
     def __call__(self, app: Celery, pairs: Sequence[Pair], canceled: Callable[[], bool]) -> str:

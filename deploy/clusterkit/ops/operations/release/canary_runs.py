@@ -296,12 +296,10 @@ class Comparison:
             new, old = "that the new release sent", "that others sent"
         return f"task {found.task} {verb} in {found.new} {new}, and in {found.old} {old}"
 
-    def has_failures(self) -> bool:
-        """Return whether `failures` has anything to report."""
-        return any(counts.total() for counts in (*self._failures, self._incompatible))
-
     def failures(self) -> str:
-        """Return the numbers of failures and dead letters on both sides, by task."""
+        """Return the numbers of failures and dead letters on both sides, by task; "" if there are none."""
+        if not any(counts.total() for counts in (*self._failures, self._incompatible)):
+            return ""
         new, old = map(_counted, self._failures)
         text = f"failures during the comparison: {new} on the new release, {old} on the old release"
         if +self._incompatible:

@@ -565,8 +565,7 @@ class Rollout:
         if watch.was_idle():  # the command's last line says that evidence is missing
             self.progress.done(watch.summary())
         else:
-            remarks = watch.remarks()
-            self.progress.notify(watch.summary(), *(remarks if watch.has_failures() else remarks[:-1]))
+            self.progress.notify(watch.summary(), *watch.remarks())
 
     def _recover(  # noqa: PLR0913 - the state of the rollout
         self,
