@@ -3,13 +3,24 @@
 from __future__ import annotations
 
 import json
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
-from harness import ENVIRONMENT, PORT_BASE, ROOT, WAIT_TIMEOUT, LocalCluster, new_cluster
+from harness import (
+    BIN,
+    ENVIRONMENT,
+    MAKE_TIMEOUT,
+    PORT_BASE,
+    ROOT,
+    WAIT_TIMEOUT,
+    LocalCluster,
+    eventually,
+    new_cluster,
+)
 
 from clusterkit.extras.compare import report
 from clusterkit.extras.compare.variants import chosen
@@ -83,3 +94,17 @@ def test_compares_a_user_function_and_reports_differing_results(
     assert "results differ" in found["problems"][0]
     assert not comparing.processes()
     assert not (comparing.home / ALLOWED_FILE).exists()
+
+
+@pytest.mark.long
+def test_a_terminated_comparison_stops_its_cluster(comparing: LocalCluster) -> None:
+    command = [str(BIN / "clusterkit"), "compare", "--cluster", str(comparing.directory), "--only", "prefork"]
+    allowed = comparing.home / ALLOWED_FILE
+    with subprocess.Popen(command, cwd=ROOT, env=ENVIRONMENT) as process:
+        try:
+            eventually(allowed.exists, what="the measurements start", within=MAKE_TIMEOUT, needs=[process])
+        finally:
+            process.terminate()
+    assert process.returncode == 130
+    assert not comparing.processes()
+    assert not allowed.exists()

@@ -19,6 +19,7 @@ from clusterkit.extras.comparison import app as comparison_app
 from clusterkit.extras.comparison import calls as comparison
 from clusterkit.ops.common.errors import ComparisonError
 from clusterkit.ops.common.progress import Progress
+from clusterkit.ops.common.signals import signals_interrupt
 from clusterkit.ops.operations.deploy import down, restart, up
 from clusterkit.ops.remote import session
 from clusterkit.runtime.errors import BadInputError
@@ -71,7 +72,7 @@ def run(cluster: Cluster, wanted: Wanted, console: Console) -> tuple[Comparison,
     if custom and not wanted.calls and len(custom[0].calls) == 1:
         custom = [measure.sized(custom[0], setting)]
     started = time.time()
-    with contextlib.ExitStack() as stack:
+    with signals_interrupt(), contextlib.ExitStack() as stack:
         on_cluster = any(variant.celery for variant in variants)
         brokers = stack.enter_context(_celery(cluster, wanted, console)) if on_cluster else {}
         planned = custom or stack.enter_context(_builtin_workloads(wanted))

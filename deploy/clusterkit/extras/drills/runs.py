@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import random
-import signal
 import time
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
@@ -15,13 +13,13 @@ from clusterkit.extras.drills.faults import Fault
 from clusterkit.extras.drills.outcome import Run
 from clusterkit.ops.common.errors import ClusterUnhealthyError, PreflightError
 from clusterkit.ops.common.progress import Progress
+from clusterkit.ops.common.signals import signals_interrupt
 from clusterkit.ops.config import addresses
 from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.errors import ClusterkitError, InterruptedByUserError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
     from pathlib import Path
 
     from rich.console import Console
@@ -102,7 +100,7 @@ def run(cluster: Cluster, name: str, plan: Plan, console: Console) -> tuple[Run,
         bulk=plan.bulk,
         skipped={fault.title: why for fault, why in impossible.items()} if name == ALL else {},
     )
-    with cluster_lock(cluster), _signals_interrupt():
+    with cluster_lock(cluster), signals_interrupt():
         directory.mkdir(parents=True)
         found.write(directory)
         for number, fault in enumerate(faults, 1):
@@ -129,20 +127,6 @@ def run(cluster: Cluster, name: str, plan: Plan, console: Console) -> tuple[Run,
             if unhealthy:
                 break
     return found, directory
-
-
-@contextlib.contextmanager
-def _signals_interrupt() -> Iterator[None]:
-    """Treat SIGTERM and SIGHUP like Ctrl-C, so that the drill undoes its fault before exiting."""
-    before = {
-        number: signal.signal(number, signal.default_int_handler)
-        for number in (signal.SIGTERM, signal.SIGHUP)
-    }
-    try:
-        yield
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
 
 
 def _machine(cluster: Cluster) -> str:

@@ -26,6 +26,7 @@ from clusterkit.extras.drills.producer import Producer
 from clusterkit.extras.drills.publish_log import PublishLog, Sent, task_id, unanswered
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.common.progress import Progress
+from clusterkit.ops.common.signals import signals_interrupt
 from clusterkit.ops.config.topology import definitions
 from clusterkit.ops.inventory import loader
 from clusterkit.runtime.errors import BadInputError
@@ -241,9 +242,18 @@ def test_an_error_with_brackets_is_printed_as_it_is(run: Run) -> None:
 
 
 def test_a_terminated_drill_undoes_its_fault() -> None:
-    with pytest.raises(KeyboardInterrupt), runs._signals_interrupt():
+    with pytest.raises(KeyboardInterrupt), signals_interrupt():
         signal.raise_signal(signal.SIGTERM)
     assert signal.getsignal(signal.SIGTERM) is not signal.default_int_handler
+
+
+def test_a_drill_under_nohup_outlives_its_terminal() -> None:
+    before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    try:
+        with signals_interrupt():
+            assert signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
+    finally:
+        signal.signal(signal.SIGHUP, before)
 
 
 def test_kills_producer_as_soon_as_a_publish_starts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
