@@ -119,7 +119,9 @@ class _Network:
         if not self._first_login and any(other.is_ready() for other in self.tunnels().values()):
             self._first_login = now - tunnel.first_started
         limit = _LOGIN_GRACE + 3 * self._first_login if self.direct or self._first_login else _LOGIN_TIMEOUT
-        return tunnel.is_running() and now < max(deadline, tunnel.first_started + limit)
+        if tunnel.is_first_login():
+            deadline = max(deadline, tunnel.first_started + limit)
+        return tunnel.is_running() and now < deadline
 
     def try_ssh(self, silent: list[Address]) -> dict[Address, OSError]:
         """Prefer SSH for the ``silent`` servers' machines from now on. Return the errors where SSH fails."""

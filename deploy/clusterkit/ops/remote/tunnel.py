@@ -79,6 +79,10 @@ class Tunnel:
         """Return whether SSH is logging in or has logged in."""
         return self._process is not None and self._process.poll() is None
 
+    def is_first_login(self) -> bool:
+        """Return whether SSH has not been restarted."""
+        return self._started == self.first_started
+
     def is_ready(self) -> bool:
         """Return whether SSH has logged in."""
         return self.is_running() and (self._folder / "socks").exists()
