@@ -61,10 +61,7 @@ def test_extension_cites_a_report_or_a_script_or_says_why_not() -> None:
     tables = re.findall(r"^\| (?!Call \|).+\n\| ---.+\n((?:\|.+\n)+)", page, re.MULTILINE)
     problems = [row.split("|")[1].strip() for table in tables for row in table.splitlines()]
     evidence = r"\[([\w-]+)#(\d+)\]\(https://github\.com/[\w-]+/\1/issues/\2\)|`findings/.+?`|[†‡]"
-    # § admits that evidence is missing, so a row with nothing else must be listed here.
-    assert [problem for problem in problems if not re.search(evidence, problem)] == [
-        "On prefork, a hard limit calls error callbacks twice.§"
-    ]
+    assert [problem for problem in problems if not re.search(evidence, problem)] == []
 
 
 @pytest.mark.parametrize(
