@@ -66,6 +66,8 @@ VERSIONS = "integration/test_versions.py"
 DEBIAN_14 = {"cluster/test_debian14.py", "cluster/test_move.py"}
 #: Runs last among the files with its settings: it leaves nodes with other sizes.
 RESIZES = Path(__file__).parent / "integration/test_scale.py"
+#: Runs last on the shared lab, in whatever order the files were named: it destroys the cluster.
+DESTROYS = Path(__file__).parent / "cluster/test_team.py"
 EVERY_POOL = "integration, every pool"
 OTHER_SETTINGS = "integration, other settings"
 #: The longest groups of each tier, in the order in which they start. A group from another folder
@@ -158,6 +160,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items.sort(
         key=lambda item: (
             order.get(group_of(item.nodeid), len(order)),
+            item.path == DESTROYS,
             first.setdefault(settings_of(item), len(first)),
             item.path == RESIZES,
         )
