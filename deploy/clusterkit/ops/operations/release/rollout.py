@@ -395,10 +395,8 @@ class Rollout:
     def run_installer(self, name: str, plays: Plays) -> None:
         """Run a playbook that installs the packages and the release. Warn of new, vulnerable servers."""
         self.ready.keys.write_operator_file(self.cluster)
-        with ThreadPoolExecutor(1) as pool:
-            pool.submit(
-                importlib.import_module, "clusterkit.ops.health.status"
-            )  # the next checks need Celery
+        with ThreadPoolExecutor(1) as pool:  # the checks that follow need Celery
+            pool.submit(importlib.import_module, "clusterkit.ops.health.status")
             self.run(name, plays)
         # The preflight cannot tell these versions: a blank host has no package lists.
         results = self.outcome.results.pop(playbook.Task.INSTALL_PACKAGES, {})
