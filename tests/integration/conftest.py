@@ -10,12 +10,20 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+import processstate
 import pytest
 from celery import Celery
 from harness import PORT_BASE, LocalCluster, new_cluster
 from livecluster import LiveCluster
 from postgres import Postgres, postgres
 from workers import vacated
+
+
+@pytest.fixture(scope="package", autouse=True)
+def _restore_after_folder() -> Iterator[None]:
+    """Undo the patches and signal receivers of these tests' apps: component tests follow in this process."""
+    with processstate.restored():
+        yield
 
 
 @pytest.fixture(scope="package")

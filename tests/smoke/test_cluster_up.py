@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
+import processstate
 import pytest
 from harness import PORT_BASE, WAIT_TIMEOUT, LocalCluster, new_cluster
 
@@ -22,7 +23,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     try:
         done = cluster.make("cluster-up")
         cluster.directory.with_name("printed").write_text(done.stderr + done.stdout)
-        yield cluster
+        with processstate.restored():  # unit tests follow in this process
+            yield cluster
     finally:
         cluster.remove_leftovers()
 
