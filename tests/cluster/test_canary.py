@@ -142,6 +142,8 @@ def assert_repaired(site: Site, load: Load, error: str, expected: str) -> None:
     (verdict,) = re.findall(r"release \w+ was (?:stopped|interrupted).*", error)
     assert re.search(expected, verdict), error
     failures = "".join(re.findall("failures during the comparison: .*", error)) or "no failures"
+    if " failed" in expected:
+        assert re.search(r"comparison: .*ledger\.app\.", failures), error
     site.workers()
     repaired = repair(site.cluster, error).strip()
     eventually(

@@ -230,6 +230,7 @@ def test_release_whose_task_fails_is_stopped_and_the_printed_command_repairs_it(
     rates = r"failed in \d+ of \d+ runs \(\d+%\) on the new release, and in 0 of \d+ runs \(0%\) on the old"
     stopped = re.search(rf"release (\w+) was stopped on the canary \S+: task ledger.app.flaky {rates}", error)
     assert stopped, error
+    assert re.search(r"comparison: [1-9].* on the new release, 0 on the old release", error), error
     assert error.count("Traceback (most recent call last):") == 1, error
     wait_for_processes(cluster, before)
     assert load.without_result()
