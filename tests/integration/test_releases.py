@@ -281,12 +281,12 @@ def test_refuses_a_release_on_unsafe_servers(cluster: LocalCluster, source: Path
 
 
 def release_while_a_task_fails(
-    cluster: LocalCluster, settings: dict[str, Any], tmp_path: Path, *, code: int
+    cluster: LocalCluster, settings: dict[str, Any], tmp_path: Path, during: str, *, code: int
 ) -> subprocess.CompletedProcess[str]:
-    """Fail a task during a release's last hook, which then exits with ``code``, as the release must."""
+    """Fail a task in a release's hook ``during``, which then exits with ``code``, as the release must."""
     started, ended, kept = tmp_path / "started", tmp_path / "ended", cluster.waiting(FAILED)
     hook = f"touch {started}; until test -e {ended}; do sleep 0.2; done; exit {code}"
-    cluster.settings(**settings, hooks={"after_release": [hook]})
+    cluster.settings(**settings, hooks={during: [hook]})
     with ThreadPoolExecutor(1) as pool:
         releasing = pool.submit(cluster.make, "cluster-release", code=code)
         try:
@@ -295,24 +295,31 @@ def release_while_a_task_fails(
             eventually(lambda: cluster.waiting(FAILED) > kept, what="the task fails")
         finally:
             ended.touch()
-    done = releasing.result()
-    cluster.make("failed-drop", "TASK=ledger.app.work", "YES=1")
-    return done
+    return releasing.result()
 
 
 def test_successful_release_warns_of_a_task_that_failed_meanwhile(
-    cluster: LocalCluster, settings: dict[str, Any], tmp_path: Path
+    cluster: LocalCluster, source: Path, settings: dict[str, Any], tmp_path: Path
 ) -> None:
-    output = release_while_a_task_fails(cluster, settings, tmp_path, code=0).stdout
+    new_version(source, "migrated")
+    output = release_while_a_task_fails(cluster, settings, tmp_path, "before_release", code=0).stdout
     assert "warning   failed tasks meanwhile: 1 (ledger.app.work: 1)" in output
     assert "run clusterkit failed retry --since" in output
+    of_release = f"RELEASE={current(cluster)['entry']['id']}"
+    assert json.loads(cluster.make("failed-retry", of_release, "JSON=1").stdout)["retried"] == 1
+    eventually(
+        lambda: "ledger.app.work" in cluster.make("failed-list", of_release, "JSON=1").stdout,
+        what="it fails again",
+    )
+    cluster.make("failed-drop", "TASK=ledger.app.work", "YES=1")
     wait_for_old_node(cluster)
 
 
 def test_failed_release_says_how_far_it_got_and_what_failed_meanwhile(
     cluster: LocalCluster, settings: dict[str, Any], tmp_path: Path
 ) -> None:
-    error = release_while_a_task_fails(cluster, settings, tmp_path, code=8).stderr
+    error = release_while_a_task_fails(cluster, settings, tmp_path, "after_release", code=8).stderr
+    cluster.make("failed-drop", "TASK=ledger.app.work", "YES=1")
     assert "is deployed on 1 of 1 worker hosts: localhost" in error
     assert "failed tasks meanwhile: 1 (ledger.app.work: 1); see clusterkit failed list --since" in error
     assert "dead letters meanwhile: 0" in error
