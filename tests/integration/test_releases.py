@@ -457,6 +457,22 @@ def test_up_reports_a_late_crash_within_three_starts(
     assert running_version(cluster) == version
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("target", ["cluster-up", "cluster-release"])
+def test_fails_if_the_scheduler_never_finishes_starting(
+    cluster: LocalCluster, source: Path, target: str
+) -> None:
+    version = running_version(cluster)
+    new_version(source, "slow", "import sys\nif 'beat' in sys.argv: time.sleep(3600)")
+    try:
+        error = cluster.make(target, code=7).stderr
+    finally:
+        new_version(source, version)
+        cluster.make("cluster-up")
+    assert "no scheduler is active on localhost" in error
+    wait_for_old_node(cluster)
+
+
 def test_refuses_a_same_named_inventory_in_another_folder_until_declared_moved(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:

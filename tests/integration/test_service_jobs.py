@@ -8,7 +8,11 @@ from collections.abc import Iterator
 import psutil
 import pytest
 from harness import LocalCluster, suspended
+from rich.console import Console
 
+from clusterkit.ops.common.errors import ClusterUnhealthyError
+from clusterkit.ops.common.progress import Progress
+from clusterkit.ops.health import checks
 from clusterkit.ops.remote import session
 from clusterkit.runtime.contract.schedule_keys import LOCK
 
@@ -27,6 +31,22 @@ def changed_store(cluster: LocalCluster, change: str, undo: str) -> Iterator[Non
             yield
         finally:
             store.execute_command(*undo.split())  # type: ignore[no-untyped-call]
+
+
+def test_a_deployment_needs_an_active_scheduler_unless_its_host_is_skipped(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    model, progress = cluster.model, Progress("", [], Console(quiet=True))
+    checks.verify_scheduler(model, progress, "")
+    monkeypatch.setattr(checks, "SCHEDULER_DEADLINE", 1)
+    with suspended([psutil.Process(cluster.pid_of("scheduler"))]), session.store(model) as store:
+        store.rename(LOCK, f"{LOCK}:aside")  # a scheduler that loses its lock exits
+        try:
+            with pytest.raises(ClusterUnhealthyError, match="no scheduler is active on localhost"):
+                checks.verify_scheduler(model, progress, "")
+            checks.verify_scheduler(model.model_copy(update={"skipped": ("localhost",)}), progress, "")
+        finally:
+            store.rename(f"{LOCK}:aside", LOCK)
 
 
 @pytest.mark.parametrize(

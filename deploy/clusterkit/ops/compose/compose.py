@@ -139,6 +139,7 @@ def up(
             record.update_tasks(manifest["tasks"], manifest["signatures"], report.marks())
             advice = f"clusterkit compose status; {compose.command_line('logs')}"
             probes = checks.verify(cluster, progress, lambda _: advice)
+            checks.verify_scheduler(cluster, progress, advice)
             compose.remove_orphans()
         nodes = status.nodes(cluster, session.operator_app(cluster))
         return Up(progress.changes, progress.seconds, built.id, nodes, probes)

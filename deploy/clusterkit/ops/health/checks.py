@@ -9,6 +9,7 @@ therefore import the modules that need those libraries on first use.
 from __future__ import annotations
 
 import contextlib
+import time
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -20,6 +21,7 @@ from clusterkit.ops.health.services import TIMEOUT, of_supervisor, of_systemd, t
 from clusterkit.ops.remote import replies, session
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime._checks.rules import delivery
+from clusterkit.runtime.contract.schedule_keys import LOCK
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 if TYPE_CHECKING:
@@ -38,6 +40,8 @@ PROBE_DEADLINE: Final = 180.0
 #: Seconds for which the status tries again. While one broker is frozen, the HTTP API of the others blocks
 #: until they declare it down: 38 s with RabbitMQ 4.0.5 and the kit's net_ticktime of 30 s.
 STATUS_DEADLINE: Final = 60.0
+#: Seconds within which a scheduler has to be active. A standby needs up to 35 s to take over.
+SCHEDULER_DEADLINE: Final = 90.0
 #: Seconds that a host has to reply when a command depends on the result; the status waits less.
 _HOST_TIMEOUT: Final = 30
 #: Connection timeout in seconds for the second attempt to query a host.
@@ -172,3 +176,21 @@ def verify(
             next_step=advice(result),
         )
     return result
+
+
+def verify_scheduler(cluster: Cluster, progress: Progress, advice: str) -> None:
+    """Wait until a scheduler holds the lock, which only its ticks renew. Ignore external and skipped ones.
+
+    Raises:
+        ClusterUnhealthyError: none does within `SCHEDULER_DEADLINE`. ``advice`` is the next step.
+        ClusterUnreachableError: the result store does not answer.
+    """
+    hosts = ", ".join(host for host in cluster.group("schedulers") if host not in cluster.skipped)
+    ends = time.monotonic() + SCHEDULER_DEADLINE
+    with session.store(cluster) as store:
+        while hosts and not store.exists(LOCK):
+            if time.monotonic() > ends:
+                what = f"no scheduler is active on {hosts}, so periodic tasks are not sent"
+                raise ClusterUnhealthyError(what, next_step=advice)
+            progress.doing("waiting for an active scheduler")
+            time.sleep(0.2)

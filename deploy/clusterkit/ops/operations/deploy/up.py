@@ -335,11 +335,14 @@ class Deployment:
         _tidy_up(self.cluster)
 
     def verify(self) -> Probes:
-        """Send a probe task through each queue of each worker node, and fail at once if a node exits."""
+        """Probe each queue of each worker node, failing at once if one exits. Then check the scheduler."""
         cluster, step = self.cluster, self.rollout
         watch = CrashWatch(cluster, step.outcome, playbook.app_secrets(cluster, self.ready.variables))
         advice = problems.start_advice if step.is_cold else problems.probe_advice
-        return checks.verify(cluster, self.progress, partial(advice, cluster), watch=watch)
+        probes = checks.verify(cluster, self.progress, partial(advice, cluster), watch=watch)
+        logs = cluster.command("cluster logs", "--service", "scheduler")
+        checks.verify_scheduler(cluster, self.progress, f"the app may block during its start; check {logs}")
+        return probes
 
     def finish(self, probes: Probes) -> Deployed:
         """Save the state that the next deployment compares against, and return the result."""

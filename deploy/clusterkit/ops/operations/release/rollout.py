@@ -805,13 +805,14 @@ def _health_check(cluster: Cluster, progress: Progress) -> None:
     Other queues are skipped, because a probe could wait behind their backlog for hours.
 
     Raises:
-        ClusterUnhealthyError: a worker node did not respond.
+        ClusterUnhealthyError: a worker node did not respond, or no scheduler is active.
     """
     broker = session.monitor(cluster)
     busy = {queue.name for queue in broker.queues().values() if queue.ready or queue.unacknowledged}
     status, logs, back = (cluster.command(f"cluster {verb}") for verb in ("status", "logs", "rollback"))
     advice = f"all hosts run the new release; check {status} and {logs}, or run {back}"
     checks.verify(cluster, progress, lambda _: advice, but=busy)
+    checks.verify_scheduler(cluster, progress, advice)
 
 
 def node_status(cluster: Cluster) -> tuple[NodeStatus, ...]:
