@@ -63,6 +63,8 @@ class Job:
         self.app, self.runs = app, 0
         self.state = ""
         self.result: Any = None
+        #: Each failed message that was not retried yet, and its error. Two `retry()` calls send two messages.
+        self.failures: list[tuple[Message, Any]] = []
         self.before_start: Callable[[], Any] = list
         self._waiting: deque[tuple[Message, bool]] = deque()
         app.amqp = producer.AMQP(app)
@@ -88,13 +90,14 @@ class Job:
         """Send a task that calls ``function``, deliver all its messages, and return its final state."""
         self._function, self.task, self.runs = function, self._tasks[is_async], 0
         self._waiting.clear()
+        self.failures.clear()
         self.task.apply_async(args, **options)
         return self._drain()
 
     def retry_failed(self, **options: Any) -> str:
-        """Do what `clusterkit failed retry` does, and return the final state."""
-        assert self.state == states.FAILURE
-        assert not isinstance(self.result, self.task.throws), "the worker has not kept the task"
+        """Do what `clusterkit failed retry` does with the latest failure, and return the final state."""
+        self.message, error = self.failures.pop()
+        assert not isinstance(error, self.task.throws), "the worker has not kept the task"
         headers = {**self.message.content["headers"], FAILURE: _FAILURE}
         copy = replay.for_replay(DeadLetter.of(messages.Message(b"", {}, headers)), **options)
         self._send_again(copy.headers, redelivered=False)
@@ -138,6 +141,8 @@ class Job:
                 self._send_again({**headers, CHECKPOINT: self.result.args[1]}, redelivered=True)
             elif self.state == states.REJECTED and self.result.requeue:
                 self._send_again(headers, redelivered=True)
+            elif self.state == states.FAILURE:
+                self.failures.append((self.message, self.result))
         return self.state
 
 

@@ -19,7 +19,7 @@ import checkpointjob
 import pytest
 from celery import states
 from checkpointjob import AutoretriedError, Job
-from hypothesis import HealthCheck, given, settings
+from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from clusterkit.runtime import checkpoint
@@ -62,6 +62,12 @@ BLOCKS = st.builds(
 )
 #: Each fault, and the number of points between it and the fault before it.
 FAULTS = st.lists(st.tuples(st.integers(0, 8), st.sampled_from(["stop", "crash"])), max_size=6)
+#: Retries in a step and again in its cleanup. One of the two messages fails, and the other succeeds later.
+TWO_RETRIES = [
+    Block("list", False, None, "retry", 0, frozenset({0}), "retry with arguments", "effect", "retry"),
+    Block("list", True, None, None, 0, frozenset(), None, None, None),
+    Block("list", False, None, "raise", 0, frozenset(), None, "once", None),
+]
 
 
 class Plain:
@@ -102,10 +108,11 @@ class World:
     def finish(self, size: int) -> None:
         """Run the task until it succeeds. If it fails, it must be kept, and the operator retries it."""
         state = self.job.run(self.task, [list(range(size))] * len(self.blocks))
-        while state != states.SUCCESS:  # `Job` limits the number of runs
-            assert isinstance(self.job.result, TimeoutError | checkpoint.CheckpointError)
+        while self.job.failures:  # `Job` limits the number of runs
+            assert isinstance(self.job.failures[-1][1], TimeoutError | checkpoint.CheckpointError)
             self.claims.clear()
             state = self.job.retry_failed()
+        assert state == states.SUCCESS
 
     def task(self, lists: list[list[int]]) -> None:
         self.has_crashed = False
@@ -234,6 +241,7 @@ def test_every_effect_happens_or_the_task_fails_and_is_kept(
         suppress_health_check=list(HealthCheck),
     )
     @given(st.lists(BLOCKS, min_size=1, max_size=3), st.integers(1, 4), FAULTS, st.booleans())
+    @example(TWO_RETRIES, 1, [], False)
     def check(blocks: list[Block], size: int, faults: list[tuple[int, str]], stores_rarely: bool) -> None:
         monkeypatch.setattr(checkpoints, "INTERVAL", math.inf if stores_rarely else 0)
         reference, world = World(job, Plain, blocks, []), World(job, checkpoint, blocks, faults)
