@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import jsonfields
+import stablejson
 from reference import FOLDER, ROOT, errors
 
 from clusterkit.entry import make
@@ -49,6 +50,11 @@ _PROVISIONAL: Final = re.compile(
     r"checkpoint|--from-start|assert_resumable|stalled_after|task_stalled|tasks_interrupted"
     r"|^(command|json) app |^key apps\b|--with-apps|\.apps\b"
     r"|executor|Executor|NotCallable|clusterkit_callables"
+    r"|clusterkit_db_connections|clusterkit_run_returns|loop_blocked"  # async tasks
+    r"|^task option clusterkit_(concurrency|debounce|rate_limit|unique)|tasks_(deferred|deduplicated)"  # keys
+    r"|outbox"
+    r"|defer_calls_by_name|unknown_task_timeout|tasks_incompatible"  # deferral
+    r"|^command task (stack|costs)|^metric clusterkit_task_(cpu|memory|peak_memory)_"
 )
 
 
@@ -57,8 +63,16 @@ def current() -> Surface:
     """Return the surface that the code has now."""
     surface: Surface = {}
     for name, properties in (*_commands(), *_worker_commands(), *_inventory(), *_python(), *_others()):
-        surface.setdefault(name, {"provisional"} if _PROVISIONAL.search(name) else set()).update(properties)
+        surface.setdefault(name, {"provisional"} if _is_provisional(name) else set()).update(properties)
+    # The list has no provisional values, so it omits the pool for async tasks.
+    surface["key worker_nodes[].pool"].remove('"asyncio"')
     return surface
+
+
+def _is_provisional(name: str) -> bool:
+    if name.startswith("json "):
+        return not stablejson.is_stable(name)
+    return bool(_PROVISIONAL.search(name))
 
 
 def _commands() -> Entries:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+import stablejson
 import surface
 
 DEPRECATED = "### Deprecated\n- `key old`\n"
@@ -19,6 +20,18 @@ def test_lists_the_fields_of_every_command_that_prints_json() -> None:
     names = [name.split() for name in surface.current()]
     commands = {tuple(words[1:-1]) for words in names if words[-1] == "--json"}
     assert commands == {tuple(words[1:-1]) for words in names if words[0] == "json"}
+
+
+def test_only_the_listed_json_fields_are_stable() -> None:
+    stable = {
+        name
+        for name, properties in surface.current().items()
+        if name.startswith("json ") and "provisional" not in properties
+    }
+    assert stablejson.ENTRIES - stable == set()
+    assert len(stable) <= 400, "each stable field is frozen until the next major release"
+    assert {"json cluster status .nodes[]", "json cluster status .urls.*"} <= stable
+    assert not stablejson.is_stable("json cluster status .nodes[].new_field")
 
 
 def test_regenerating_drops_no_entry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
