@@ -68,7 +68,7 @@ nav:
       - howto/async.md
       - howto/schedule.md
       - howto/keys.md
-      - howto/checkpoints.md
+      - howto/long-tasks.md
       - howto/testing.md
   - Submit tasks:
       - howto/producers.md

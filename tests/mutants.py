@@ -34,20 +34,13 @@ MUTMUT = "mutmut==3.10.0"
 TARGETS = {
     "runtime/_worker/settle/republish": "copy_of _through_app publish move _acknowledge _requeue to_queue",
     "runtime/_worker/settle/failed_tasks": "_keeping release is_requeued resend _acknowledge _give_up _store",
-    "runtime/_worker/settle/interruptions": "hand_over",
     "runtime/_worker/settle/deferral": "defer seconds_left",
     "runtime/_worker/settle/requeue": "requeue",
-    "runtime/_worker/lifecycle": "defer_ack _abandon _requeue _dead_letter acknowledge"
-    " maybe_expire _keep_progress_from_expiring revoked",
+    "runtime/_worker/lifecycle": "defer_ack _abandon _requeue _dead_letter acknowledge revoked",
     "runtime/_worker/wrappers": "_contain_errors _skip_revoked _skip_duplicates",
     "runtime/_worker/execute/error_boundary": "should_requeue abandon",
     "runtime/_compat/worker/request": "send_ack send_reject _success_was_stored maybe_expire",
     "runtime/_compat/amqp/wire": "track add flush _frames _settled_up_to _pop_done",
-    "runtime/_store/checkpoints": "_adopt prepare_retry conclude _refuse_early_end claim _retry_signature"
-    " _carried has_position may_have_position resume",
-    "runtime/_store/steps": "_contains resume __enter__ __exit__ begin advance after _is_from_step",
-    "runtime/_store/cursors": "read add take end",
-    "runtime/checkpoint": "_require_done _finish _call each",
     "runtime/_queues/messages": "move publish remove",
     "runtime/_queues/replay": "replay resend",
     "runtime/services/flower/failure_index": "run",
@@ -64,8 +57,6 @@ TARGETS = {
     "ops/operations/recovery/importing": "_send",
 }
 TESTS = [
-    "tests/unit/runtime/test_checkpoint.py",
-    "tests/unit/runtime/test_checkpoint_rules.py",
     "tests/unit/delivery/test_moves.py",
     "tests/unit/runtime/worker/test_acks.py",
     "tests/unit/runtime/worker/test_requeue.py",

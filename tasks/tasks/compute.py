@@ -6,13 +6,13 @@ import base64
 import math
 import random
 import sys
+import time
 import zlib
 from array import array
 from typing import TYPE_CHECKING, Annotated, Any
 
 from pydantic import Field
 
-from clusterkit.runtime import checkpoint
 from clusterkit.runtime.errors import BadInputError
 from tasks.app import app
 from tasks.checks import checked
@@ -88,20 +88,23 @@ def count_primes(
     return _sieve(start, stop).count(1)
 
 
-@app.task
+@app.task(bind=True)
 @checked
-def count_primes_below(stop: Annotated[int, Field(ge=0, le=MAX_SIEVE_STOP)]) -> int:
-    """Count the primes below `stop` (at most 10**12). The task reports its progress, and can resume."""
-
-    def count(step: checkpoint.Step) -> int:
-        start, count = step.cursor  # a resumed task has no variables but its cursor
-        while start < stop:
-            end = min(start + MAX_SIEVE_SPAN, stop)
-            start, count = end, count + _sieve(start, end).count(1)
-            step.save([start, count], done=start, total=stop)
-        return int(count)
-
-    return checkpoint.step("sieve", count, start=[2, 0])
+def count_primes_below(
+    task: Any,
+    stop: Annotated[int, Field(ge=0, le=MAX_SIEVE_STOP)],
+    cursor: int = 0,
+    count: int = 0,
+    started: float | None = None,
+) -> Any:
+    """Count the primes below `stop` (at most 10**12) in batches. Return `primes`, and the `seconds` taken."""
+    started = started or time.time()
+    end = min(cursor + MAX_SIEVE_SPAN, stop)
+    count += count_primes(cursor, end)
+    if end == stop:
+        return {"primes": count, "seconds": round(time.time() - started, 1)}
+    task.update_state(state="PROGRESS", meta={"current": end, "total": stop})
+    return task.replace(task.s(stop, cursor=end, count=count, started=started))
 
 
 @app.task

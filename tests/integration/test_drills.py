@@ -109,7 +109,7 @@ def test_malformed_messages_are_dead_lettered_and_the_invalid_field_is_logged(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", ["reused-ids", "store-disk-full", "key-limit", "key-unique", "long-task"])
+@pytest.mark.parametrize("name", ["reused-ids", "store-disk-full", "key-limit", "key-unique"])
 def test_every_task_runs_and_has_its_own_result(cluster: LocalCluster, name: str) -> None:
     if reason := Fault.of(name).value.obstacle(cluster.model):
         pytest.skip(reason)

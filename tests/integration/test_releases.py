@@ -22,8 +22,7 @@ from labcluster import MEASUREMENTS
 from load import SOURCE, Load, bad_version, has_started, interrupt_release, new_version, repair
 from maketargets import MAKE
 
-from clusterkit.extras.drills.long_tasks import LongTask
-from clusterkit.ops.remote.session import administrator, operator_app
+from clusterkit.ops.remote.session import administrator
 from clusterkit.runtime.contract.failure_record import FAILED
 
 APP: dict[str, Any] = {
@@ -101,17 +100,10 @@ def monitoring(cluster: LocalCluster) -> tuple[int, int]:
 def test_a_release_under_load_loses_no_task_and_runs_none_twice(cluster: LocalCluster, source: Path) -> None:
     new_version(source, "two")
     before = monitoring(cluster)
-    resumable = LongTask(operator_app(cluster.model), uuid.uuid4().hex, "default", items=3_000)
-    result = resumable.signature.delay()
     with Load(cluster, long=(LONG,)) as load:
         eventually(lambda: has_started(load, 20), what="tasks run", cluster=cluster)
-        first = resumable.next_item()
         rolled = release(cluster)
         after = load.sent
-        eventually(lambda: resumable.next_item()["node"] != first["node"], what="it resumes on the new node")
-        resumable.hurry()
-        assert result.get(timeout=WAIT_TIMEOUT) == 3_000
-        assert set(resumable.repeats().values()) == {0}
         eventually(lambda: has_started(load, after + 20), what="tasks run on", cluster=cluster)
     eventually(load.done, what=f"all end, but {load.lost()}", cluster=cluster)
     assert (load.lost(), load.twice()) == ([], [])

@@ -28,7 +28,6 @@ from workernode import Node
 from clusterkit.ops.config import cluster_files
 from clusterkit.ops.operations.recovery.importing import Report
 from clusterkit.ops.queues import dead_letters, shovel
-from clusterkit.runtime import checkpoint
 from clusterkit.runtime._config import stops
 from clusterkit.runtime._queues.dead_message import DEAD, Selection
 from clusterkit.runtime._setup import configure, join
@@ -62,7 +61,6 @@ class Way(NamedTuple):
 
 WAYS = {
     "fail": Way("worker", FAILED, FAILED, ["reject"], DEAD_LETTERS),
-    "interrupt": Way("worker", EXCHANGE, QUEUE, ["requeue"], QUEUE),
     "defer": Way("worker", DELAY_EXCHANGE, DELAYED, ["requeue"], QUEUE),
     "defer_unknown": Way("worker", DELAY_EXCHANGE, DELAYED, ["requeue"], QUEUE),
     "pause": Way("worker", EXCHANGE, QUEUE, [], QUEUE),
@@ -129,9 +127,6 @@ def _task(task: Any, _: str) -> None:
         raise LookupError("no row")
     if task.name == "reject":
         raise Reject("no")
-    if task.name == "interrupt":
-        stops.set_cancelled(QUEUE, cancelled=False)
-        checkpoint.each("items", [1, 2, 3], lambda _: stops.set_cancelled(QUEUE, cancelled=True))
 
 
 class Worker(Mover, Policy):
@@ -143,7 +138,7 @@ class Worker(Mover, Policy):
         super().__init__(faults)
         self.app: Any = _app(faults, "worker")
         self.app.runs = []
-        for name in ("succeed", "fail", "fail, acked early", "reject", "interrupt", "defer", "hold"):
+        for name in ("succeed", "fail", "fail, acked early", "reject", "defer", "hold"):
             self.app.task(_task, name=name, bind=True, shared=False, acks_late="early" not in name)
         self.node = Node(self.app, thread.TaskPool, Consumer, 1)
         self.consumer = self.node.consumer
@@ -164,7 +159,7 @@ class Worker(Mover, Policy):
                 self.keeper._close()
                 self.app.producer_pool.connections.resize(self.app.pool.limit, reset=True)
                 state.reset_state()
-                stops.prepare((), None, None)
+                stops.prepare()
 
     def ask(self, request: Any) -> Answer | republish.Delay:
         self.held = request
@@ -203,9 +198,6 @@ class Worker(Mover, Policy):
 
     def fail(self) -> None:
         self.run("fail")
-
-    def interrupt(self) -> None:
-        self.run("interrupt")
 
     def defer(self) -> None:
         self.run("defer")

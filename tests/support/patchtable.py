@@ -12,7 +12,7 @@ _HEADER = """\
 
 These monkey patches complement the [extensions](celery-extensions.md). A process fails at start-up if a
 library lacks a name that a patch needs. [Degraded mode](support.md#degraded-mode) patches only the app
-launcher and the Django worker (`keep_db_connections`). "Producer" includes workers; "consumer" excludes
+launcher. "Producer" includes workers; "consumer" excludes
 stock workers.
 
 A script in `findings/` shows a bug without clusterkit. Raise its pinned versions: it fails once the bug is

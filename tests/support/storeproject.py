@@ -32,7 +32,7 @@ def deploy(cluster: LocalCluster, database: Postgres, writable: Path) -> LocalCl
         shutil.copytree(ROOT / "tests" / "apps" / "store", source)
         shutil.copy(BANK / "bank.py", source)
         with (source / "requirements.txt").open("a") as requirements:
-            requirements.write("eventlet\ngevent\npsutil\npsycopg-pool\nsqlalchemy\n")
+            requirements.write("eventlet\ngevent\npsutil\nsqlalchemy\n")
     secrets = cluster.directory / "secrets.yml"
     secrets.touch(0o600)
     secrets.write_text(yaml.safe_dump({"DATABASE_URL": database.url, "SECRET_KEY": "of a test"}))

@@ -33,7 +33,7 @@ from clusterkit.runtime.services.schedule_reporter import Reporter
 LIST: Final = ROOT / "deploy" / "surface.txt"
 #: The public modules, relative to `clusterkit.runtime`.
 MODULES: Final = (
-    *("", ".bulk", ".checkpoint", ".client", ".errors", ".executor"),
+    *("", ".bulk", ".client", ".errors", ".executor"),
     *(".outbox", ".outbox.database", ".script", ".testing"),
 )
 #: Entry -> the properties that users rely on. Gaining one is compatible, except for `required`.
@@ -45,9 +45,9 @@ _HEADER: Final = """\
 # A JSON field may be null or absent, and has no type here if the code does not show one.
 """
 #: Only clusterkit creates these objects.
-_INTERNAL: Final = {"Step.__init__", "Submission.__init__", "TaskQueue.__init__"}
+_INTERNAL: Final = {"Submission.__init__", "TaskQueue.__init__"}
 _PROVISIONAL: Final = re.compile(
-    r"checkpoint|--from-start|assert_resumable|stalled_after|task_stalled|tasks_interrupted"
+    r"stalled_after"
     r"|^(command|json) app |^key apps\b|--with-apps|\.apps\b"
     r"|executor|Executor|NotCallable|clusterkit_callables"
     r"|clusterkit_db_connections|clusterkit_run_returns|loop_blocked"  # async tasks

@@ -13,7 +13,6 @@ from urllib.parse import urlsplit
 
 from celery import bootsteps
 
-from clusterkit.runtime._asyncio import django_threads
 from clusterkit.runtime._builtin import calls, drill, errbacks, probe, stock
 from clusterkit.runtime._compat import registry, versions
 from clusterkit.runtime._compat.amqp import dead_peers
@@ -66,15 +65,6 @@ class LateAckStep(bootsteps.Step):
             for option in ("acks_late", "reject_on_worker_lost"):
                 vars(task).pop(option, None)
                 setattr(type(task), option, True)  # not on the instance: a base class may define a property
-
-
-class DatabaseStep(bootsteps.Step):
-    """Bootstep that applies `keep_db_connections`, after Celery has set up Django."""
-
-    def __init__(self, parent: Any, **options: Any) -> None:
-        super().__init__(parent, **options)
-        if django_threads.is_in_use():
-            registry.apply(Role.DJANGO_WORKER)
 
 
 def configure(app: Celery) -> Celery:
@@ -176,8 +166,6 @@ def join(app: Celery, cluster: ClusterFile) -> Celery:
         )
     if cluster.force_acks_late:
         app.steps["worker"].add(LateAckStep)
-    if cluster.keep_db_connections:
-        app.steps["worker"].add(DatabaseStep)
     if cluster.drills:  # the task lets any producer kill worker processes
         drill.register(app)
     if cluster.stock:

@@ -324,7 +324,7 @@ def wait(
         result: The task or group to wait for.
         timeout: Seconds for the whole wait. Default: no limit.
         on_progress: Called with `(done, total)` each time a task of a group finishes, or a single task
-            reports its progress, as `checkpoint` does. A `total` of 0 means unknown.
+            stores the state `PROGRESS` with the integers `current` and `total` (0 if unknown).
         resume: A shell command that fetches the result later. Error messages suggest it to the user.
 
     Raises:

@@ -29,7 +29,6 @@ KIT, STOCK, OTHER = "clusterkit", "stock Celery", "other checkout"
 _APP: Final = Path(__file__).parent / "app"
 #: The name of the cluster in each checkout.
 _CLUSTER: Final = "everyday"
-_KEEP: Final = "keep_db_connections"
 _START_TIMEOUT: Final = 120.0
 _ENVIRONMENT: Final = {
     name: value
@@ -120,8 +119,6 @@ def _inventory(directory: Path, checkout: Path, port_base: int, shared: _Shared)
     }
     if not shared.django:
         settings["worker_nodes"] = [{"name": "default", "queues": ["default", "django"], "concurrency": 2}]
-    if _KEEP in (checkout / "docs" / "reference" / "inventory.md").read_text(encoding="utf-8"):
-        settings[_KEEP] = True
     (directory / "group_vars").mkdir(parents=True)
     (directory / "group_vars" / "all.yml").write_text(yaml.safe_dump(settings), encoding="utf-8")
     shutil.copy(ROOT / "deploy" / "clusters" / "local" / "hosts.yml", directory)

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.testing import TaskQueue
 from tasks import compute
 
 
@@ -75,9 +76,10 @@ def test_counts_of_neighbouring_ranges_add_up_to_the_whole() -> None:
     assert sum(parts) == compute.count_primes(0, 77_700)
 
 
-def test_primes_are_counted_across_checkpoints(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_primes_are_counted_across_batches(task_queue: TaskQueue, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compute, "MAX_SIEVE_SPAN", 777)
-    assert [compute.count_primes_below(stop) for stop in (0, 3, 10_000)] == [0, 1, 1_229]
+    results = [task_queue.run(compute.count_primes_below.s(stop)) for stop in (0, 3, 10_000)]
+    assert [result["primes"] for result in results] == [0, 1, 1_229]
 
 
 def test_too_many_numbers_for_one_sieve_are_refused() -> None:

@@ -34,7 +34,7 @@ from clusterkit.runtime._queues.dead_message import FAILURES, Selection
 from clusterkit.runtime._util import backoff
 from clusterkit.runtime._worker.settle import deferral, failed_tasks, republish
 from clusterkit.runtime.contract.failure_record import FAILED, Failure
-from clusterkit.runtime.contract.headers import CHECKPOINT, DEFERRED, FAILURE, REDELIVERED, SENT
+from clusterkit.runtime.contract.headers import DEFERRED, FAILURE, REDELIVERED, SENT
 from clusterkit.runtime.contract.queues import EXCHANGE
 from clusterkit.runtime.contract.x_death import BROKER_HEADERS, DEAD_LETTERS
 from clusterkit.runtime.errors import ClusterkitError, PublishTimeoutError
@@ -173,7 +173,6 @@ def test_a_producer_does_not_take_a_late_confirm_for_that_of_its_next_message(
     ("way", "role", "settled", "queue"),
     [
         ("fail", "worker", ["requeue"], QUEUE),
-        ("interrupt", "worker", ["requeue"], QUEUE),
         ("retry_on_the_page", "retry", MOVED, QUEUE),
     ],
 )
@@ -186,13 +185,13 @@ def test_a_refusing_store_loses_no_task(
     mover.take(queue)
 
 
-@pytest.mark.parametrize("way", ["fail", "interrupt", "defer", "defer_unknown", "forward"])
+@pytest.mark.parametrize("way", ["fail", "defer", "defer_unknown", "forward"])
 def test_a_copy_is_persistent_and_has_no_time_to_live(way: str, mover: Any) -> None:
     mover.headers, mover.properties = {"expires": in_an_hour()}, {"expiration": "3600000", "delivery_mode": 1}
     getattr(mover, way)()
     copy = mover.take(WAYS[way].target)
     assert (copy.delivery_mode, copy.properties.get("expiration")) == (2, None)
-    assert copy.headers["expires"] == (None if way == "interrupt" else mover.headers["expires"])
+    assert copy.headers["expires"] == mover.headers["expires"]
 
 
 # The worker.
@@ -248,25 +247,22 @@ def test_a_deferred_message_that_waits_for_the_broker_does_not_delay_a_failure(
     worker.take(DELAYED, deferred)
 
 
-def test_an_interruption_into_a_full_queue_does_not_delay_a_failure(
+def test_a_deferral_into_a_full_queue_does_not_delay_a_failure(
     worker: Worker, faults: Faults, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Another attempt, or a backoff, would outlast the test."""
     monkeypatch.setattr(failed_tasks, "TIMEOUT", 10 * WAIT_TIMEOUT)
     monkeypatch.setattr(failed_tasks, "_RETRY_INTERVAL", 0.5)
     worker.keeper._backoff._seconds = WAIT_TIMEOUT
-    received: list[Any] = [worker.put(QUEUE, task) and worker.fetch() for task in ("interrupt", "fail")]
-    with faults.full_queue(EXCHANGE):
-        for message in received:
-            worker.start(message)
-        assert "no row" in str(worker.take(FAILED).headers[FAILURE])
-        worker.settle()
-    assert all(message.acknowledged for message in received)
-    assert faults.tap.events[:4] == ["publish", "nack", "publish", "confirm"]
-    worker.take(QUEUE, received[0].headers["id"])
+    with faults.full_queue(WAYS["defer_unknown"].exchange):
+        worker.defer_unknown()
+        worker.take(QUEUE)
+        worker.fail()
+    assert "no row" in str(worker.take(FAILED).headers[FAILURE])
+    assert faults.tap.events.count("nack") == 1
 
 
-@pytest.mark.parametrize(("task", "fault"), [("fail", "full_queue"), ("interrupt", "lost_connection")])
+@pytest.mark.parametrize(("task", "fault"), [("fail", "full_queue"), ("defer_unknown", "lost_connection")])
 def test_a_copy_is_published_again_after_a_passing_fault(
     worker: Worker, faults: Faults, monkeypatch: pytest.MonkeyPatch, task: str, fault: str
 ) -> None:
@@ -275,7 +271,7 @@ def test_a_copy_is_published_again_after_a_passing_fault(
         monkeypatch.setattr(worker.keeper, "_leave_broker", passing.close)
         monkeypatch.setattr(failed_tasks, "_RETRY_INTERVAL", 0)
         passing.enter_context(getattr(faults, fault)(WAYS[task].exchange))
-        worker.run(task)
+        getattr(worker, task)()
     assert (OF_A_PUBLISH[fault] in faults.tap.events, faults.tap.settled) == (True, MOVED)
 
 
@@ -296,7 +292,7 @@ def test_a_failure_that_was_acknowledged_early_is_kept_and_settled_once(
     assert faults.tap.settled == [*MOVED, "ack"]
 
 
-@pytest.mark.parametrize("task", ["fail", "interrupt", "succeed"])
+@pytest.mark.parametrize("task", ["fail", "succeed"])
 def test_a_message_of_a_closed_channel_is_left_to_the_broker(
     worker: Worker, faults: Faults, task: str
 ) -> None:
@@ -313,28 +309,18 @@ def test_a_message_of_a_closed_channel_is_left_to_the_broker(
 
 
 @pytest.mark.parametrize("is_orphan", [True, False], ids=["queue deleted", "requeued"])
-@pytest.mark.parametrize("task", ["fail", "interrupt"])
-def test_a_task_without_a_message_is_copied_unless_it_was_requeued(
-    worker: Worker, task: str, is_orphan: bool
-) -> None:
-    worker.run(task, meanwhile={"acknowledged": True, "is_orphan": is_orphan})
+def test_a_task_without_a_message_is_copied_unless_it_was_requeued(worker: Worker, is_orphan: bool) -> None:
+    worker.run("fail", meanwhile={"acknowledged": True, "is_orphan": is_orphan})
     assert worker.faults.tap.settled == ["confirm"] * is_orphan
 
 
-@pytest.mark.parametrize("task", ["succeed", "fail", "interrupt"])
+@pytest.mark.parametrize("task", ["succeed", "fail"])
 def test_nothing_else_settles_a_message_that_waits_for_its_acknowledgement(worker: Worker, task: str) -> None:
     worker.put(QUEUE, task)
     with worker.keeper._working:
         worker.start(worker.fetch())
         assert worker.app.last_request.acknowledged
     worker.settle()
-
-
-def test_an_interrupted_task_resumes_from_its_copy(worker: Worker) -> None:
-    worker.properties = {"priority": 7}
-    worker.interrupt()
-    copy = worker.take(QUEUE)
-    assert (copy.priority, copy.headers[REDELIVERED], "items" in copy.headers[CHECKPOINT]) == (7, True, True)
 
 
 @pytest.mark.parametrize("started", [False, True])

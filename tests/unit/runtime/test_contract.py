@@ -31,7 +31,7 @@ NAMES = {
         constants(headers),
         "clusterkit-",
         (
-            "sent first-sent origin copy-result waiting-since turn deliveries redelivered checkpoint deaths"
+            "sent first-sent origin copy-result waiting-since turn deliveries redelivered deaths"
             " failure failure-priority unreadable"
         ),
     ),
@@ -39,7 +39,7 @@ NAMES = {
     "records": (
         constants(store_keys),
         "clusterkit:executions:",
-        "rejected: deaths: history: checkpoint: key: rate: requeued:",
+        "rejected: deaths: history: key: rate: requeued:",
     ),
     "commands": (constants(replies), "", "sync_pauses requeue_waiting task_outcomes shorten_stop_timeout"),
     "stats": (

@@ -11,7 +11,6 @@ from clusterkit.extras.drills import (
     disks,
     fault_actions,
     key_faults,
-    long_tasks,
     message_faults,
     paused_queues,
     scheduler_checks,
@@ -349,13 +348,6 @@ class Fault(Enum):
         "200 calls of a unique task share 5 keys, and pool processes are killed meanwhile",
         "every call gets the result of a run that started after the call; most calls do not run",
         key_faults.unique,
-        obstacle=lambda cluster: _no_loss(cluster) or _prefork(cluster),
-    )
-    LONG_TASK = Spec(
-        "long-task",
-        "a task with checkpoints runs during a release and a rollback, and then its process is killed",
-        "it does every item; only the kill repeats items, at most those of its last second",
-        long_tasks.resumed,
         obstacle=lambda cluster: _no_loss(cluster) or _prefork(cluster),
     )
     PRODUCER = Spec(

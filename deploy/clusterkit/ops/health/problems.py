@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.common.errors import DeployError, ReleaseError
 from clusterkit.ops.config import topology
@@ -306,22 +306,6 @@ def of_handovers(cluster: Cluster, services: tuple[ServiceStatus, ...]) -> list[
         return []
     what = f"an interrupted deployment left old and new workers running side by side: {list_names(twice)}"
     return [Finding(what, f"run that deployment again, or `{up(cluster)}`")]
-
-
-def of_stalled(cluster: Cluster, stalled: dict[str, list[dict[str, Any]]]) -> list[Finding]:
-    """Return a remark for each running task whose next checkpoint is overdue."""
-    return [
-        Finding(
-            f"task {task['task']} ({task['id']}) on {logical(node)} has made no progress in its step"
-            f" {task['step']!r} for {task['seconds']} s",
-            f"check `{cluster.command('cluster logs', '--task', task['id'])}`;"
-            " if the step is just slow, raise"
-            " the task's `clusterkit_stalled_after`",
-            Severity.REMARK,
-        )
-        for node, tasks in stalled.items()
-        for task in tasks
-    ]
 
 
 def of_clocks(clocks: dict[str, int]) -> list[Finding]:

@@ -130,7 +130,6 @@ def judge(facts: Facts) -> Status:
         *facts.failed_jobs,
         *problems.of_edited(cluster, hosts.edited),
         *problems.of_handovers(cluster, hosts.services),
-        *problems.of_stalled(cluster, {node: report.stalled for node, report in facts.reports.items()}),
         *problems.of_disks(hosts.full_disks),
         *problems.of_clocks(hosts.clocks | elsewhere),
         *(() if "queues" in facts.unknown else queue_problems.check(facts, {*consumed, *paused})),

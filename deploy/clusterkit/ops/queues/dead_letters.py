@@ -194,21 +194,15 @@ def survey(
     return surveyed
 
 
-def replay(  # noqa: PLR0913
-    cluster: Cluster,
-    selection: Selection,
-    *,
-    to: str = "",
-    force: bool = False,
-    from_start: bool = False,
-    report: Report,
+def replay(
+    cluster: Cluster, selection: Selection, *, to: str = "", force: bool = False, report: Report
 ) -> Replayed:
     """Republish the matching dead letters to their original queues, or to ``to``.
 
     Each message is acknowledged after the broker confirms its copy, so killing the command can duplicate a
     message but not lose it. Unknown and expired tasks are skipped unless ``force`` is set. ``force`` also
     removes an ``expires`` header that is in the past. Messages from queues that are not in the inventory are
-    skipped unless ``to`` is set. With ``from_start``, the tasks forget their checkpoints.
+    skipped unless ``to`` is set.
 
     Raises:
         BadInputError: the target queue is internal or missing.
@@ -225,7 +219,7 @@ def replay(  # noqa: PLR0913
     replayed = Replayed()
     with (
         _advising_until(selection, replayed),
-        Results(file, report, from_start=from_start) as results,
+        Results(file, report) as results,
         connected(cluster) as connection,
         connected(cluster) as publishing,
     ):
@@ -251,14 +245,8 @@ def replay(  # noqa: PLR0913
     return replayed
 
 
-def replay_each(  # noqa: PLR0913
-    cluster: Cluster,
-    selections: Sequence[Selection],
-    *,
-    to: str,
-    force: bool,
-    from_start: bool,
-    report: Report,
+def replay_each(
+    cluster: Cluster, selections: Sequence[Selection], *, to: str, force: bool, report: Report
 ) -> Replayed:
     """`replay` each of the ``selections``, and return the sum of the results.
 
@@ -268,7 +256,7 @@ def replay_each(  # noqa: PLR0913
     total, refusal = Replayed(), None
     for selection in selections:
         try:
-            done = replay(cluster, selection, to=to, force=force, from_start=from_start, report=report)
+            done = replay(cluster, selection, to=to, force=force, report=report)
         except _AllSkippedError as error:
             refusal, done = refusal or error, Replayed(left=error.reasons)
         total = Replayed(

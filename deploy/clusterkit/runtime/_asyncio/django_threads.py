@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from celery.utils.log import get_logger
 
-from clusterkit.runtime._compat.worker import django_connections
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
@@ -63,7 +62,10 @@ def _open_connections() -> list[Any]:
 
 def _close_connections() -> None:
     for connection in _open_connections():
-        django_connections.close(connection)
+        try:
+            connection.close()
+        except Exception as error:  # noqa: BLE001 - the session may be lost already
+            logger.warning("Closing the database connection %r failed: %r", connection.alias, error)
 
 
 class ClosingThreads(ThreadPoolExecutor):

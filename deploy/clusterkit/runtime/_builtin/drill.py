@@ -19,15 +19,12 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 from celery.exceptions import Reject
 
-from clusterkit.runtime import checkpoint
 from clusterkit.runtime._asyncio import event_loop
 from clusterkit.runtime._store.backend import BUILT_IN
 from clusterkit.runtime._store.connection import NotConfirmedError, RetryPolicy, store_client
 from clusterkit.runtime.contract.store_keys import EXECUTIONS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     import celery
     import redis
     from celery import Celery
@@ -38,10 +35,6 @@ LIMITED: Final = f"{DRILL}.limited"
 LIMIT: Final = 2
 #: A unique task. It returns the number that was stored under ``key(name)`` when its run started.
 UNIQUE: Final = f"{DRILL}.unique"
-#: A task with a checkpoint after each item. It records each item in the list ``key(name)``.
-LONG: Final = f"{DRILL}.long"
-#: Seconds per item of `LONG`, until the key ``key(name) + ":hurry"`` exists.
-ITEM_SECONDS: Final = 0.1
 #: What the task does besides sleeping. `poison` and `os_exit` kill their process, so they need a prefork
 #: pool. `requeue` requeues the first delivery without running.
 Kind = Literal["ok", "requeue", "memory_error", "system_exit", "keyboard_interrupt", "poison", "os_exit"]
@@ -107,27 +100,10 @@ def _sleep(seconds: float) -> None:
     waiter.wait()
 
 
-def _long(log: ExecutionLog) -> Callable[..., int]:
-    def long(task: celery.Task, name: str, items: int) -> int:
-        run = {"run": uuid.uuid4().hex, "node": task.request.hostname, "pid": os.getpid()}
-        hurries = False
-
-        def record(number: int) -> None:
-            nonlocal hurries
-            log.write(name, {**run, "number": number}, replicated=True)
-            if not (hurries := hurries or task.backend.client.exists(f"{key(name)}:hurry")):
-                time.sleep(ITEM_SECONDS)
-
-        checkpoint.each("items", range(items), record)
-        return items
-
-    return long
-
-
 def register(app: Celery) -> None:
     """Register the test tasks that drills (fault-injection tests) send with `app`.
 
-    They are `clusterkit.drill`, and tasks with a `concurrency_limit`, a `unique_key` and checkpoints.
+    They are `clusterkit.drill`, and tasks with a `concurrency_limit` and a `unique_key`.
     """
     log = ExecutionLog(app)
 
@@ -167,7 +143,6 @@ def register(app: Celery) -> None:
 
     options = {"ignore_result": False, **BUILT_IN}
     app.task(name=DRILL, **options)(drill)
-    app.task(name=LONG, **options)(_long(log))
     app.task(
         name=LIMITED, clusterkit_concurrency_limit=LIMIT, clusterkit_concurrency_key="{drill_id}", **options
     )(limited)

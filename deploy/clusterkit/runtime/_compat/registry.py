@@ -28,7 +28,6 @@ class Role(enum.Flag):
     CONSUMER = enum.auto()  # a worker with clusterkit's consumer; drills also run Celery's own
     GEVENT_WORKER = enum.auto()
     ASYNC_TASKS = enum.auto()  # a worker or a test that runs an `async def` task
-    DJANGO_WORKER = enum.auto()  # a worker of a Django project, with `keep_db_connections`
     DEAD_LETTER_READER = enum.auto()
     FLOWER = enum.auto()
     APP_LAUNCHER = enum.auto()  # a service's entry point, a release hook, or a pytest fixture
@@ -171,17 +170,6 @@ PATCHES: Final = (
         requires=(),  # the library is optional, and the patch uses only its public names
         test="test_a_chord_in_the_database_finishes_although_a_header_task_ran_twice",
         evidence=("celery/django-celery-results#397",),
-    ),
-    Patch(
-        "worker.django_connections:patch_connection_reuse",
-        fixes="Celery closes Django's database connections around every task, whatever `CONN_MAX_AGE` says."
-        " Django's own reuse does not reset a session. After a database restart, psycopg's pool"
-        " can time out before it has replaced its connections.",
-        versions="Celery 5.6 and 5.7, Django 5.2, psycopg-pool 3.3",
-        roles=Role.DJANGO_WORKER,
-        requires=("celery.fixups.django:DjangoWorkerFixup.close_database",),
-        test="test_tasks_keep_their_connection_but_no_transaction_and_survive_a_restart",
-        evidence=("celery/celery#4116", "celery/celery#9824"),
     ),
     Patch(
         "scheduler.crontabs:patch_crontab_dst",
@@ -356,7 +344,7 @@ def apply(role: Role) -> None:
         ClusterkitError: an installed library does not meet a patch's requirements.
     """
     if DEGRADED:  # these patches change neither how tasks are sent nor how they are delivered
-        role &= Role.APP_LAUNCHER | Role.DJANGO_WORKER
+        role &= Role.APP_LAUNCHER
     for patch in PATCHES:
         if role & patch.roles and patch.needed and patch not in _applied:
             patch.check()

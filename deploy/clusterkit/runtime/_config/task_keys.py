@@ -37,7 +37,7 @@ OPTIONS: Final = (
     *("concurrency_limit", "concurrency_key", "unique_key", "debounce", "debounce_max_wait"),
     *("rate_limit_per_cluster", "rate_limit_key"),
 )
-#: With the options for async tasks and for checkpoints.
+#: With the options for async tasks and for stalled queues.
 ALL_OPTIONS: Final = (*OPTIONS, "run_returns", "stalled_after")
 #: Celery's tasks that call another task as a plain function, for ``map``, ``starmap`` and ``chunks``.
 MAPS: Final = frozenset({"celery.map", "celery.starmap"})

@@ -43,6 +43,8 @@ def summary(error: BaseException) -> str:
 def _advice(error: BaseException) -> Iterator[str]:
     if "'Channel' object has no attribute 'client'" in str(error):
         yield "That line needs Redis as the broker (docs/howto/migrate.md#read-a-queues-length)."
+    if re.search(r"'checkpoint' from 'clusterkit\.runtime'|'clusterkit\.runtime\.checkpoint'", str(error)):
+        yield "Checkpoints have been removed. Split the task into batches (docs/howto/long-tasks.md)."
     if any("django/core/checks/" in frame.filename for frame in traceback.extract_tb(error.__traceback__)):
         yield 'A Django system check ran it. To skip those, add CELERY_SKIP_CHECKS: "1" to `environment`.'
 

@@ -147,11 +147,9 @@ class Results:
     """Clears the failure results of replayed tasks, so that callers can wait for the new results.
 
     If the result store is unreachable, the replay continues, and the old result stays until the task reruns.
-    With ``from_start``, the tasks also forget their checkpoints.
     """
 
-    def __init__(self, file: ClusterFile, report: Report, *, from_start: bool = False) -> None:
-        self._from_start = from_start
+    def __init__(self, file: ClusterFile, report: Report) -> None:
         self._store = store_client(file, retry_for=0, timeout=_STORE_TIMEOUT)
         self._report = report
         self._available = True
@@ -197,9 +195,7 @@ class Results:
         if dead.failure and before and settled.has_succeeded(headers, before[0]):
             reader.remove(dead.message)
             return False
-        publisher.move(
-            for_replay(dead, from_start=self._from_start), queue, partial(reader.remove, dead.message)
-        )
+        publisher.move(for_replay(dead), queue, partial(reader.remove, dead.message))
         self._sent.add(call)
         for death, result in zip(deaths, before, strict=True):
             self._call(partial(settled.replayed, self._store, death, result))
@@ -226,13 +222,13 @@ def _damage(dead: DeadLetter) -> str:
     return for_replay(dead).encoding_error()
 
 
-def for_replay(dead: DeadLetter, *, from_start: bool = False) -> Message:
-    """Return the message that runs ``dead`` again: from its checkpoint, or ``from_start``."""
+def for_replay(dead: DeadLetter) -> Message:
+    """Return the message that runs ``dead`` again."""
     message = dead.message.without_deaths()
     kept = {name: value for name, value in message.headers.items() if name not in _NOT_REPLAYED}
     headers: Headers = {} if dead.failure else {DEATHS: dead.times}
     with contextlib.suppress(TypeError, ValueError):  # the message may be malformed
-        headers[ORIGIN] = time.time() if from_start else publish_ids.origin(kept)
+        headers[ORIGIN] = publish_ids.origin(kept)
     if dead.has_expired:
         headers["expires"] = None
     if SENT in message.headers:

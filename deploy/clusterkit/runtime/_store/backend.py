@@ -307,16 +307,6 @@ class Backend(EncodingBackend):
                 self.client.publish(key, value)
                 return
 
-    def write_progress(self, client: Any, request: Context, progress: dict[str, Any]) -> None:
-        """Store the state `PROGRESS` through ``client``, unless this call of the task has a final state."""
-        key = self.get_key_for_task(request.id)
-        stored = client.get(key) or b""
-        before = self.decode(stored) if stored else {"status": states.PENDING}
-        if before["status"] not in states.READY_STATES or publish_ids.supersedes(request, before):
-            value = self.encode(self.result_meta(progress, PROGRESS, None, request) | {"task_id": request.id})
-            if client.eval(COMPARE_AND_SET, 1, key, stored, value, self.expires or 0):
-                client.publish(key, value)
-
     def result_meta(
         self, result: Any, state: str, traceback: Any, request: Any, **options: Any
     ) -> dict[str, Any]:

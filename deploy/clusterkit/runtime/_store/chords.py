@@ -21,7 +21,7 @@ from clusterkit.runtime._util import server_waits
 from clusterkit.runtime._util.watchdog import watchdog
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterator
 
 #: The suffixes that Celery adds to a group's key for the chord's counters.
 _COUNTER_SUFFIXES: Final = (".j", ".t", ".s", ".d", ".c")
@@ -126,15 +126,6 @@ class ChordBackend(ReplicatedBackend):
     def write_chord_key(self, key: Any, value: Any) -> None:
         """Store a chord's size or header results under ``key``, and wait for a replica to confirm."""
         self.ensure(self.replicated, (lambda pipe: pipe.set(key, value, ex=self.chord_expires or None),))
-
-    def renew_chords(self, client: Any, group_ids: Iterable[str]) -> None:
-        """Restart the expiry of chords' counters. A chord whose counters have expired never finishes."""
-        seconds = getattr(self, "chord_expires", self.expires)  # new in Celery 5.7
-        with client.pipeline(transaction=False) as pipe:
-            for group_id in group_ids if seconds else ():
-                for suffix in ("", ".j", ".t", ".s", ".d"):
-                    pipe.expire(self.get_key_for_group(group_id, suffix), seconds, gt=True)
-            pipe.execute()
 
     def count_chord_part(self, keys: list[Any], args: list[Any], **_: Any) -> list[Any]:
         """Count a chord's finished header task by running Celery's Lua script in Redis, and return the reply.

@@ -41,7 +41,8 @@ _LONGEST_DETAIL: Final = 2_000
 #: A member's score is one of these plus its index. It only rises, because nodes write in any order.
 SPAN: Final = 10**9
 UNFINISHED, FAILED, SUCCEEDED = 0, SPAN, 2 * SPAN
-DEAD, INTERRUPTED, DEFERRED = "DEAD-LETTERED", "INTERRUPTED", "DEFERRED"
+DEAD: Final = "DEAD-LETTERED"
+DEFERRED: Final = "DEFERRED"
 FAILURES: Final = frozenset({states.FAILURE, states.REVOKED, DEAD})
 #: Records per script call. The store serves other clients between calls.
 _BATCH: Final = 500
@@ -115,15 +116,6 @@ class Attempt:
                 rank = SUCCEEDED
             record.append((key, field, value + rank if isinstance(value, int) else value))
         return record
-
-
-def chords_of(request: Mapping[str, Any]) -> set[str]:
-    """Return the group ids of the chords that wait for the task of ``request``, directly or not."""
-    with contextlib.suppress(Exception):  # a malformed signature fails when it is sent, not here
-        steps = _steps({"options": {**request, "group_id": request.get("group")}})
-        members = [step["options"] for kind, step in steps if kind == "member"]
-        return {member["group_id"] for member in members if member.get("chord")}
-    return set()
 
 
 def _link(links: Record, signature: Mapping[str, Any]) -> None:

@@ -43,7 +43,7 @@ _MEMBER_FAILED: Final = re.compile(r"ChordError\(.Dependency ")
 #: State -> its sign, for readers who cannot tell colours apart, and its colour. Other states are running.
 _SIGNS: Final = {
     **dict.fromkeys(FAILURES, ("✕", "red")),
-    **dict.fromkeys((states.RETRY, "REQUEUED", history.INTERRUPTED, history.DEFERRED), ("↻", "yellow")),
+    **dict.fromkeys((states.RETRY, "REQUEUED", history.DEFERRED), ("↻", "yellow")),
     **dict.fromkeys((states.PENDING, states.RECEIVED, states.IGNORED, "UNFINISHED", UNKNOWN), ("○", "dim")),
     _FINISHED: ("?", "dim"),
     states.SUCCESS: ("✓", "green"),

@@ -123,8 +123,8 @@ class Consumer(Lifecycle):
         registry.apply(registry.Role.WORKER | registry.Role.CONSUMER)
         self.initial_prefetch_count: int = min(self.initial_prefetch_count, resize.MAX_PREFETCH)
         self._adapt_to_pool()
-        stops.prepare(self.app.amqp.queues, self.controller.time_limit, self.controller.soft_time_limit)
-        signals.worker_shutting_down.connect(stops.stop_all)  # a busy solo worker cannot call `stop`
+        stops.prepare()
+        signals.worker_shutting_down.connect(stops.announce)  # a busy solo worker cannot call `stop`
         self._drain, self._too_late = None, []
         self._flush_scheduled = self._connecting = False
         self._last_timer_tick = time.monotonic()
@@ -242,16 +242,6 @@ class Consumer(Lifecycle):
         """Update the task's rate limit, and give Celery no token bucket. Called when any limit changes."""
         if not self.disable_rate_limits:
             self.rates.update(type)
-
-    def add_task_queue(self, queue: str, *args: Any, **options: Any) -> None:
-        """Start consuming from ``queue``."""
-        stops.set_cancelled(queue, cancelled=False)
-        super().add_task_queue(queue, *args, **options)
-
-    def cancel_task_queue(self, queue: str) -> None:
-        """Stop consuming from ``queue``, and interrupt its running tasks at their next checkpoints."""
-        super().cancel_task_queue(queue)
-        stops.set_cancelled(queue, cancelled=True)
 
     def ensure_connected(self, conn: Connection) -> Connection:
         """Connect ``conn``, however long that takes, without triggering the worker's hang detection."""
@@ -444,7 +434,7 @@ class Consumer(Lifecycle):
     def stop(self) -> None:
         """Stop consuming and requeue the tasks that have not started."""
         watchdog.stopping()
-        stops.stop_all()
+        stops.announce()
         self._keeper.finish()
         self._drain = Drain(self)
         if self.event_dispatcher:

@@ -32,20 +32,19 @@ from clusterkit.runtime._compat.internals import exception_of
 from clusterkit.runtime._compat.monitoring.events import FLUSH_DELAY
 from clusterkit.runtime._compat.worker import task_log
 from clusterkit.runtime._compat.worker.consumer import BaseConsumer
-from clusterkit.runtime._compat.worker.request import clear_expiry, decoded_body, was_cancelled, was_revoked
+from clusterkit.runtime._compat.worker.request import decoded_body, was_cancelled, was_revoked
 from clusterkit.runtime._profiling import pool_probes, stacks
-from clusterkit.runtime._store import checkpoints, history, rejections
-from clusterkit.runtime._store.steps import Handover
+from clusterkit.runtime._store import history, rejections
 from clusterkit.runtime._util import server_waits
 from clusterkit.runtime._worker import wrappers
 from clusterkit.runtime._worker.execute import revokes
 from clusterkit.runtime._worker.receive import redelivery, validation
-from clusterkit.runtime._worker.settle import deferral, failures, interruptions, requeue
+from clusterkit.runtime._worker.settle import deferral, failures, requeue
 from clusterkit.runtime._worker.settle.failed_tasks import KeptRequest
 from clusterkit.runtime.contract import custom_properties, priority_order, size_limits
 from clusterkit.runtime.contract.counters import counters, sender_of
 from clusterkit.runtime.contract.failure_record import without_arguments
-from clusterkit.runtime.contract.headers import CHECKPOINT, DEFERRED, ORIGIN, REDELIVERED, SENT
+from clusterkit.runtime.contract.headers import DEFERRED, ORIGIN, REDELIVERED, SENT
 from clusterkit.runtime.contract.queues import DELAY, hide_delay, named
 from clusterkit.runtime.contract.replies import stack_text
 
@@ -57,7 +56,6 @@ if TYPE_CHECKING:
 
     from clusterkit.runtime._compat.amqp import wire
     from clusterkit.runtime._worker.admit.keys import Keys
-    from clusterkit.runtime._worker.admit.pause import Pauses
     from clusterkit.runtime._worker.admit.step import Admission
     from clusterkit.runtime._worker.execute import fast_path
     from clusterkit.runtime._worker.execute.error_boundary import ErrorBoundary
@@ -81,7 +79,6 @@ class Lifecycle(BaseConsumer):
     boundary: ErrorBoundary
     admission: Admission
     keys: Keys
-    pauses: Pauses
     #: None on the solo pool and with brokers other than RabbitMQ.
     acks: wire.Acks | None
     #: Passes a request to the pool, or queues it until a slot is free.
@@ -228,17 +225,15 @@ class Lifecycle(BaseConsumer):
     def settle(self, request: Request, callback: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
         """Call a pool ``callback`` of ``request`` (e.g. ``on_success``). If it raises, reject the message."""
         try:
-            if args and isinstance(outcome := args[0], tuple):  # (failed, result, seconds)
+            if args and isinstance(args[0], tuple):
+                failed, _, seconds = args[0]
                 if request.type in self.keys.tasks:
                     self.keys.release(request)
-                if outcome[0] and revokes.is_outcome(outcome):
+                if failed and revokes.is_outcome(args[0]):
                     request.is_revoked = True
                     return request.revoked()
-                if outcome[0] and isinstance(handover := exception_of(outcome[1]), Handover):
-                    request.record_history(history.INTERRUPTED)
-                    return interruptions.hand_over(request, handover, self.pauses.queue_of(request))
-                if not outcome[0] and outcome[2] is not None:  # None: a duplicate, which did not run
-                    counters.succeeded(request.type, outcome[2])
+                if not failed and seconds is not None:  # None: a duplicate, which did not run
+                    counters.succeeded(request.type, seconds)
                     counters.sent_by(sender_of(request.request_dict), request.type, "succeeded")
             return callback(*args, **options)
         except self.boundary.connection_errors:
@@ -401,18 +396,6 @@ class Request(KeptRequest):
         self.current_failure = TimeLimitExceeded(timeout)  # for the task's history
         self.reject(requeue=True)
 
-    def maybe_expire(self) -> bool:
-        """Return whether the message has expired. A task that has stored a checkpoint does not expire."""
-        if not super().maybe_expire():
-            return False
-        has_run = self.delivery_info["redelivered"] or ORIGIN in self.request_dict
-        return not (has_run and self._keep_progress_from_expiring())
-
-    def _keep_progress_from_expiring(self) -> bool:
-        if has_progress := checkpoints.may_have_position(self.app, self.request_dict):
-            clear_expiry(self)
-        return has_progress
-
     def revoked(self) -> bool:
         """Discard the task and return True if it is revoked or has expired.
 
@@ -438,8 +421,6 @@ class Request(KeptRequest):
             self._count_start()
         elif type == "task-failed":
             self.has_failed = True
-            if self.expires:  # `failed retry` would skip it
-                self._keep_progress_from_expiring()
             self._count("failed", fields.get("traceback") or fields.get("exception"))
             tag = (self.message.delivery_info or {}).get("consumer_tag", "")
             counters.failed_from(tag, named(self.delivery_info) or "")
@@ -490,13 +471,10 @@ class Request(KeptRequest):
         if self._counted:  # its batch was cut short, and it is starting again
             return
         self._counted = True
-        waited, sent = None, self.request_dict.get(SENT)
-        # The copy of an interrupted task has the original's publish time, and is flagged as redelivered.
-        is_copy = CHECKPOINT in self.request_dict and not self.request_dict.get("x-delivery-count")
-        if sent is not None and not is_copy:
+        waited = None
+        sent = self.request_dict.get(SENT)
+        if sent is not None:
             due = max(sent, self.eta.timestamp()) if self.eta else sent
             waited = max(self.time_start - due, 0.0)  # clocks differ
-        counters.started(
-            self.type, waited, redelivered=bool(self.delivery_info["redelivered"]) and not is_copy
-        )
+        counters.started(self.type, waited, redelivered=bool(self.delivery_info["redelivered"]))
         counters.sent_by(sender_of(self.request_dict), self.type, "started")

@@ -7,10 +7,7 @@ batches and the fast path.
 
 from __future__ import annotations
 
-import contextlib
 import functools
-import sys
-import time
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import TYPE_CHECKING, Any, Final
 from zlib import crc32
@@ -18,7 +15,7 @@ from zlib import crc32
 from celery import current_app, signals
 from celery.app.task import Context
 from celery.app.trace import trace_ok_t
-from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
+from celery.exceptions import Reject, SoftTimeLimitExceeded
 from celery.utils.log import get_logger
 from kombu.utils.encoding import safe_repr
 from redis.exceptions import RedisError
@@ -26,15 +23,13 @@ from redis.exceptions import RedisError
 from clusterkit.runtime._compat.worker import tracer
 from clusterkit.runtime._config import task_keys
 from clusterkit.runtime._profiling import stacks
-from clusterkit.runtime._store import checkpoints, transactions
-from clusterkit.runtime._store.steps import Interrupted
 from clusterkit.runtime._util import server_waits
 from clusterkit.runtime._worker.admit import unique
 from clusterkit.runtime._worker.execute import revokes
 from clusterkit.runtime._worker.node import costs
 from clusterkit.runtime._worker.receive import duplicates, redelivery
-from clusterkit.runtime._worker.settle import chord_bodies, failures, interruptions
-from clusterkit.runtime.contract.headers import CHECKPOINT, ORIGIN, SENT
+from clusterkit.runtime._worker.settle import chord_bodies, failures
+from clusterkit.runtime.contract.headers import SENT
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -68,17 +63,16 @@ def install(app: Celery, hostname: str, *, in_pool_process: bool) -> None:
         unique.reuse_result,
         task_keys.checking_maps,
         _protect_next_steps,
-        _run_attempt,
+        _require_completion,
         # The function of an `async def` task waits for its coroutine (`execute.coroutines`).
     )
-    transactions.track_sessions()
     for task in app.tasks.values():
         if task.__trace__ is not None:
             tracer.replace(
                 task,
                 hostname,
                 whole=functools.partial(_nest, around_tracer, task),
-                before_start=functools.partial(_run_attempt, task, is_handler=True),
+                before_start=functools.partial(_require_completion, task),
                 body=functools.partial(_nest, around_function, task),
                 handlers=failures.log_errors,
                 in_pool_process=in_pool_process,
@@ -170,39 +164,19 @@ def _protect_next_steps(task: Any, body: Callable[..., Any]) -> Callable[..., An
     return call
 
 
-def _run_attempt(task: Any, body: Callable[..., Any], *, is_handler: bool = False) -> Callable[..., Any]:
-    """Resume and store checkpoints. Fail the task if ``body`` exits, or returns code that has not run.
-
-    ``body`` is the task's function or, with ``is_handler``, its ``before_start``.
-    """
+def _require_completion(_task: Any, body: Callable[..., Any]) -> Callable[..., Any]:
+    """Fail the task if ``body``, its function or ``before_start``, exits or returns code that has not run."""
 
     def call(*args: Any, **kwargs: Any) -> Any:
-        attempt, request = checkpoints.Attempt(), task.request
-        attempt.started, attempt.outer_error = time.monotonic(), sys.exception()
-        headers, delivery = request.headers or (), request.delivery_info or {}
-        has_run = ORIGIN in headers or CHECKPOINT in headers or delivery.get("redelivered")
-        checkpoints.attempt.set(attempt)
-        transactions.sessions.set(None)
         try:
-            if has_run and not is_handler:
-                checkpoints.resume(task, attempt)
             result = body(*args, **kwargs)
         except BaseException as error:
-            if has_run and is_handler and isinstance(error, Ignore):  # a guard may end a resumed task
-                with contextlib.suppress(Interrupted):  # the run keeps it
-                    checkpoints.resume(task, attempt)
-            if attempt.run:
-                interruptions.conclude(attempt.run, error)
             if isinstance(error, Exception) or failures.is_termination(error):
                 raise
             raise failures.TaskExitedError(
                 f"the task raised {safe_repr(error)}, which counts as a failure;"
                 " change the task to return, or to raise a subclass of Exception"
             ) from error
-        finally:
-            attempt.started = None
-        if attempt.run:
-            interruptions.conclude(attempt.run, None)
         if type(result) in _LAZY:  # with `ignore_result`, Celery would report a success
             getattr(result, "close", list)()  # or Python warns of a coroutine during a later task
             raise TypeError(

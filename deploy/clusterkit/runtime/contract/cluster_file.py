@@ -62,7 +62,6 @@ class ClusterFile:
         defer_calls_by_name: Whether that includes the calls of senders that do not have the task's code.
         priority_order: ``redis`` if a lower priority number runs first, otherwise ``amqp``.
         force_acks_late: Whether workers override the task options that acknowledge an unfinished task.
-        keep_db_connections: Whether Django tasks reuse their PostgreSQL connections.
         log_format: ``text`` or ``json``.
         traces: The URL of the trace collector.
         stock: Whether the app keeps Celery's defaults, which can lose tasks. For comparison tests only.
@@ -98,7 +97,6 @@ class ClusterFile:
     defer_calls_by_name: bool = False
     priority_order: str = "amqp"
     force_acks_late: bool = False
-    keep_db_connections: bool = False
     log_format: str = "text"
     traces: str = ""
     stock: bool = False

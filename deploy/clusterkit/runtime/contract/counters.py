@@ -117,8 +117,6 @@ class Counts:
     """Messages that were delayed because of `concurrency_limit`, `unique_key` or `debounce`."""
     deduplicated: int = 0
     """Skipped duplicate calls of a unique task. They also count as started and succeeded."""
-    interrupted: int = 0
-    """Runs that stopped at a checkpoint, to resume from a copy of their message."""
     incompatible: int = 0
     """Messages that were deferred for another release."""
     waited: Histogram = field(default_factory=Histogram)
@@ -300,11 +298,6 @@ class Counters:
         with self._lock:
             self._tasks[task].deduplicated += 1
 
-    def interrupted(self, task: str) -> None:
-        """Count a run that was interrupted at a checkpoint."""
-        with self._lock:
-            self._tasks[task].interrupted += 1
-
     def ran(self) -> tuple[int, float]:
         """Return the number of successful tasks and their total run time in seconds."""
         with self._lock:
@@ -423,8 +416,6 @@ class Report:
     running: dict[str, int] = field(default_factory=dict)
     deferred: dict[str, int] = field(default_factory=dict)
     """By queue: running tasks (without those on the fast path), and `Counters.still_deferred`."""
-    stalled: list[dict[str, Any]] = field(default_factory=list)
-    """The running tasks whose next checkpoint is overdue: `task`, `id`, `step`, `seconds` since the last."""
     standstill: Standstill | None = None
     clock_ahead: float | None = None
     """The node's `clock_ahead` in seconds."""

@@ -12,7 +12,7 @@ SENT: Final = "clusterkit-sent"
 #: On a retry: `SENT` of the call's first message. It relates the retries of one call to each other without
 #: comparing the clocks of the producer and the worker.
 FIRST_SENT: Final = "clusterkit-first-sent"
-#: On a replay, and on the retry of a task with checkpoints: `publish_ids.origin` of the earlier message.
+#: On a replay: `publish_ids.origin` of the earlier message. Workers record such a run in the task's history.
 ORIGIN: Final = "clusterkit-origin"
 #: The id of the release that chose the arguments: that of the worker or scheduler that sent the message.
 #: A copy, a replay and a retry with the same arguments keep the header. Other producers send none.
@@ -29,8 +29,6 @@ TURN: Final = "clusterkit-turn"
 DELIVERIES: Final = "clusterkit-deliveries"
 #: On a message that a node republished: the original message was a redelivery.
 REDELIVERED: Final = "clusterkit-redelivered"
-#: The task's position when the message was published, as JSON.
-CHECKPOINT: Final = "clusterkit-checkpoint"
 #: The number of dead-letterings before a replay, which removes `x-death`. It survives a retry.
 DEATHS: Final = "clusterkit-deaths"
 #: On a failed task's copy: the fields of `failure_record.Failure`.
@@ -54,7 +52,6 @@ Headers = TypedDict(
         "clusterkit-turn": float,
         "clusterkit-deliveries": int,
         "clusterkit-redelivered": bool,
-        "clusterkit-checkpoint": str,
         "clusterkit-deaths": int,
         "clusterkit-failure": dict[str, str],
         "clusterkit-failure-priority": int,

@@ -90,7 +90,6 @@ class Manifest(_Async, total=False):
     broker_variables: list[str]  # the environment variables that hold the app's own broker URL
     relative_backend: bool  # whether the app's own result backend is a file with a relative path
     add_ons: list[str]  # those of `facts.ADD_ONS` that the app imports
-    persistent_databases: list[str]  # Django's PostgreSQL databases with `CONN_MAX_AGE` or a pool
     redis_order: RedisOrder
     own_queues: list[str]  # the kombu queues that exist after the import, and are not for tasks
     own_exchanges: list[str]  # likewise

@@ -36,8 +36,6 @@ REJECTIONS: Final = f"{EXECUTIONS}rejected:"
 SETTLED: Final = f"{EXECUTIONS}deaths:"
 #: Prefix of the records of attempts and workflows (`_store.history`).
 HISTORY: Final = f"{EXECUTIONS}history:"
-#: Prefix of the positions of tasks (`_store.checkpoints`).
-CHECKPOINTS: Final = f"{EXECUTIONS}checkpoint:"
 #: Prefix of the leases on task keys (`_store.leases`).
 LEASES: Final = f"{EXECUTIONS}key:"
 #: Prefix of the schedules of cluster-wide rate limits. `Rate.name_of` follows.

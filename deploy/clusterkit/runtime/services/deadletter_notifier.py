@@ -33,10 +33,8 @@ from redis.exceptions import DataError, RedisError
 from clusterkit.runtime._builtin.calls import CALL
 from clusterkit.runtime._compat import internals, registry
 from clusterkit.runtime._compat.monitoring.events import without_confirms
-from clusterkit.runtime._queues import messages, replay
-from clusterkit.runtime._queues.dead_message import DeadLetter
 from clusterkit.runtime._store import backend as results
-from clusterkit.runtime._store import checkpoints, history, rejections, settled
+from clusterkit.runtime._store import history, rejections, settled
 from clusterkit.runtime._worker.receive import validation
 from clusterkit.runtime.app import app
 from clusterkit.runtime.contract import counters, parameters, x_death
@@ -44,7 +42,7 @@ from clusterkit.runtime.contract.custom_properties import HEADER as PROPERTIES
 from clusterkit.runtime.contract.headers import FIRST_SENT, SENT
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.contract.workflow import ERRBACKS
-from clusterkit.runtime.errors import BadInputError, DeadLetterError, NotAllowedError
+from clusterkit.runtime.errors import DeadLetterError, NotAllowedError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -263,28 +261,6 @@ def _delegate(notification: Notification, message: amqp.Message, error: Exceptio
     )
 
 
-def _resume(notification: Notification, message: amqp.Message) -> bool:
-    """Publish an expired task again if it has a checkpoint, and return whether it has one.
-
-    After a crash in a task's first run, the broker requeues the original message, which still has its TTL.
-    """
-    fields = {**(message.headers or {}), "id": notification.request.id}
-    try:
-        if not checkpoints.has_position(app.backend.client, fields):
-            return False
-        copy = replay.for_replay(DeadLetter.of(messages.Message.received(message)))
-        with app.connection_for_write(heartbeat=0) as connection:
-            messages.Publisher(connection, app.conf.clusterkit_cluster_file).publish(copy, notification.queue)
-    except (TypeError, ValueError, BadInputError):  # a header is malformed, or the queue is gone
-        return False
-    with _bookkeeping():
-        settled.settle(app.backend.client, notification.death)
-    logger.info(
-        "task %s[%s] has expired, but resumes from its checkpoint", notification.request.task, fields["id"]
-    )
-    return True
-
-
 class _Current(threading.local):
     """The current thread's dead-lettered task: its original queue, and how often it was dead-lettered."""
 
@@ -327,8 +303,6 @@ class Notifier:
         request.hostname = self._node
         _current.queue, _current.times = notification.queue, notification.times
         if settled.is_settled(backend.client, notification.death):
-            return
-        if notification.reason == "expired" and _resume(notification, message):
             return
         rejection = None
         if notification.reason == "rejected":

@@ -122,14 +122,6 @@ METRICS: Final[dict[str, Metric]] = {
         "Number of calls of a unique or debounced task that got the result of another run. They also count as"
         " started and succeeded.",
     ),
-    "clusterkit_tasks_interrupted_total": Metric(
-        "counter", _TASK, "Number of times that a task was interrupted at a checkpoint, to resume later."
-    ),
-    "clusterkit_task_stalled_seconds": Metric(
-        "gauge",
-        (*_TASK, "id", "step"),
-        "Time since a running task's last checkpoint, if it exceeds the task's `clusterkit_stalled_after`.",
-    ),
     "clusterkit_task_wait_seconds": Metric(
         "histogram", _TASK, "Time from a task's submission (or its ETA, if it has one) until its start."
     ),
@@ -412,15 +404,10 @@ def _of_worker(worker: tuple[str, str], report: Report) -> Iterator[Value]:
             yield "clusterkit_worker_resized_timestamp_seconds", worker, (report.sizing["since"],)
     if report.blocked is not None:
         yield "clusterkit_worker_loop_blocked_seconds_total", worker, (report.blocked,)
-    stalled = {
-        (*worker, stall["task"], stall["id"], stall["step"]): stall["seconds"] for stall in report.stalled
-    }
-    yield from (("clusterkit_task_stalled_seconds", call, (seconds,)) for call, seconds in stalled.items())
     for task, counted in report.tasks.items():
         labels = (*worker, task)
         for what in ("started", "redelivered", "succeeded", "failed", "retried", "deferred", "deduplicated"):
             yield f"clusterkit_tasks_{what}_total", labels, (getattr(counted, what),)
-        yield "clusterkit_tasks_interrupted_total", labels, (counted.interrupted,)
         yield "clusterkit_tasks_incompatible_total", labels, (counted.incompatible,)
         if counted.started:  # histograms have five times as many series as the counters
             yield "clusterkit_task_wait_seconds", labels, _buckets(counted.waited)

@@ -248,7 +248,7 @@ def _close_after_a_signal(sender: Any, **_: Any) -> None:
     """
 
     def stop(*_: Any) -> None:
-        stops.stop_all()  # or releasing the lock would wait forever for a store that refuses the login
+        stops.announce()  # or releasing the lock would wait forever for a store that refuses the login
         sender.stop()  # Python ignores SystemExit if the signal arrives during `AsyncResult.__del__`
         confirmed_runs.exit_after_run()
 

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import copy
-import sys
 from pprint import pformat
 from typing import TYPE_CHECKING, Any, Final
 
@@ -15,11 +13,8 @@ from celery.result import denied_join_result
 
 from clusterkit.runtime._asyncio import event_loop
 from clusterkit.runtime._compat.app import apps, redirect
-from clusterkit.runtime._store import checkpoints, transactions
-from clusterkit.runtime._store.steps import Interrupted
 from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime._worker.execute import coroutines
-from clusterkit.runtime.contract.headers import CHECKPOINT
 from clusterkit.runtime.testing import _memory
 
 if TYPE_CHECKING:
@@ -172,33 +167,6 @@ class TaskQueue:
                 f"after one delivery:   {pformat(once)}\nafter two deliveries: {pformat(twice)}"
             )
 
-    def assert_resumable(
-        self, signature: Signature, *, state: Callable[[], Any], reset: Callable[[], Any]
-    ) -> None:
-        """Run a task twice, the second time with an interruption at every checkpoint, and compare the runs.
-
-        Each delivery runs as in `run`, and raises the same errors.
-
-        Args:
-            signature: The task and its arguments.
-            state: Returns what the task changes, as values that compare with `==`.
-            reset: Undoes those changes. It is called between the two runs.
-
-        Raises:
-            AssertionError: The result or the state differs, or the task has no checkpoint to stop at.
-        """
-        plain = self.run(signature), copy.deepcopy(state())
-        reset()
-        interruptions: list[str] = []
-        resumed = self._complete(self._send(signature), interruptions=interruptions), state()
-        if not interruptions:
-            raise AssertionError(f"{signature.task} has no checkpoint at which it could be interrupted")
-        if resumed != plain:
-            raise AssertionError(
-                f"{signature.task} is not resumable: {len(interruptions)} interruptions changed its result or"
-                f" state\nwithout: {pformat(plain)}\nwith:    {pformat(resumed)}"
-            )
-
     def drain(self, *, propagate: bool = True, limit: int = 1_000) -> None:
         """Run the waiting tasks, and the tasks that they send, in order. Afterwards `result.get()` works.
 
@@ -238,12 +206,10 @@ class TaskQueue:
         self.sent.remove(sent)
         return self._waiting.pop(sent)
 
-    def _complete(
-        self, message: Message, *, redelivered: bool = False, interruptions: list[str] | None = None
-    ) -> Any:
+    def _complete(self, message: Message, *, redelivered: bool = False) -> Any:
         sent = message.describe()
         for attempt in range(_ATTEMPTS):
-            result = _deliver(message, interruptions, redelivered=redelivered and not attempt)
+            result = _deliver(message, redelivered=redelivered and not attempt)
             retry = next((call for call in self._waiting if call.id == sent.id), None)
             if retry is None:
                 return result
@@ -251,65 +217,15 @@ class TaskQueue:
         raise AssertionError(f"{sent.name} still retries after {_ATTEMPTS} attempts: check its max_retries")
 
 
-class _InterruptedRun(checkpoints.TaskRun):
-    """A run that stops at its first checkpoint."""
-
-    def stop_reason(self) -> str:
-        return "a test" if self.has_moved else ""
-
-
-def _deliver(
-    message: Message,
-    interruptions: list[str] | None = None,
-    *,
-    redelivered: bool = False,
-    propagate: bool = True,
-) -> Any:
-    """Run a task. With ``interruptions``, stop and resume it at each checkpoint, and list the positions."""
-    carried: dict[str, str] = {}
-    seen: set[str] = set()
-    while True:
-        request = {**message.request(), **carried, "hostname": _NODE, "is_eager": False}
-        request["delivery_info"]["redelivered"] = redelivered or bool(carried)
-        task = _find(request["task"], message.app)
-        run = (checkpoints.TaskRun if interruptions is None else _InterruptedRun)(task, request)
-        try:
-            return _trace(run, request, propagate=propagate)
-        except Interrupted:
-            if interruptions is None:
-                raise
-        carried[CHECKPOINT] = run.dump()
-        progress = repr(run.progress())
-        interruptions.append(progress)
-        if progress in seen:
-            raise AssertionError(
-                f"{task.name} is not resumable: a step has returned to an earlier cursor, so it repeats its"
-                f" work. Do not save the cursor that it starts from\nsteps: {progress}"
-            )
-        seen.add(progress)
-
-
-def _trace(run: checkpoints.TaskRun, request: dict[str, Any], *, propagate: bool) -> Any:
-    task, run.outer_error = run.task, sys.exception()
+def _deliver(message: Message, *, redelivered: bool = False, propagate: bool = True) -> Any:
+    request = {**message.request(), "hostname": _NODE, "is_eager": False}
+    request["delivery_info"]["redelivered"] = redelivered
+    task = _find(request["task"], message.app)
     if coroutines.prepare(task.app):
         event_loop.get().call_soon(task.app.set_current)  # for `@shared_task`; it is set per thread
     tracer = trace.build_tracer(task.name, task, hostname=_NODE, app=task.app)
-    run.transactions.ignore_open()
-    transactions.sessions.set(None)
-    transactions.track_sessions()
-    attempt = checkpoints.Attempt()
-    attempt.started, attempt.run = 0.0, run
-    token = checkpoints.attempt.set(attempt)
-    try:
-        with denied_join_result():  # a prefork worker refuses get() inside a task
-            value, problem, *_ = tracer(request["id"], request["args"], request["kwargs"], request)
-    except (Interrupted, BaseExceptionGroup, asyncio.CancelledError) as stop:
-        raise run.conclude(stop) or stop from None
-    finally:
-        checkpoints.attempt.reset(token)
-    error = problem.retval if problem else None
-    if (outcome := run.conclude(error)) is not None and outcome is not error:
-        raise outcome
+    with denied_join_result():  # a prefork worker refuses get() inside a task
+        value, problem, *_ = tracer(request["id"], request["args"], request["kwargs"], request)
     if problem is None:
         stored = task.backend.get_task_meta(request["id"], cache=False)
         return stored["result"] if stored["status"] == states.SUCCESS else value

@@ -65,12 +65,8 @@ LOOPS = """\
 from clusterkit.runtime import checkpoint
 from clusterkit import runtime as kit
 import clusterkit.runtime.checkpoint as steps
-from clusterkit.runtime.checkpoint import iterate as resumable
-checkpoint.iterate("rows", rows)
-kit.checkpoint.iterate("rows", rows)
-partial(steps.iterate, "rows")
-resumable("rows", rows)
-checkpoint.each("rows", database.iterate(), iterate), model.checkpoint.iterate()
+def later():
+    from clusterkit.runtime.checkpoint import each
 """
 
 
@@ -113,7 +109,7 @@ def test_finds_the_calls_in_an_unpackaged_app_but_not_in_its_tests(manifest: Any
         "relative": ["shop.py:15: open()", "web/views.py:13: sqlite3.connect()"],
         "entry": ["web/views.py:15: scheduler.add()"],
         "requeue": ["shop.py:16: Reject()"],
-        "iterate": [f"loops.py:{line}" for line in (5, 6, 7, 8)],
+        "checkpoint": [f"loops.py:{line}" for line in (1, 3, 5)],
     }
 
 
@@ -127,10 +123,21 @@ def test_the_clusters_url_cures_only_redis_calls_behind_a_test_of_the_broker(man
     assert subjects("redis-broker-access", cluster, cured) == manifest["source"]["calls"]["redis"]
 
 
-def test_refuses_an_app_that_uses_checkpoint_iterate(manifest: Any) -> None:
-    rule = RULES["checkpoint-iterate"]
-    assert subjects(rule.id, loader.load("local", ROOT), manifest) == manifest["source"]["calls"]["iterate"]
-    assert (rule.severity, rule.acceptable, "checkpoint.each(" in rule.fix) == ("error", False, True)
+def test_refuses_an_app_that_imports_checkpoint_later(manifest: Any) -> None:
+    rule = RULES["checkpoint-import"]
+    assert (
+        subjects(rule.id, loader.load("local", ROOT), manifest) == manifest["source"]["calls"]["checkpoint"]
+    )
+    assert (rule.severity, rule.acceptable, "howto/long-tasks.md" in rule.fix) == ("error", False, True)
+
+
+@pytest.mark.parametrize("line", ["runtime import checkpoint", "runtime.checkpoint import each"])
+def test_a_failed_import_of_checkpoint_names_the_replacement(tmp_path: Path, line: str) -> None:
+    (tmp_path / "shop.py").write_text(f"from clusterkit.{line}")
+    command = [sys.executable, "-m", "clusterkit.runtime._deploy.manifest", "shop:app"]
+    done = subprocess.run(command, cwd=tmp_path, env={}, capture_output=True, text=True, check=False)
+    assert done.returncode
+    assert "docs/howto/long-tasks.md" in done.stderr
 
 
 def test_reports_own_keys_relative_paths_and_requeues(manifest: Any) -> None:

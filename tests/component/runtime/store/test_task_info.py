@@ -399,12 +399,12 @@ def test_shows_the_queue_of_a_delayed_task_instead_of_its_routing_key(store: Sto
     assert describe(store, "delayed")["queue"] == "io"
 
 
-def test_a_resumed_task_waits_from_the_end_of_its_previous_run(store: Store, worker: Any) -> None:
+def test_a_requeued_task_waits_from_the_end_of_its_previous_run(store: Store, worker: Any) -> None:
     sent: Json = {SENT: 1e9}
-    first = record("resumed", history.INTERRUPTED, 1e9 + 2, **sent)
+    first = record("returned", "REQUEUED", 1e9 + 2, **sent)
     later = json.loads(str(first[0][2]))["ended"] + 5
-    history.write(worker, [first, record("resumed", "STARTED", later, **sent)], 600)
-    assert [attempt["wait"] for attempt in describe(store, "resumed")["attempts"]] == [2, 5]
+    history.write(worker, [first, record("returned", "STARTED", later, **sent)], 600)
+    assert [attempt["wait"] for attempt in describe(store, "returned")["attempts"]] == [2, 5]
 
 
 @pytest.mark.parametrize("key", [f"{HISTORY}task:", "celery-task-meta-"])

@@ -7,7 +7,6 @@ import signal
 import socket
 import time
 from collections.abc import Iterator
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -22,7 +21,7 @@ from steppedworker import Start, Worker
 
 from clusterkit.runtime._setup import protect
 from clusterkit.runtime._store import backend, leases
-from clusterkit.runtime._worker.admit import keys, rates, unique
+from clusterkit.runtime._worker.admit import keys, rates
 from clusterkit.runtime._worker.settle import republish
 from clusterkit.runtime.contract.counters import Counters
 from clusterkit.runtime.contract.headers import SINCE, TURN
@@ -208,15 +207,8 @@ def test_only_starts_count_towards_a_rate_limit(start_worker: Start, copies: Any
     assert (worker.runs, len(copies)) == (["first"], 2)
 
 
-@pytest.mark.parametrize("action", ["succeed", "reject", "resume"])
-def test_a_duplicate_is_skipped_only_after_a_success(
-    start_worker: Start, copies: Any, monkeypatch: pytest.MonkeyPatch, action: str
-) -> None:
-    """A resumed run does not count: it did part of its work before the duplicate was sent."""
-    if action == "resume":
-        monkeypatch.setattr(
-            unique, "checkpoints", SimpleNamespace(latest=lambda: SimpleNamespace(is_resumed=True))
-        )
+@pytest.mark.parametrize("action", ["succeed", "reject"])
+def test_a_duplicate_is_skipped_only_after_a_success(start_worker: Start, copies: Any, action: str) -> None:
     worker = start_worker("threads")
     worker.send("first duplicate", "unique", again=False, first=action, duplicate=action)
     worker.send("other", "unique", again=False, other="another key")

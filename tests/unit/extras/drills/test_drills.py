@@ -161,7 +161,6 @@ def test_skips_drills_of_features_that_stock_settings_lack(inventory: Inventory)
         Fault.REUSED_IDS,
         Fault.KEY_LIMIT,
         Fault.KEY_UNIQUE,
-        Fault.LONG_TASK,
     }
 
 

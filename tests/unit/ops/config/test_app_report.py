@@ -170,17 +170,6 @@ def test_asks_for_a_migration_if_celery_needs_tables(inventory: Inventory) -> No
     assert not subjects("no-migration-hook", inventory.load(), manifest)
 
 
-def test_recommends_keeping_connections_only_if_django_would_keep_them(inventory: Inventory) -> None:
-    persistent: Any = {"persistent_databases": ["default"]}
-    brief: Any = {"persistent_databases": []}
-    assert not subjects("db-connections-not-kept", inventory.load(), brief)
-    assert not subjects("no-persistent-database", inventory.load(), brief)
-    inventory.settings(key=fix("db-connections-not-kept", inventory.load(), persistent).split("`")[1])
-    assert not subjects("db-connections-not-kept", inventory.load(), persistent)
-    assert not subjects("no-persistent-database", inventory.load(), persistent)
-    assert subjects("no-persistent-database", inventory.load(), brief)
-
-
 def test_every_rule_takes_an_old_manifest_and_an_external_nodes_view() -> None:
     file = ClusterFile("unit", "scheduler", "amqp://b//", "redis://r/0", ("default",), "default", "shop")
     assert not Report.of(review.exported(file, {}, {}), {"tasks": {}}).errors

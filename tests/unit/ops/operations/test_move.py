@@ -24,7 +24,7 @@ from clusterkit.ops.remote.management import Queue
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime._store import revokes
 from clusterkit.runtime._store.connection import NotConfirmedError
-from clusterkit.runtime.contract import counters, store_keys
+from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.schedule_keys import LOCK, STATICS
 from clusterkit.runtime.errors import ClusterkitError, InterruptedByUserError
@@ -69,13 +69,6 @@ def test_moves_task_keys_with_their_ttl_and_leaves_cluster_keys(server: Store) -
     assert (new.lrange(f"{CHORD}.j", 0, -1), new.smembers(f"{CHORD}.d")) == ([b"b", b"a"], {b"a", b"b"})
     assert all(0 < new.ttl(key) <= DAY for key in (RESULT, f"{CHORD}.j"))
     assert new.ttl(f"{CHORD}.d") == -1
-
-
-def test_moves_the_checkpoints_of_unfinished_tasks(server: Store) -> None:
-    old, new = two_stores(server)
-    old.set(key := f"{store_keys.CHECKPOINTS}id:1.5", "7 position", ex=DAY)
-    move_keys(old, new, replicated=False)
-    assert (old.dbsize(), new.get(key)) == (0, b"7 position")
 
 
 def test_keeps_existing_keys_in_the_new_store(server: Store) -> None:

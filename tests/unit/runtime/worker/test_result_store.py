@@ -8,7 +8,6 @@ import signal
 import socket
 import threading
 import uuid
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -27,12 +26,12 @@ from workernode import Node
 
 from clusterkit.runtime._publish import frames
 from clusterkit.runtime._setup import protect
-from clusterkit.runtime._store import backend, checkpoints
+from clusterkit.runtime._store import backend
 from clusterkit.runtime._store import revokes as revoked
 from clusterkit.runtime._worker.consumer import Consumer
 from clusterkit.runtime._worker.execute import revokes
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
-from clusterkit.runtime.contract.headers import ORIGIN, SENT
+from clusterkit.runtime.contract.headers import SENT
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -135,7 +134,6 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
 @pytest.fixture
 def worker(store: Store, monkeypatch: pytest.MonkeyPatch) -> Iterator[Worker]:
     monkeypatch.setattr("clusterkit.runtime._worker.receive.redelivery._TIMEOUT", 60.0)
-    monkeypatch.setattr(checkpoints, "_TIMEOUT", 60.0)
     started = Worker(store)
     with started.node.activated():
         yield started
@@ -224,22 +222,6 @@ def test_an_expired_message_does_not_revoke_its_id(worker: Worker) -> None:
     assert worker.result[0] == "REVOKED"
     worker.run(worker.publish("fresh"))
     assert worker.runs == ["fresh"]
-
-
-@pytest.mark.parametrize("has_progress", [False, True])
-@pytest.mark.parametrize("how", ["redelivered", "replayed"])
-def test_only_a_task_without_progress_expires(
-    worker: Worker, store: Store, how: str, has_progress: bool
-) -> None:
-    message = worker.publish("late", headers={ORIGIN: 1.0} if how == "replayed" else {})
-    request = worker.hold(message)
-    request.delivery_info["redelivered"], request._expires = (
-        how == "redelivered",
-        datetime(2020, 1, 1, tzinfo=UTC),
-    )
-    if has_progress:
-        store.admin(ADDRESSES[0]).set(checkpoints.key_of(request.request_dict), "owner position")
-    assert request.revoked() != has_progress
 
 
 @pytest.mark.parametrize("arrives", ["before the revoke", "after the revoke"])

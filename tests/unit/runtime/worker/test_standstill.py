@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import time
 import uuid
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
@@ -17,7 +15,6 @@ from resultstore import Store, running
 from clusterkit.runtime._config.profiles import PROFILE_VARIABLE
 from clusterkit.runtime._queues import health
 from clusterkit.runtime._queues.statistics import Queue
-from clusterkit.runtime._store import checkpoints
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._worker.node import standstill
 from clusterkit.runtime.contract import counters
@@ -160,14 +157,10 @@ def test_a_requeued_run_has_not_finished(node: Node) -> None:
     assert "has stalled" in verdict(node.after(10))
 
 
-@pytest.mark.parametrize("how", ["option", "profile", "checkpoint"])
+@pytest.mark.parametrize("how", ["option", "profile"])
 def test_a_task_can_be_slower_than_ever(node: Node, monkeypatch: pytest.MonkeyPatch, how: str) -> None:
     node.has_run(pay=0.2)
     monkeypatch.setenv(PROFILE_VARIABLE, "long-tasks" if how == "profile" else "default")
     node.start("pay", clusterkit_stalled_after=2 * HOUR if how == "option" else None)
-    key = checkpoints.key_of(next(iter(state.active_requests)).request_dict)
-    if how == "checkpoint":
-        node.store.set(key, f"run {json.dumps({'at': time.time()})}")
     assert verdict(node.after(HOUR)) == ""
-    node.store.set(key, f"run {json.dumps({'at': time.time() - 4 * HOUR})}")
     assert "has stalled" in verdict(node.after(3 * HOUR))

@@ -58,7 +58,6 @@ To = Annotated[str, typer.Option("--to", help="Publish to this queue instead of 
 Force = Annotated[
     bool, typer.Option("--force", help="Also retry expired, unregistered and incompatible calls.")
 ]
-FromStart = Annotated[bool, typer.Option("--from-start", help="Forget checkpoints; run every step again.")]
 Redact = Annotated[bool, typer.Option("--redact", help="Hide arguments, results and other message content.")]
 
 
@@ -198,7 +197,6 @@ def retry(
     every: All = False,
     to: To = "",
     force: Force = False,
-    from_start: FromStart = False,
     as_json: Json = False,
 ) -> None:
     """Run failed tasks or dead letters again, with their IDs.
@@ -232,9 +230,7 @@ def retry(
         selections = [replace(selection, source=source, periods=periods) for source in (FAILURES, DEAD)]
     title = f"cluster {loaded.name}: retry {selection.source.noun}s"
     with audited(loaded), single_phase(title, "Retry") as doing:
-        done = dead_letters.replay_each(
-            loaded, selections, to=to, force=force, from_start=from_start, report=doing
-        )
+        done = dead_letters.replay_each(loaded, selections, to=to, force=force, report=doing)
     for pause in dead_letters.pauses_of(loaded, done.queues):
         _warn(f"the tasks will wait, because {pause}")
     if done.chords:

@@ -235,10 +235,6 @@ class Settings(Model):
     """Override `acks_late=False` and `reject_on_worker_lost=False` on tasks, so that every task runs again
     after a crash. The tasks must be safe to run twice."""
 
-    keep_db_connections: bool = False
-    """Django tasks [reuse PostgreSQL connections](../howto/django.md#keep-connections-open), according to
-    `CONN_MAX_AGE` or the connection pool. The session is reset after each task."""
-
     failed_max_days: int = Field(default=14, ge=1, le=365)
     """Days to keep a [failed task](../howto/failed-tasks.md)."""
 

@@ -524,7 +524,7 @@ def later_pauses(backup: Backup, store: Redis, cluster: Cluster) -> list[str]:
 
 def _losses(backup: Backup, cluster: Cluster, present: Secrets, deployed: str) -> Iterator[str]:
     yield "waiting, delayed and failed tasks, and dead letters: load any dumps with clusterkit queue load"
-    yield "results, open chords, checkpoints, the audit log and earlier releases: a backup has none"
+    yield "results, open chords, the audit log and earlier releases: a backup has none"
     if not backup.release:
         yield f"the release, pauses and drained hosts: this backup has no record of them; {deployed} runs now"
     elif release.original(backup.release.id) != release.original(deployed) and not cluster.servers_only:

@@ -19,7 +19,7 @@ from clusterkit.ops.queues.server_url import ServerUrl
 from clusterkit.runtime._queues.dead_message import readable
 from clusterkit.runtime._store.replication import wait_for_replica
 from clusterkit.runtime.contract import stored_results
-from clusterkit.runtime.contract.store_keys import CHECKPOINTS, REJECTIONS, REVOKED, SETTLED
+from clusterkit.runtime.contract.store_keys import REJECTIONS, REVOKED, SETTLED
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -31,7 +31,7 @@ _GROUP: Final = KeyValueStoreBackend.group_keyprefix
 #: The common prefix of those two.
 _CELERY: Final = "celery-task"
 #: Prefixes of the keys about tasks. Other keys (metrics, locks, rate limits) belong to the cluster.
-_PREFIXES: Final = (_CELERY, REVOKED, REJECTIONS, SETTLED, CHECKPOINTS)
+_PREFIXES: Final = (_CELERY, REVOKED, REJECTIONS, SETTLED)
 _BATCH_SIZE: Final = 200
 #: The number of group ids that a message lists.
 _SHOWN: Final = 5

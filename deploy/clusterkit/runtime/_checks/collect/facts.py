@@ -12,9 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from clusterkit.runtime._asyncio import django_threads
 from clusterkit.runtime._compat.app import apps
-from clusterkit.runtime._compat.worker.django_connections import persistent_aliases
 from clusterkit.runtime._config import app_setup, url_variables
 from clusterkit.runtime.contract import priority_order
 
@@ -76,7 +74,6 @@ def of(app: Celery, tasks: Iterable[str]) -> Manifest:
         ),
         "relative_backend": bool(_RELATIVE_BACKEND.match(str(own.result_backend))),
         "add_ons": [name for name in ADD_ONS if name in sys.modules],
-        "persistent_databases": persistent_aliases() if django_threads.is_in_use() else [],
     }
 
 

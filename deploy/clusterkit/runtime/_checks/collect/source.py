@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 #: Only a file with one of these is parsed, which saves most of the time in a large app.
 _WORDS: Final = re.compile(
     rb"llen\(|\._size\(|\.client\b|[Cc]ontrol\b|\.revoke|\.forget\(|\.abort\(|queue ?=|(?i:broker\w*url)"
-    rb"|\.backend\.|store_result|redbeat|scheduler\.add\(|Reject\(|sqlite3|open\([^)]*['\"][wax]|\biterate\b"
-    rb"|priority"
+    rb"|\.backend\.|store_result|redbeat|scheduler\.add\(|Reject\(|sqlite3|open\([^)]*['\"][wax]"
+    rb"|checkpoint|priority"
 )
 _SKIPPED: Final = re.compile(r"\..*|tests?|testing|test_.*|.*_tests?|conftest|migrations|node_modules|docs")
 _LIBRARIES: Final = {"celery", "clusterkit"}
@@ -59,8 +59,8 @@ def of(modules: Iterable[str]) -> Source:
     queues: dict[str, str] = {}
     for path, name in _files(modules):
         nodes = _nodes_in(path)
-        for line in _lines_with("clusterkit.runtime.checkpoint.iterate", nodes):
-            calls.setdefault("iterate", []).append(f"{name}:{line}")
+        for line in _lines_importing("clusterkit.runtime.checkpoint", nodes):
+            calls.setdefault("checkpoint", []).append(f"{name}:{line}")
         for line in _priority_lines(nodes):
             calls.setdefault("priority", []).append(f"{name}:{line}")
         for node, in_task in _uses_in(nodes):
@@ -116,15 +116,15 @@ def _nodes_in(path: Path) -> list[ast.AST]:
     return []
 
 
-def _lines_with(target: str, nodes: list[ast.AST]) -> list[int]:
-    """Return the lines that use the dotted name ``target``, however the file has imported it."""
-    spellings = {target}
+def _lines_importing(module: str, nodes: list[ast.AST]) -> list[int]:
+    """Return the lines that import ``module``, or a name from it."""
+    lines = []
     for node in nodes:
-        for alias in node.names if isinstance(node, ast.Import | ast.ImportFrom) else ():
-            imported = f"{node.module}.{alias.name}" if isinstance(node, ast.ImportFrom) else alias.name
-            if f"{target}.".startswith(f"{imported}."):
-                spellings.add((alias.asname or alias.name) + target.removeprefix(imported))
-    return sorted({use.lineno for use in nodes if isinstance(use, ast.expr) and _dotted(use) in spellings})
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            package = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+            if any(f"{package}{alias.name}.".startswith(f"{module}.") for alias in node.names):
+                lines.append(node.lineno)
+    return sorted(lines)
 
 
 def _priority_lines(nodes: list[ast.AST]) -> list[int]:

@@ -74,7 +74,7 @@ def time_limit_above_node(cluster: Cluster, manifest: Manifest) -> Iterator[str 
     """RabbitMQ's consumer timeout and the default `stop_timeout` follow from the node's `time_limit`.
 
     The broker redelivers a task that outlasts the first, and a release interrupts one that outlasts the
-    second. See [Run long tasks](../howto/scale.md#run-long-tasks).
+    second. See [Long tasks](../howto/long-tasks.md).
     """
     needed: dict[str, int] = {}
     for task, _, hard in _limits(manifest):

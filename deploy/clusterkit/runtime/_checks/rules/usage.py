@@ -132,31 +132,6 @@ def no_migration_hook(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
 
 
 @rule(
-    "info",
-    "tasks could keep their database connections, as the app's requests do",
-    fix="set `keep_db_connections: true` (docs/howto/django.md#keep-connections-open)",
-)
-def db_connections_not_kept(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
-    """The Django project sets `CONN_MAX_AGE` or a pool, but Celery 5.6 and later reconnect for every task.
-
-    Connecting can cost more CPU time than a short task itself.
-    """
-    if not cluster.keep_db_connections:
-        yield from (f"DATABASES[{alias!r}]" for alias in manifest.get("persistent_databases", ()))
-
-
-@rule(
-    "warning",
-    "`keep_db_connections` has no effect",
-    fix="set `CONN_MAX_AGE` or a pool in Django's `DATABASES`, or remove the key",
-)
-def no_persistent_database(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
-    """The key works only with PostgreSQL, and Django's default is to close a connection after each use."""
-    if cluster.keep_db_connections and manifest.get("persistent_databases") == []:
-        yield "the app has no Django database on PostgreSQL with `CONN_MAX_AGE` or a pool"
-
-
-@rule(
     "warning",
     "the app keeps data inside its release, which is read-only on hosts, so writes fail there",
     fix="use a database server, or a path outside the app that the inventory's `writable` lists",
@@ -214,9 +189,9 @@ def rejected_tasks(_: Cluster, manifest: Manifest) -> Iterator[str]:
 
 @rule(
     "error",
-    "this code uses checkpoint.iterate, which has been removed",
-    fix="move the loop's body into a function, and call checkpoint.each(name, items, function)",
+    "this code imports clusterkit's module `checkpoint`, which has been removed",
+    fix="let the task do one batch and then replace itself (docs/howto/long-tasks.md)",
 )
-def checkpoint_iterate(_: Cluster, manifest: Manifest) -> Iterator[str]:
-    """An iterator cannot know when an item is done. See [checkpoints](../howto/checkpoints.md)."""
-    yield from _calls(manifest, "iterate")
+def checkpoint_import(_: Cluster, manifest: Manifest) -> Iterator[str]:
+    """The import would fail when the code runs. See [Long tasks](../howto/long-tasks.md)."""
+    yield from _calls(manifest, "checkpoint")

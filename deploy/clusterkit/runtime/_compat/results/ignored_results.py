@@ -31,8 +31,6 @@ def patch_ignore_exception() -> None:
 
 
 def _fail_canvas_on_ignore(info: TraceInfo, task: Any, request: Any, **options: Any) -> None:
-    if getattr(info.retval, "resumes_later", False):
-        return
     _handle_ignore(info, task, request, **options)
     if request.is_eager or str(info.retval) == _REPLACED or not (request.chord or request.chain):
         return

@@ -77,11 +77,6 @@ class BaseRequest(_Request):
         self._announce_revoked("revoked", terminated=False, signum=None, expired=False)
 
 
-def clear_expiry(request: BaseRequest) -> None:
-    """Keep ``request``, and any copy of its message, from expiring."""
-    request._expires = request.request_dict["expires"] = request.message.headers["expires"] = None
-
-
 def replace_execution(request: BaseRequest, execute: Any) -> None:
     """Make the worker call ``execute(pool)`` instead of running the task of ``request``."""
     request.execute_using_pool = execute

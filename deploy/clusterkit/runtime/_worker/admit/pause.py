@@ -25,7 +25,6 @@ from celery.worker.state import active_requests, reserved_requests, task_reserve
 from redis.exceptions import RedisError
 
 from clusterkit.runtime._compat.internals import snapshot
-from clusterkit.runtime._config import stops
 from clusterkit.runtime._store.backend import store_of
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util.backoff import Backoff
@@ -174,7 +173,6 @@ class Pauses(Policy):
         self.queues = {queue: self.queues.get(queue, time.monotonic()) for queue in current}
         self.tasks = self._consumer.app.tasks if current else ()
         self._known = True
-        stops.set_paused(current)
 
     def _schedule(self) -> None:
         if is_consuming(self._consumer) and (self._held or self.queues.keys() != self._stopped.keys()):

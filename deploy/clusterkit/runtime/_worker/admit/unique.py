@@ -13,7 +13,7 @@ from kombu.serialization import dumps, loads, prepare_accept_content
 from kombu.utils.encoding import str_to_bytes
 
 from clusterkit.runtime._config.task_keys import UNIQUE, is_unique
-from clusterkit.runtime._store import backend, checkpoints, leases
+from clusterkit.runtime._store import backend, leases
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -55,10 +55,7 @@ def share_result(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
             return run(uuid, args, kwargs, request)
         name, token = request.pop(UNIQUE)  # a retry would copy it
         outcome = run(uuid, args, kwargs, request)
-        # A resumed task has done some of its work before the calls that wait now.
-        steps = checkpoints.latest()
-        has_resumed = steps and steps.is_resumed
-        if not (outcome.info or has_resumed) and outcome.runtime is not None:
+        if not outcome.info and outcome.runtime is not None:
             try:
                 _share(task, leases.Lease(name, 1, token), outcome.retval)
             except Exception as error:  # noqa: BLE001 - the task has succeeded

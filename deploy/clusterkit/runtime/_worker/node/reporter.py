@@ -16,7 +16,7 @@ from celery.worker.state import active_requests
 
 from clusterkit.runtime._compat import versions
 from clusterkit.runtime._compat.internals import snapshot
-from clusterkit.runtime._store import checkpoints, history
+from clusterkit.runtime._store import history
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util import host_capacity
 from clusterkit.runtime._util.backoff import Backoff
@@ -128,7 +128,6 @@ class Reporter:
             ),
             deferred=counters.still_deferred(),
             host=host_capacity.measure(),
-            stalled=checkpoints.stalled(self._store, snapshot(active_requests)),
             clock_ahead=self._check_clock(),
             costs=costs.meter.read(),
         )

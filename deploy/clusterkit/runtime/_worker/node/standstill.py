@@ -15,7 +15,6 @@ from celery.worker import state
 
 from clusterkit.runtime._compat.internals import snapshot
 from clusterkit.runtime._config import profiles
-from clusterkit.runtime._store import checkpoints
 from clusterkit.runtime.contract.counters import BOUNDS, OTHER, Histogram
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.contract.store_keys import RUN_TIMES
@@ -52,7 +51,7 @@ class Watch:
             self._full = None
         elif not self._full or self._full[0] != sample:
             self._full = sample, time.monotonic()
-        elif not checkpoints.any_progress(self._store, running):
+        else:
             return self._describe(running or held, time.monotonic() - self._full[1])
         return None
 

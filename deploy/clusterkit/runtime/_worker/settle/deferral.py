@@ -110,5 +110,4 @@ def defer(request: Any, reason: str) -> None:
     request.record_history(history.DEFERRED, reason)
     route = DELAY_EXCHANGE, delayed_key(seconds, message.delivery_info["routing_key"])
     request.acknowledged = True
-    keeper = failed_tasks.keeper(request.app, request.hostname)
-    keeper.resend(request, headers, route, is_held=True, is_deferred=True)
+    failed_tasks.keeper(request.app, request.hostname).resend(request, headers, route)

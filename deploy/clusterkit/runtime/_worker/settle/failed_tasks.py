@@ -6,8 +6,8 @@ background thread or greenlet waits until the broker confirms the copy, then ack
 If the broker does not accept the copy, the original is dead-lettered, which works even during a memory or
 disk alarm. The original is never requeued, so the task does not run again by itself (docs/decisions/0028).
 
-The same thread publishes the copies of interrupted tasks (`interruptions`). It does not wait for room in a
-full task queue, which would delay the failures behind that copy: the original is requeued instead.
+The same thread publishes the copies of deferred tasks (`deferral`). It does not wait for room in a full
+queue, which would delay the failures behind that copy: the original is requeued instead.
 """
 
 from __future__ import annotations
@@ -158,11 +158,15 @@ class KeptRequest(BaseRequest):
 class _Entry:
     request: KeptRequest
     error: BaseException | None
-    """The task's exception; None if it was interrupted or deferred."""
+    """The task's exception; None if it was deferred."""
     copy: republish.Copy
     is_held: bool
     """Whether the message is still unacknowledged. False for a task with ``acks_late=False``."""
-    is_deferred: bool = False
+
+    @property
+    def is_deferred(self) -> bool:
+        """Whether the task waits for another release, and has not run."""
+        return self.error is None
 
     @property
     def is_requeued(self) -> bool:
@@ -215,20 +219,12 @@ class Keeper:
         if self._waits or state.should_terminate:
             self._wait()
 
-    def resend(
-        self,
-        request: Any,
-        headers: dict[str, Any],
-        route: tuple[str, str],
-        *,
-        is_held: bool,
-        is_deferred: bool = False,
-    ) -> None:
-        """Publish an interrupted or deferred task with ``headers``, then acknowledge or else requeue it."""
+    def resend(self, request: Any, headers: dict[str, Any], route: tuple[str, str]) -> None:
+        """Publish a deferred task with ``headers``, then acknowledge or else requeue the original."""
         message = request.message
         priority = priorities.fitted(message.properties.get("priority"), message.channel.connection, route[1])
         copy = republish.copy_of(message, headers, route, priority=priority)
-        self.keep(_Entry(request, None, copy, is_held, is_deferred))
+        self.keep(_Entry(request, None, copy, is_held=True))
 
     def finish(self) -> None:
         """Prepare for shutdown: wait until the messages of failed tasks are copied to `celery.failed`.
@@ -297,18 +293,14 @@ class Keeper:
             entry.request.release()
 
     def _give_up(self, entry: _Entry, problem: str) -> None:
-        """Dead-letter a failed task, or requeue another task, because its copy was not confirmed."""
+        """Dead-letter a failed task, or requeue a deferred task, because its copy was not confirmed."""
         request = entry.request
         if entry.is_requeued:
             return  # the task runs again
         task = f"{request.name}[{request.id}]"
         if entry.error is None:
-            kind = "Deferred" if entry.is_deferred else "Interrupted"
-            resumes = "" if entry.is_deferred else ", and resumes from its last stored checkpoint"
-            fate = f"requeued{resumes}" if entry.is_held else "lost"
-            logger.error("%s task %s is %s: cannot publish it: %s", kind, task, fate, problem)
-            if entry.is_held:
-                send_reject(request, requeue=True)
+            logger.error("Deferred task %s is requeued: cannot publish it: %s", task, problem)
+            send_reject(request, requeue=True)
             return
         fate = "dead-lettered" if entry.is_held else "not kept"
         advice = "check clusterkit cluster status"
@@ -333,7 +325,7 @@ class Keeper:
             except BlockedError:
                 raise  # the connection stays open to learn when the alarm clears
             except Exception as error:
-                if isinstance(error, MessageNacked) and entry.error is None and entry.is_held:
+                if isinstance(error, MessageNacked) and entry.is_deferred:
                     raise
                 self._leave_broker()
                 if not isinstance(error, _TEMPORARY):
