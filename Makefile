@@ -12,7 +12,7 @@ unexport $(typed)
 unexport PYTHONDONTWRITEBYTECODE
 
 COMMANDS := cluster-up submit flower compare cluster-destroy
-.PHONY: help $(COMMANDS) test test-integration test-hosts test-long mutants newest bench bench-deploy lint format docs reference requirements dist
+.PHONY: help $(COMMANDS) test test-component test-integration test-hosts test-release test-long mutants newest bench bench-deploy lint format docs reference requirements dist
 
 help: ## List the targets. `./clusterkit --help` lists all commands.
 	@awk -F ':.* ## ' '/^[a-z-]+:.* ## / { printf "  %-18s%s\n", $$1, $$2 }' Makefile
@@ -37,16 +37,15 @@ yes = $(if $(and $(filter $(1),$(typed)),$(filter 1 yes true,$($(1)))),$(2))
 quoted = $(if $(filter $(1),$(typed)),$(foreach word,$(value $(1)),'$(subst ','\'',$(word))'))
 
 test: .venv/.ready-dev ## Run the quick tests: units, delivery, and one local cluster [TESTS=].
+test-component: .venv/.ready-dev ## Test each part with the programs that it drives; installs system packages [TESTS=].
+test-integration: .venv/.ready-dev ## Test the guarantees on local clusters; installs system packages [TESTS=].
+test-hosts: .venv/.ready-dev ## Run the tests on a lab, Compose and pytest-celery; needs Docker [TESTS=].
+test-release: .venv/.ready-dev ## Run the long tests that a release needs; resumes after an interruption [TESTS=].
+test test-component test-integration test-hosts test-release:
 	$(call only,TESTS)@.venv/bin/python tests/run.py $@
 
-test-integration: .venv/.ready-dev ## Run the remaining single-machine tests; installs system packages [TESTS=].
-	$(call only,TESTS)@.venv/bin/python tests/run.py $@
-
-test-hosts: .venv/.ready-dev ## Run the tests on labs, Compose and pytest-celery; needs Docker [TESTS=].
-	$(call only,TESTS)@.venv/bin/python tests/run.py $@
-
-test-long: .venv/.ready-dev ## Run the long tests, or the least recently run for OLDEST minutes; update tests/long-runs.md [TESTS= OLDEST=].
-	$(call only,TESTS OLDEST)@.venv/bin/python tests/run.py $@
+test-long: .venv/.ready-dev ## Run all tests that CI leaves out, or a part such as SHARD=2/8 [TESTS= SHARD=].
+	$(call only,TESTS SHARD)@.venv/bin/python tests/run.py $@
 
 mutants: .venv/.ready-dev ## Mutate the code that settles messages, and list what the tests miss [MUTANTS=].
 	$(call only,MUTANTS)@PYTHONPATH=tests/support .venv/bin/python tests/mutants.py $(call quoted,MUTANTS)

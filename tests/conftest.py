@@ -1,9 +1,4 @@
-"""Shared pytest hooks: selection by tier, distribution over processes, and the report of measurements.
-
-Tests that share servers or ports form a group, which runs in one process, in order. Each folder is a group;
-`integration/` has one more for `everypool` and one for other settings. Each file that needs no deployment
-is a group.
-"""
+"""Shared pytest hooks: selection by tier, distribution over processes, and the report of measurements."""
 
 from __future__ import annotations
 
@@ -12,89 +7,39 @@ import gc
 import os
 import random
 import signal
+import tempfile
 from collections.abc import Generator, Iterator
-from functools import cache
 from pathlib import Path
 
+import groups
 import livecluster
 import longruns
 import pytest
 import sharedbroker
 import tiers
 from cputime import CpuTime
+from groups import INDEPENDENT
 from labcluster import MEASUREMENTS
 from progress import Progress
-from tiers import COLLECTED, is_selected, tier_of_path
-from xdist.scheduler import LoadScopeScheduling
+from tiers import COLLECTED, LONG_TARGETS, tier_of_path
 
 from clusterkit.ops.common.resources import prepare_for_ansible
 
 prepare_for_ansible()
 
 TIER = tiers.current()
-#: Files that deploy their own cluster on their own ports. Each is a separate group.
-ALONE = {
-    "integration/test_benchmarks.py",
-    "integration/test_check.py",
-    "integration/test_compare.py",
-    "integration/test_delay_upgrade.py",
-    "integration/test_existing_scope.py",
-    "integration/test_init.py",
-    "integration/test_known_apps.py",
-    "integration/test_provider.py",
-    "integration/test_pytest_plugin.py",
-    "integration/test_quickstart.py",
-    "integration/test_routing.py",
-    "integration/test_servers_only.py",
-    "cluster/test_alerts.py",
-    "cluster/test_apps.py",
-    "cluster/test_bastion.py",
-    "cluster/test_broker_upgrade.py",
-    "cluster/test_clones.py",
-    "cluster/test_existing_hosts.py",
-    "cluster/test_lab.py",
-    "cluster/test_operators.py",
-    "cluster/test_python.py",
-    "cluster/test_seven_hosts.py",
-    "cluster/test_slow_alerts.py",
-    "cluster/test_tutorial.py",
-    "cluster/test_upgrade.py",
-}
-#: In this file, each parametrized case is a separate group: it uses no shared cluster.
-VERSIONS = "integration/test_versions.py"
-#: Files that share the Debian 14 lab. Tests in other files whose first parameter is `forky` join them.
-DEBIAN_14 = {"cluster/test_debian14.py", "cluster/test_move.py"}
-#: Runs last among the files with its settings: it leaves nodes with other sizes.
-RESIZES = Path(__file__).parent / "integration/test_scale.py"
-#: Runs last on the shared lab, in whatever order the files were named: it destroys the cluster.
-DESTROYS = Path(__file__).parent / "cluster/test_team.py"
-EVERY_POOL = "integration, every pool"
-OTHER_SETTINGS = "integration, other settings"
-#: The longest groups of each tier, in the order in which they start. A group from another folder
-#: follows each lab: pytest removes a lab only when it leaves `cluster/`, and idle hosts use CPU time.
-LONGEST = (
-    "cluster/test_slow_alerts.py",
-    "cluster",
-    "integration",
-    EVERY_POOL,
-    OTHER_SETTINGS,
-    "compose",
-    "Debian 14",
-    "pytest_celery",
-    "smoke",
-)
-#: The folders whose tests need no deployment, and pass in any order.
-INDEPENDENT = ("tests/unit/", "tests/component/")
-#: Timeout of such a test in seconds. Other tests deploy clusters and get more (pyproject.toml).
+#: Timeout of a unit or component test in seconds. Other tests deploy clusters and get more (pyproject.toml).
 UNIT_TIMEOUT = 600
-#: If set, the seed of a random order for the files in those folders, and for the tests in each file.
+#: If set, the seed of a random order for the files of those tests, and for the tests in each file.
 SEED = os.environ.get("TEST_SEED")
 _KEY = "clusterkit_measurements"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the option for `make test-long OLDEST=`."""
-    parser.addoption("--oldest", type=float, default="inf", help="minutes for the oldest long tests")
+    """Add the option for `make test-long SHARD=`."""
+    parser.addoption(
+        "--shard", type=longruns.shard, default="1/1", help="a part of the long tests, such as 2/8"
+    )
 
 
 @pytest.hookimpl(trylast=True)
@@ -107,15 +52,21 @@ def pytest_configure(config: pytest.Config) -> None:
     config.add_cleanup(cleanup.close)
     if os.environ.get("TEST_TIMES"):
         config.option.durations = 20
-        cpu_time = CpuTime(containers=TIER in {"test-hosts", "test-long"})
+        cpu_time = CpuTime(containers=TIER in {"test-hosts", *LONG_TARGETS})
         cleanup.callback(cpu_time.close)
         config.pluginmanager.register(cpu_time)
     cleanup.enter_context(sharedbroker.for_this_run())
     reporter = config.pluginmanager.getplugin("terminalreporter")
     if reporter and (TIER or config.getoption("numprocesses", None)):
         config.pluginmanager.register(Progress(reporter))
-    if TIER == "test-long":
-        config.pluginmanager.register(longruns.Recorder(longruns.FILE, config.getoption("oldest")))
+    if config.pluginmanager.hasplugin("xdist"):
+        folder = Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
+        config.pluginmanager.register(groups.Distribution(folder / "groups.json"))
+    if TIER in LONG_TARGETS:
+        commit = longruns.commit(longruns.FILE)
+        config.pluginmanager.register(
+            longruns.Recorder(longruns.FILE, TIER, commit, config.getoption("shard"))
+        )
 
 
 @pytest.fixture(scope="module")
@@ -132,39 +83,27 @@ def live(
 def pytest_ignore_collect(collection_path: Path) -> bool | None:
     """Do not import the files of other tiers.
 
-    `test-integration` and `test-long` collect all folders: their markers may be in any file.
+    `test-component` and the long targets collect all folders: their markers may be in any file.
     """
-    if TIER in {"test", "test-hosts"} and tier_of_path(collection_path) not in {TIER, ""}:
+    if TIER in {"test", "test-integration", "test-hosts"} and tier_of_path(collection_path) not in {TIER, ""}:
         return True
     return None
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Iterator[None]:
-    """Deselect the tests of other tiers, and sort the rest.
-
-    The longest groups come first, so that the processes finish at about the same time. Files with equal
-    settings follow one another, so that the cluster is redeployed once for all of them.
-    """
+    """Deselect the tests of other tiers, and sort the rest."""
     config.stash[COLLECTED] = items.copy()
-    config.hook.pytest_deselected(items=[item for item in items if not is_selected(item, TIER)])
-    items[:] = [item for item in items if is_selected(item, TIER)]
+    selected = tiers.select(items, TIER)
+    config.hook.pytest_deselected(items=list(set(items) - set(selected)))
+    items[:] = selected
     if SEED:  # a test's place does not depend on the selection, so fewer files can reproduce a failure
         items.sort(key=_random_place)
     yield
     for item in items:
         if item.nodeid.startswith(INDEPENDENT):
             item.add_marker(pytest.mark.timeout(UNIT_TIMEOUT))
-    order = {group: number for number, group in enumerate(LONGEST)}
-    first: dict[str, int] = {}
-    items.sort(
-        key=lambda item: (
-            order.get(group_of(item.nodeid), len(order)),
-            item.path == DESTROYS,
-            first.setdefault(settings_of(item), len(first)),
-            item.path == RESIZES,
-        )
-    )
+    groups.sort(items)
 
 
 def pytest_collection_finish() -> None:
@@ -178,55 +117,13 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
     report = yield
     if TIER == "test" and report.skipped and not hasattr(report, "wasxfail"):
         report.outcome = "failed"
-        report.longrepr = f"`make test` skips nothing; mark this test `integration`: {report.longrepr}"
+        report.longrepr = f"`make test` skips nothing; mark this test `component`: {report.longrepr}"
     return report
 
 
 def _random_place(item: pytest.Item) -> list[float]:
-    names = (group_of(item.nodeid), item.nodeid) if item.nodeid.startswith(INDEPENDENT) else ()
+    names = (groups.group_of(item), item.nodeid) if item.nodeid.startswith(INDEPENDENT) else ()
     return [random.Random(f"{SEED} {name}").random() for name in names]  # noqa: S311
-
-
-def settings_of(item: pytest.Item) -> str:
-    """Return a sort key that is equal for test files with the same cluster settings."""
-    return repr(getattr(getattr(item, "module", None), "SETTINGS", item.path))
-
-
-class Groups(LoadScopeScheduling):
-    """An xdist scheduler that assigns a whole group to a process at a time."""
-
-    def _split_scope(self, nodeid: str) -> str:
-        return group_of(nodeid)
-
-
-def group_of(nodeid: str) -> str:
-    """Return the group of a test."""
-    _, folder, rest = nodeid.split("/", 2)
-    file = f"{folder}/{rest.partition('::')[0]}"
-    if nodeid.startswith(INDEPENDENT) or file in ALONE:
-        return file
-    if file == VERSIONS and "[" in rest:
-        return nodeid
-    if file in DEBIAN_14 or (folder == "cluster" and "[forky" in rest):
-        return "Debian 14"
-    return _group_by_settings(file) if folder == "integration" else folder
-
-
-@cache
-def _group_by_settings(file: str) -> str:
-    text = (Path(__file__).parent / file).read_text(encoding="utf-8")
-    if "\nLIVE_SERVICES" in text:
-        return file
-    if "\nSETTINGS = everypool.SETTINGS" in text:
-        return EVERY_POOL
-    return OTHER_SETTINGS if "\nSETTINGS" in text or "\ndef cluster(" in text else "integration"
-
-
-@pytest.hookimpl(optionalhook=True)
-def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> Groups:
-    """Distribute tests by group. The `xdist_group` marks of pytest-xdist 3.8 do not work with pytest 9.2."""
-    config.option.loadscopereorder = False
-    return Groups(config, log)
 
 
 @pytest.hookimpl(wrapper=True)

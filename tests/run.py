@@ -28,6 +28,7 @@ PROMETHEUS = ROOT / ".cluster" / ".prometheus"
 #: With cgroup v1, all containers together get the CPU share of one session, and each local server is a
 #: session. The lab's hosts get seven shares, so that other tests do not starve them.
 CONTAINERS = Path("/sys/fs/cgroup/cpu/docker")
+LONG_TARGETS = ("test-long", "test-release")
 
 
 def main() -> None:
@@ -38,12 +39,10 @@ def main() -> None:
     variables = command_line_variables(os.environ.get("MAKEFLAGS", ""))
     named = shlex.split(variables.get("TESTS", ""))
     options = []
-    if target == "test-long":
-        options.append("--override-ini=timeout=5400")
-        if minutes := variables.get("OLDEST"):
-            if not minutes.isdecimal() or not int(minutes):
-                sys.exit(f"OLDEST={minutes} is not a number of minutes above 0; for an hour, use OLDEST=60")
-            options.append(f"--oldest={minutes}")
+    if target in LONG_TARGETS:
+        options += ["--override-ini=timeout=5400", f"--shard={variables.get('SHARD', '1/1')}"]
+    if target == "test-release":
+        os.environ["CI"] = "true"  # a missing requirement must fail a release's test, not skip it
     if "--collect-only" not in named:
         _provide(target, named)
     if pins := os.environ.get("TEST_VERSIONS", "").split():
@@ -75,11 +74,11 @@ def _provide(target: str, named: list[str]) -> None:
     paths = " ".join(named)
     if target == "test" and not named:
         _provide_servers()
-    whole_long = target == "test-long" and "tests/" not in paths
+    whole_long = target in LONG_TARGETS and "tests/" not in paths
     if os.environ.get("CI") and (target == "test-hosts" or whole_long):
         _provide_engine()
     if (
-        target == "test-integration"
+        target in {"test-component", "test-integration"}
         or whole_long
         or "tests/integration" in paths
         or "tests/component" in paths

@@ -43,6 +43,14 @@ jobs:
           python-version: ${{ matrix.python }}
       - run: make test
 
+  component:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with: {persist-credentials: false}
+      - run: make test-component
+
   integration:
     runs-on: ubuntu-24.04
     timeout-minutes: 60

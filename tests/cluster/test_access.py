@@ -18,6 +18,7 @@ from labcluster import LabCluster
 from clusterkit.ops.inventory.model import Group
 from clusterkit.ops.state.credentials import secrets
 
+pytestmark = pytest.mark.gate
 #: Server -> its host group, a plaintext request, and part of the reply it would send without TLS.
 SERVERS: dict[str, tuple[Group, bytes, bytes]] = {
     "amqp": ("brokers", b"AMQP\x00\x00\x09\x01", b"AMQP"),

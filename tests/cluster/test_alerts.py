@@ -17,7 +17,7 @@ from clusterkit.ops.config import urls
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime import client
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.alone]
 NAME = f"{LAB}-alerts"
 #: Seconds to wait for the slowest alert to fire or resolve. Both take minutes by design.
 ALERT_TIMEOUT = 900 + WAIT_TIMEOUT

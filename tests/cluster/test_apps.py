@@ -13,6 +13,7 @@ from guestapps import Guest
 from harness import WAIT_TIMEOUT
 from labcluster import LAB, LabCluster, new_lab
 
+pytestmark = pytest.mark.alone
 COMMON = {"celery_app": "ledger.app:app", "queues": {"default": {}}}
 
 

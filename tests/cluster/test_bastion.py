@@ -15,7 +15,7 @@ from bastion import Operator
 from harness import ROOT, eventually
 from labcluster import LAB, new_lab
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.alone]
 BROWSE = """
 import browser, sys
 with browser.opened(sys.argv[1], "admin", sys.argv[2]) as page:

@@ -24,7 +24,7 @@ from labcluster import KEPT_LAB, LAB, MEASUREMENTS, LabCluster, new_lab
 
 from clusterkit.runtime import client
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(4 * MAKE_TIMEOUT)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(4 * MAKE_TIMEOUT), pytest.mark.alone]
 #: The number of tasks with a one-day countdown, which stay in the brokers throughout.
 DELAYED = 50
 #: Countdowns, in seconds, of the tasks that fall due during each upgrade.

@@ -16,6 +16,7 @@ from labcluster import LAB, MEASUREMENTS, LabCluster, new_lab
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime import client
 
+pytestmark = pytest.mark.alone
 NAME = f"{LAB}-clones"
 APP = """\
 from celery import Celery

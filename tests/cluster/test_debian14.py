@@ -11,7 +11,7 @@ from clusterkit.ops.queues import transport
 from clusterkit.ops.remote import session
 from clusterkit.runtime.errors import DeadLetterError
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.debian14]
 BROKERS = 3
 
 

@@ -17,6 +17,8 @@ from labcluster import LAB, LabCluster, new_lab
 
 from clusterkit.extras.lab import machines, ssh
 
+pytestmark = pytest.mark.alone
+
 
 @contextlib.contextmanager
 def forwarded(lab: LabCluster, host: str, *ports: int) -> Iterator[None]:

@@ -56,6 +56,7 @@ def test_metrics_cover_every_worker_node_and_certificate(cluster: LabCluster) ->
     every("clusterkit_certificate_expiry_timestamp_seconds", "host", set(BROKERS))
 
 
+@pytest.mark.gate
 def test_every_quorum_queue_has_a_member_on_each_broker(cluster: LabCluster) -> None:
     broker = cluster.broker()
     for queue in broker.queues().values():
@@ -63,6 +64,7 @@ def test_every_quorum_queue_has_a_member_on_each_broker(cluster: LabCluster) -> 
             assert len(queue.members) == len(BROKERS), queue
 
 
+@pytest.mark.gate
 def test_no_secret_appears_in_command_lines_or_logs(cluster: LabCluster) -> None:
     kept = vars(secrets.of(cluster.model))
     given = app_environment.load(cluster.model)
@@ -84,6 +86,7 @@ def test_app_environment_variables_reach_the_hosts_unchanged(cluster: LabCluster
         assert {f"{name}={value}" for name, value in given.items()} <= set(seen.splitlines()), host
 
 
+@pytest.mark.gate
 def test_a_secret_file_is_readable_only_inside_its_node(cluster: LabCluster) -> None:
     host = WORKERS[0]
     pid = cluster.on(host, f"systemctl show --value --property MainPID {cluster.unit(host, 'cpu')}").strip()
@@ -98,6 +101,7 @@ def test_hook_runs_on_the_first_worker_host_as_the_worker_user(cluster: LabClust
     assert cluster.on(WORKERS[0], "cat /opt/clusterkit/worker/state/migrated-by") == "clusterkit-worker\n"
 
 
+@pytest.mark.gate
 def test_worker_node_can_write_only_to_its_writable_directories(cluster: LabCluster) -> None:
     find = f"systemctl show --value --property MainPID {cluster.unit(WORKERS[0], 'cpu')}"
     as_the_node = f"nsenter --mount --target {cluster.on(WORKERS[0], find).strip()}"
@@ -161,6 +165,7 @@ def test_delayed_task_is_not_held_up_by_a_later_high_priority_task(app: Celery) 
     assert first.date_done < urgent.date_done
 
 
+@pytest.mark.gate
 def test_tasks_run_and_the_standby_scheduler_takes_over_while_a_host_is_lost(
     cluster: LabCluster, app: Celery
 ) -> None:

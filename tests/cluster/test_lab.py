@@ -25,10 +25,13 @@ from clusterkit.ops.build import images
 ROOT = Path(__file__).resolve().parents[2]
 NAME = f"{LAB}-blank"
 
-pytestmark = pytest.mark.skipif(
-    not sys.platform.startswith("linux") or (bool(images.engine_problem()) and not os.environ.get("CI")),
-    reason="needs a Docker engine on Linux",
-)
+pytestmark = [
+    pytest.mark.skipif(
+        not sys.platform.startswith("linux") or (bool(images.engine_problem()) and not os.environ.get("CI")),
+        reason="needs a Docker engine on Linux",
+    ),
+    pytest.mark.alone,
+]
 
 
 @dataclass(frozen=True)

@@ -34,7 +34,7 @@ from clusterkit.ops.remote import session
 from clusterkit.runtime.bulk import submit_many
 from clusterkit.runtime.errors import ClusterkitError, DeadLetterError, NotAllowedError
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.debian14]
 
 ECHO = "tasks.probes.echo"
 #: The queue that the old cluster stops consuming, and the number of tasks waiting in it.

@@ -17,7 +17,7 @@ from bastion import without_forwarding
 from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT
 from labcluster import LAB, LabCluster, new_lab
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.alone]
 SETTINGS = "celery_app: media\napp_source: tests/apps/media\n"
 
 

@@ -6,6 +6,8 @@ import pytest
 from harness import WAIT_TIMEOUT
 from labcluster import LAB, LabCluster, new_lab
 
+pytestmark = pytest.mark.alone
+
 
 def interpreters(lab: LabCluster, user: str) -> set[str]:
     """Return the executables of the Python processes of the service user clusterkit-``user``."""

@@ -33,6 +33,7 @@ from thief import locking_out, losing_nothing
 from clusterkit.runtime import client
 from clusterkit.runtime.errors import ClusterkitError
 
+pytestmark = pytest.mark.gate
 ECHO = "tasks.probes.echo"
 #: The duration in seconds of the long tasks during a release (two per host). The other tasks take 10 ms.
 LONG = 60.0

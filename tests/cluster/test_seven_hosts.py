@@ -20,7 +20,7 @@ from clusterkit.extras.lab import plan
 from clusterkit.ops.remote import session
 from clusterkit.runtime import client
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.alone]
 HOSTS = 7
 TASK = "promises.app.again"
 

@@ -18,7 +18,7 @@ from clusterkit.ops.remote import session
 
 #: Seconds to wait for the slowest alert.
 ALERT_TIMEOUT = 6_000
-pytestmark = [pytest.mark.long, pytest.mark.timeout(2 * ALERT_TIMEOUT)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(2 * ALERT_TIMEOUT), pytest.mark.alone]
 SLEEP = "tasks.probes.sleep"
 EXPECTED: dict[str, dict[str, str]] = {
     "ClusterkitStoreNearlyFull": {},

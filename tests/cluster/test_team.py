@@ -19,7 +19,7 @@ from team import Operator, wait_for_version
 from clusterkit.ops.state.lock import cluster_lock
 from clusterkit.ops.state.sharing import shared
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.last]
 
 
 @pytest.fixture

@@ -12,6 +12,7 @@ import pytest
 from harness import BIN, ENVIRONMENT, MAKE_TIMEOUT, PORT_BASE, ROOT
 from labcluster import LAB
 
+pytestmark = pytest.mark.alone
 END = "--- end of block ---"
 NAME = f"{LAB}-tutorial"
 #: The only changes to the page's commands: other clusters and labs may exist on this machine.

@@ -21,7 +21,7 @@ from labcluster import LAB, MEASUREMENTS, LabCluster, needs_docker
 
 from clusterkit.runtime import __version__
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.alone, pytest.mark.release]
 #: Only the clone that created a lab may remove it, so the leftovers of another run must have another name.
 NAME = f"{LAB}-{os.getpid()}"
 #: Paused from before the upgrade until after it, so that its tasks must be run by the new version.

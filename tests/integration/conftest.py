@@ -1,7 +1,6 @@
 """Fixtures for one real cluster, shared by all integration tests in a process.
 
-A test file overrides cluster settings with `SETTINGS`, or defines its own `cluster` fixture. Such files form
-separate groups (tests/conftest.py), to minimize redeployments.
+A test file's markers say which cluster it needs; tests/README.md lists them.
 """
 
 from __future__ import annotations
@@ -10,20 +9,12 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-import processstate
 import pytest
 from celery import Celery
 from harness import PORT_BASE, LocalCluster, new_cluster
 from livecluster import LiveCluster
 from postgres import Postgres, postgres
 from workers import vacated
-
-
-@pytest.fixture(scope="package", autouse=True)
-def _restore_after_folder() -> Iterator[None]:
-    """Undo the patches and signal receivers of these tests' apps: component tests follow in this process."""
-    with processstate.restored():
-        yield
 
 
 @pytest.fixture(scope="package")
@@ -39,14 +30,16 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 def cluster(request: pytest.FixtureRequest) -> LocalCluster:
     """The healthy cluster with the test file's settings. Tests must leave it in that state.
 
-    A file that lists `LIVE_SERVICES` gets its `live` cluster instead, on which only those services run.
+    A file marked `live_services` gets its `live` cluster instead, on which only those services run.
     """
-    if hasattr(request.module, "LIVE_SERVICES"):
+    if services := request.node.get_closest_marker("live_services"):
         live: LiveCluster = request.getfixturevalue("live")
-        live.start(*request.module.LIVE_SERVICES)
+        live.start(*services.args)
         return live
     shared: LocalCluster = request.getfixturevalue("shared")
-    shared.ensure_deployed(**getattr(request.module, "SETTINGS", {}))
+    redeploys = request.node.get_closest_marker("redeploys")
+    settings = redeploys.args[0] if redeploys else {}
+    shared.ensure_deployed(**settings)
     return shared
 
 

@@ -27,7 +27,6 @@ from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.contract import counters
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 
-pytestmark = pytest.mark.long
 SETTINGS: dict[str, Any] = {
     "celery_app": "promises.app:app",
     "app_source": "tests/apps/promises",
@@ -38,6 +37,7 @@ SETTINGS: dict[str, Any] = {
         {"name": "deaf", "pool": "prefork", "queues": ["deaf"], "concurrency": 1},
     ],
 }
+pytestmark = [pytest.mark.long, pytest.mark.redeploys(SETTINGS)]
 #: Routine operations on a healthy cluster.
 ROUTINE_OPERATIONS = (
     ("cluster-release",),

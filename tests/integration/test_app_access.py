@@ -28,6 +28,7 @@ from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.contract.schedule_keys import LOCK, STATICS
 from clusterkit.runtime.errors import BadInputError, NotAllowedError
 
+pytestmark = pytest.mark.alone
 LIVE = {
     "app_queues": ["indexer", "c*", "d*"],  # the patterns must not reach the cluster's names
     "app_exchanges": ["search"],

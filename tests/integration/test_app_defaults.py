@@ -11,7 +11,7 @@ from harness import WAIT_TIMEOUT, LocalCluster, eventually
 from clusterkit.ops.inventory.model.app_settings import APP_SETTINGS_FILE
 from clusterkit.ops.remote import session
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.redeploys()]
 
 POOLS = ("prefork", "threads", "asyncio", "gevent", "solo")
 APP = """

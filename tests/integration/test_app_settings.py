@@ -16,6 +16,7 @@ from harness import BIN, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
 from clusterkit.runtime import client
 from clusterkit.runtime.errors import DeadLetterError
 
+pytestmark = pytest.mark.redeploys()
 SOURCE = ROOT / "tests/apps/atelier"
 THIRD = Fraction(1, 3)
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from harness import BIN, WAIT_TIMEOUT, LocalCluster
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.redeploys()]
 
 NODE = {"name": "work", "pool": "prefork", "queues": ["default"], "concurrency": 1}
 APP: dict[str, Any] = {"celery_app": "versions:app", "queues": {"default": {}}, "worker_nodes": [NODE]}

@@ -14,7 +14,7 @@ from workers import ENTRY, Workers
 
 from clusterkit.ops.remote.session import operator_app
 
-LIVE_SERVICES = ()
+pytestmark = pytest.mark.live_services()
 QUEUE = "cpu"
 
 

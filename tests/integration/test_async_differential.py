@@ -20,7 +20,7 @@ from celery.signals import before_task_publish
 from harness import LocalCluster, eventually
 from workers import ENTRY, Workers
 
-LIVE_SERVICES = ()
+pytestmark = pytest.mark.live_services()
 QUEUE = "cpu"
 #: The actions of `twinapp`. With `gather` and `group`, several children of an async task take the action.
 QUICK = [

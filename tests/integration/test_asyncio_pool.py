@@ -16,11 +16,11 @@ from labcluster import MEASUREMENTS
 
 from clusterkit.ops.remote.session import operator_app
 
-pytestmark = pytest.mark.long
 COUNT = 1_000
 IO = {"name": "io", "pool": "asyncio", "queues": ["io"], "concurrency": COUNT}
 CPU = {"name": "cpu", "queues": ["cpu", "default"], "concurrency": 1}
 SETTINGS: dict[str, Any] = {"celery_app": "tasks.aio:app", "worker_nodes": [CPU, IO]}
+pytestmark = [pytest.mark.long, pytest.mark.redeploys(SETTINGS)]
 
 
 def send(app: Celery, seconds: float) -> list[str]:

@@ -25,8 +25,8 @@ from workers import Workers
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime._config.profiles import PROFILE_VARIABLE, WAIT_VARIABLE
 
+pytestmark = pytest.mark.live_services()
 LIVE = everypool.LIVE
-LIVE_SERVICES = ()
 QUEUE = "default"
 #: Enough short tasks for a node to raise its prefetch and to fill its batches.
 WARM = 150
@@ -113,6 +113,7 @@ def test_terminating_a_task_reruns_no_other(workers: BatchWorkers) -> None:
     assert workers.repeated(WARM + 20) == {}
 
 
+@pytest.mark.gate
 def test_a_task_that_kills_its_process_reruns_no_other(workers: BatchWorkers) -> None:
     workers.send(WARM + 100, {WARM - 1: "fail", WARM: "crash"})
     workers.start(profile="throughput")
@@ -324,6 +325,7 @@ def observe(
     return {task_id: sorted(found) for task_id, found in seen.items()}, stats
 
 
+@pytest.mark.gate
 def test_the_fast_path_and_celerys_path_are_indistinguishable(workers: BatchWorkers, app: Celery) -> None:
     """Compares each task's state, request, signals, events and log records. $TEST_SEED selects the order."""
     actions = [action for action, (count, _) in WORKLOAD.items() for _ in range(count)]

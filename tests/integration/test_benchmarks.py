@@ -15,7 +15,7 @@ from harness import BIN, ENVIRONMENT, PORT_BASE, ROOT, LocalCluster, disown
 from tests.benchmarks.__main__ import WORKLOADS
 from tests.benchmarks.everyday.run import USUAL
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.alone]
 
 
 @pytest.fixture(scope="module")

@@ -19,6 +19,7 @@ from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventual
 from clusterkit.runtime import client
 from clusterkit.runtime._deploy.environment import packed
 
+pytestmark = pytest.mark.redeploys()
 SHOP = ROOT / "tests" / "apps" / "shop"
 #: A secret with characters that are special to the shell, supervisord, systemd and Jinja.
 LICENCE = "hunter2 '\"#;%(here)s $HOME $$ `id` {{ x }}\n é\\"

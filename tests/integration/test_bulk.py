@@ -34,7 +34,7 @@ from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.errors import MessageTooLargeError, PublishTimeoutError
 
-LIVE_SERVICES = ("worker-default",)
+pytestmark = [pytest.mark.live_services("worker-default"), pytest.mark.gate]
 QUEUE = "io"
 ECHO = "tasks.probes.echo"
 #: The class and method ids at the start of an AMQP basic.publish frame.

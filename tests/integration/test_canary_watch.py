@@ -23,8 +23,8 @@ from clusterkit.ops.remote.handover import Pair
 from clusterkit.runtime._queues.dead_message import FAILURES, Selection
 from clusterkit.runtime.contract import counters
 
+pytestmark = pytest.mark.live_services()
 LIVE = {"defer_calls_by_name": True}
-LIVE_SERVICES = ()
 #: Limits that a test does not reach, so that a slow machine cannot end the comparison early.
 PATIENT = Canary(tasks=100_000, seconds=WAIT_TIMEOUT, require_evidence=True)
 

@@ -21,7 +21,7 @@ from labcluster import MEASUREMENTS
 from ports import free_ports
 from resultstore import program
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.redeploys(), pytest.mark.release]
 
 PROJECT = ROOT / "tests/apps/celery_suite"
 #: Excludes `test_inspect.py`, which hard-codes its worker's name, and tests of other brokers and backends.

@@ -17,6 +17,7 @@ import pytest
 import yaml
 from harness import ENVIRONMENT, MAKE_TIMEOUT, ROOT, WAIT_TIMEOUT, eventually, processes_of
 
+pytestmark = pytest.mark.alone
 SETTINGS_MODULE = """
 import os
 INSTALLED_APPS = ["django_celery_beat", "depot.Config"]

@@ -31,6 +31,7 @@ from clusterkit.runtime._setup import configure, join
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.errors import ClusterUnreachableError
 
+pytestmark = pytest.mark.alone
 Broker = tuple[Cluster, Credentials]
 
 

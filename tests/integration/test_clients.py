@@ -28,6 +28,7 @@ from clusterkit.ops.operations import pause
 LICENCES = Path("/usr/share/common-licenses")
 
 
+@pytest.mark.gate
 def test_submit_prints_the_result(cluster: LocalCluster) -> None:
     done = cluster.run_client("submit.py", "tasks.compute.fibonacci", "[30]", "--wait")
     assert (done.returncode, json.loads(done.stdout)) == (0, 832040)
@@ -42,6 +43,7 @@ def test_prints_results_whose_types_json_lacks(cluster: LocalCluster) -> None:
     assert cluster.run_client("result.py", task_id).stdout == done.stdout
 
 
+@pytest.mark.gate
 def test_minimal_client_runs_from_a_clone_as_the_readme_says(cluster: LocalCluster) -> None:
     (command,) = re.findall(r"`([^`]+ clients/minimal\.py [^`]+)`", (ROOT / "README.md").read_text())
     assert checkout.succeed(ROOT, f"CLUSTER={cluster.name} {command}") == "3\n"
@@ -101,6 +103,7 @@ def test_reports_an_unknown_cluster(cluster: LocalCluster) -> None:
     assert "clusterkit cluster up --cluster nowhere" in done.stderr
 
 
+@pytest.mark.gate
 def test_word_counts_equal_those_of_sort_and_uniq(cluster: LocalCluster) -> None:
     files = sorted(path for path in LICENCES.iterdir() if path.is_file() and not path.is_symlink())
     assert files

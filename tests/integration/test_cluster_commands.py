@@ -159,6 +159,7 @@ def test_status_lists_every_worker_node_with_its_pool(cluster: LocalCluster) -> 
     assert {queue["type"] for queue in status["queues"]} == {"quorum"}
 
 
+@pytest.mark.gate
 def test_status_prints_tables_by_default(cluster: LocalCluster) -> None:
     output = cluster.make("cluster-status").stdout
     for word in (
@@ -232,6 +233,7 @@ def test_probe_gets_a_reply_from_every_node_on_each_of_its_queues(cluster: Local
     }
 
 
+@pytest.mark.gate
 def test_logs_show_one_service_or_all(cluster: LocalCluster) -> None:
     assert "worker-cpu" in cluster.make("cluster-logs").stdout
     only = cluster.make("cluster-logs", "SERVICE=flower", "LINES=3").stdout.splitlines()
@@ -276,12 +278,14 @@ def test_refuses_to_remove_a_queue_that_tasks_are_routed_to(cluster: LocalCluste
     assert cluster.pids() == before
 
 
+@pytest.mark.gate
 def test_flower_target_prints_the_url_and_where_the_password_is(cluster: LocalCluster) -> None:
     output = cluster.make("flower").stdout
     assert f"http://127.0.0.1:{PORT_BASE + 555}/" in output
     assert "flower --passwords" in output
 
 
+@pytest.mark.gate
 def test_everything_listens_on_loopback_only(cluster: LocalCluster) -> None:
     listening = []
     for process in cluster.processes():
@@ -296,6 +300,7 @@ def test_everything_listens_on_loopback_only(cluster: LocalCluster) -> None:
     assert {address.ip for address in listening} <= {"127.0.0.1", "::1"}
 
 
+@pytest.mark.gate
 def test_secrets_are_not_in_command_lines_or_readable_files(cluster: LocalCluster) -> None:
     kept = secrets.of(cluster.model)
     groups = (kept.broker, kept.results, kept.flower, kept.metrics)
@@ -388,6 +393,7 @@ def test_two_clusters_run_side_by_side_and_one_can_be_destroyed(
     assert all(path.exists() for path in socket_directories if str(cluster.home) in str(path))
 
 
+@pytest.mark.gate
 def test_destroy_requires_confirmation(cluster: LocalCluster) -> None:
     unconfirmed = cluster.make("cluster-destroy", code=2)
     assert f"clusterkit cluster destroy --yes --cluster {cluster.directory}" in unconfirmed.stderr

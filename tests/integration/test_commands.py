@@ -25,7 +25,7 @@ from clusterkit.runtime import client
 from clusterkit.runtime._builtin.probe import PROBE
 from clusterkit.runtime._worker.node.commands import REFUSED
 
-SETTINGS = everypool.SETTINGS
+pytestmark = pytest.mark.redeploys(everypool.SETTINGS)
 
 
 @pytest.fixture(scope="module")

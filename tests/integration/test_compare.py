@@ -28,6 +28,8 @@ from clusterkit.extras.comparison.app import ALLOWED_FILE, CALL
 from clusterkit.runtime import client
 from clusterkit.runtime.errors import TaskFailedError
 
+pytestmark = pytest.mark.alone
+
 
 @pytest.fixture(scope="module")
 def comparing(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:

@@ -26,6 +26,7 @@ from clusterkit.runtime.contract.queues import DELAY_PREFIX
 from clusterkit.runtime.contract.store_keys import OUTBOX
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 
+pytestmark = pytest.mark.alone
 #: A delay in seconds that outlasts the tests, and its queue.
 DELAY, DELAY_QUEUE = 2**15, f"{DELAY_PREFIX}15"
 

@@ -24,13 +24,13 @@ from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime._queues import costs, overview
 from clusterkit.runtime.contract import counters, node_file
 
+pytestmark = pytest.mark.live_services("flower")
 LIVE = {
     "worker_nodes": [
         {"name": "all", "queues": ["default", "cpu", "io"]},
         {"name": "away", "queues": ["default"], "external": True},
     ]
 }
-LIVE_SERVICES = ("flower",)
 #: As in `costapp`.
 LEAK, WORDS, BUSY = 100_000, 500, 0.02
 #: The calls of each task, by queue. The external node consumes `default`.

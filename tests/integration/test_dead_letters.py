@@ -176,6 +176,7 @@ def test_expired_task_is_dead_lettered_and_replays_only_with_force(
 
 
 @pytest.mark.core
+@pytest.mark.gate
 def test_replay_preserves_body_and_headers(cluster: LocalCluster) -> None:
     death = [{"queue": "io", "reason": "delivery_limit", "count": 1}]
     headers = {"task": "tasks.probes.echo", "id": str(uuid.uuid4()), "mine": {"deep": [1, "two", None]}}
@@ -240,6 +241,7 @@ def test_dropping_many_messages_leaves_none_behind(cluster: LocalCluster) -> Non
         assert cluster.waiting(DEAD_LETTERS) == 0
 
 
+@pytest.mark.gate
 def test_dumps_a_queue_to_a_file_and_loads_it_again(
     cluster: LocalCluster, app: Celery, tmp_path: Path
 ) -> None:

@@ -21,6 +21,7 @@ from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.errors import DeadLetterError
 from tests.component.ops.config.test_plain_celery import export
 
+pytestmark = pytest.mark.redeploys()
 NOTICE = "degraded mode: Celery 5.4.0 is untested"
 
 

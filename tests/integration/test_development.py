@@ -6,11 +6,12 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import devapp
+import pytest
 from harness import LocalCluster
 
 from clusterkit.ops.remote import session
 
-LIVE_SERVICES = ()
+pytestmark = pytest.mark.live_services()
 VHOST = "development"
 
 

@@ -17,7 +17,7 @@ from workers import Workers
 
 from clusterkit.runtime._checks import rules
 
-LIVE_SERVICES = ("flower",)
+pytestmark = [pytest.mark.live_services("flower"), pytest.mark.gate]
 LIVE = {"priority_order": "redis"}
 ASPECTS = ("runs", "order", "result", "expiry", "signals", "request", "caller", "flower", "times", "log")
 PAGE = "differences.md"

@@ -22,7 +22,7 @@ from workers import ENTRY, Workers
 from clusterkit.ops.remote import session
 from clusterkit.runtime._store import timetable
 
-SETTINGS = storeproject.SETTINGS
+pytestmark = pytest.mark.redeploys(storeproject.SETTINGS)
 WAYS = ["async API", "to_thread"]
 #: `CELERY_CLUSTERKIT_DB_CONNECTIONS` in the project's settings.
 CONNECTIONS = 4
@@ -46,6 +46,7 @@ def test_tasks_run_in_the_apps_folder(app: Celery) -> None:
     assert "execute_from_command_line" in run(app, "read", "manage.py")
 
 
+@pytest.mark.gate
 def test_task_is_sent_on_commit_and_results_are_copied_to_the_database(app: Celery) -> None:
     run(app, "place", "tea")
     with pytest.raises(ValueError, match="nothing"):

@@ -21,6 +21,7 @@ from clusterkit.ops.operations.access import producers
 from clusterkit.runtime import script
 from clusterkit.runtime._checks import rules
 
+pytestmark = pytest.mark.alone
 SUPPORT = str(ROOT / "tests" / "support")
 SEND = f"""
 import sys; sys.path.append({SUPPORT!r})

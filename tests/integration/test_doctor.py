@@ -84,6 +84,7 @@ def findings(cluster: LocalCluster, code: int = 0) -> list[dict[str, Any]]:
     ]  # depends on the date
 
 
+@pytest.mark.gate
 def test_doctor_finds_only_the_advisories_of_the_pinned_servers_on_a_healthy_cluster(
     cluster: LocalCluster,
 ) -> None:

@@ -34,6 +34,7 @@ def executor(app: Celery) -> Iterator[ClusterExecutor]:
         yield executor
 
 
+@pytest.mark.gate
 def test_map_returns_results_in_order_for_any_chunk_size(executor: ClusterExecutor) -> None:
     expected = [compute._fibonacci(n % 50) for n in range(3_000)]
     numbers = [n % 50 for n in range(3_000)]
@@ -85,6 +86,7 @@ def test_refuses_a_function_outside_the_app(app: Celery, executor: ClusterExecut
         ("tasks.compute:fibonacci.run", "top level"),
     ],
 )
+@pytest.mark.gate
 def test_worker_refuses_a_function_that_is_not_opted_in(
     function: str, reason: str, executor: ClusterExecutor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -94,6 +96,7 @@ def test_worker_refuses_a_function_that_is_not_opted_in(
 
 
 @pytest.mark.parametrize("function", ["posix:system", "os:system", "tasks.probes:os.system"])
+@pytest.mark.gate
 def test_worker_refuses_a_forged_message_that_calls_os_system(
     function: str, app: Celery, tmp_path: Path
 ) -> None:

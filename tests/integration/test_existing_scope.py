@@ -36,6 +36,7 @@ from clusterkit.runtime.contract.store_keys import OWNER
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
 from clusterkit.runtime.services import exporter
 
+pytestmark = pytest.mark.alone
 SEND = """
 from celery import Celery
 

@@ -40,7 +40,7 @@ from clusterkit.runtime.contract.failure_record import FAILED, Failure
 from clusterkit.runtime.contract.headers import FAILURE
 from clusterkit.runtime.errors import BadInputError
 
-SETTINGS = everypool.SETTINGS
+pytestmark = pytest.mark.redeploys(everypool.SETTINGS)
 TASK = "promises.app.fail_until"
 
 

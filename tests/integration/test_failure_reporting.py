@@ -28,7 +28,7 @@ from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime.errors import DeadLetterError, MessageTooLargeError, ResultTooLargeError
 
-SETTINGS = everypool.SETTINGS
+pytestmark = pytest.mark.redeploys(everypool.SETTINGS)
 ECHO = "promises.app.echo"
 UNKNOWN = "tasks.nobody.knows"
 #: The start of a message body whose arguments contain an invalid date.

@@ -43,7 +43,7 @@ from clusterkit.runtime.errors import ClusterkitError
 from clusterkit.runtime.services.flower import failure_index
 from clusterkit.runtime.services.flower.failure_index import Index, Job
 
-LIVE_SERVICES = ("worker-default", "worker-io", "flower")
+pytestmark = pytest.mark.live_services("worker-default", "worker-io", "flower")
 
 
 @dataclass

@@ -13,7 +13,7 @@ import pytest
 from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
 from ports import free_ports
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.redeploys()]
 API = ROOT / "tests" / "apps" / "api"
 #: Concurrent requests: equal to the web application's threads and the worker node's greenlets.
 AT_ONCE = 100

@@ -47,6 +47,7 @@ def _healthy_afterwards(cluster: LocalCluster) -> Iterator[None]:
 
 
 @pytest.mark.core
+@pytest.mark.gate
 def test_a_task_whose_pool_process_is_killed_completes(cluster: LocalCluster, app: Celery) -> None:
     result, process = start_task(cluster, app, "default", 8)
     os.kill(process, signal.SIGKILL)
@@ -132,6 +133,7 @@ def test_killed_broker_loses_no_submitted_task(cluster: LocalCluster, app: Celer
 
 
 @pytest.mark.core
+@pytest.mark.gate
 def test_retries_and_delays_work_on_quorum_queues(cluster: LocalCluster, app: Celery) -> None:
     started = time.monotonic()
     delayed = app.send_task("tasks.probes.echo", ["later"], countdown=10)

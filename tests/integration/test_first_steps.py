@@ -15,6 +15,8 @@ from workers import ENTRY, Workers
 
 from clusterkit.ops.config import cluster_files
 
+pytestmark = pytest.mark.alone
+
 
 @pytest.mark.parametrize(
     ("pool", "code", "expected"),

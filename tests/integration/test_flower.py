@@ -65,6 +65,7 @@ def _traffic(request: pytest.FixtureRequest, app: Celery) -> Iterator[None]:
 
 
 @pytest.mark.core
+@pytest.mark.gate
 def test_requires_the_password(login: tuple[str, str, str]) -> None:
     url, user, _ = login
     for path in (
@@ -83,12 +84,14 @@ def test_requires_the_password(login: tuple[str, str, str]) -> None:
 
 
 @pytest.mark.core
+@pytest.mark.gate
 def test_options_file_is_private(cluster: LocalCluster) -> None:
     options = cluster.home / "flower" / "flower.py"
     assert options.stat().st_mode & 0o777 == 0o600
 
 
 @pytest.mark.core
+@pytest.mark.gate
 def test_the_api_reports_every_node_and_a_finished_task(
     login: tuple[str, str, str], cluster: LocalCluster, app: Celery
 ) -> None:
@@ -171,6 +174,7 @@ def test_worker_page_shows_the_pool(page: Page) -> None:
     assert "Tasks since the node started" in page.content()
 
 
+@pytest.mark.gate
 def test_task_is_listed_and_its_page_shows_the_details(
     page: Page, cluster: LocalCluster, app: Celery
 ) -> None:
@@ -247,6 +251,7 @@ def search(page: Page, cluster: LocalCluster, words: str, number: int) -> None:
     eventually(listed, what=f"{number} messages match {words}", cluster=cluster, every=0.5)
 
 
+@pytest.mark.gate
 def test_failures_page_shows_an_escaped_traceback_and_retries_the_task(
     page: Page, cluster: LocalCluster, app: Celery
 ) -> None:
@@ -397,6 +402,7 @@ def test_pages_name_a_missing_scheduler_and_refuse_to_run_its_task(page: Page, c
 
 
 @pytest.mark.usefixtures("_traffic")
+@pytest.mark.gate
 def test_viewer_cannot_pause_a_queue_or_run_a_periodic_task(viewer: httpx.Client) -> None:
     eventually(lambda: 'aria-label="Queues"' in viewer.get("queues").text, what="the page lists the queues")
     assert "<form" not in viewer.get("queues").text

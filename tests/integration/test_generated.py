@@ -25,7 +25,7 @@ from sidebyside import Kit, Side, documented
 
 from clusterkit.runtime.contract.queues import DELAY_PREFIX
 
-LIVE_SERVICES = ()  # each test has a live cluster of its own
+pytestmark = pytest.mark.live_services()
 APP = "generatedapp"
 #: An example's number -> "LABEL EFFECT" -> its count, and "LABEL state" -> the stored state and result.
 Facts = dict[int, dict[str, Any]]

@@ -42,7 +42,7 @@ from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from tests.component.ops.config.test_plain_celery import TlsStore
 from tests.integration.test_client_certificates import Broker, broker  # noqa: F401 - a fixture
 
-LIVE_SERVICES = ("worker-cpu",)
+pytestmark = pytest.mark.live_services("worker-cpu")
 QUEUE = "default"
 FIBONACCI = "tasks.compute.fibonacci"
 #: Holds `importapp.far`.

@@ -22,6 +22,8 @@ from harness import ENVIRONMENT, MAKE_TIMEOUT, PORT_BASE, ROOT, WAIT_TIMEOUT
 
 from clusterkit.ops.build.tools import run
 
+pytestmark = pytest.mark.alone
+
 
 @pytest.fixture(scope="module")
 def tool(tmp_path_factory: pytest.TempPathFactory) -> Path:

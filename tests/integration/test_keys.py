@@ -40,7 +40,7 @@ from clusterkit.runtime.contract.queues import DELAY_LEVELS, DELAY_PREFIX
 from clusterkit.runtime.contract.store_keys import LEASES
 from clusterkit.runtime.errors import ClusterkitError
 
-SETTINGS = everypool.SETTINGS
+pytestmark = pytest.mark.redeploys(everypool.SETTINGS)
 LIVE = everypool.LIVE
 QUEUE = "default"
 

@@ -18,7 +18,7 @@ from knownapps import KnownApp
 from ports import free_ports
 from postgres import postgres
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.alone]
 
 
 @pytest.fixture
@@ -43,6 +43,7 @@ def select(database: str, query: str) -> list[str]:
     return subprocess.check_output(["psql", "-AtXc", query, database], text=True).splitlines()
 
 
+@pytest.mark.release
 def test_airflow_scheduler_runs_a_dag_on_two_queues(database: str, writable: Path) -> None:
     airflow = KnownApp("airflow", writable / "airflow")
     with airflow.deployed(AIRFLOW__DATABASE__SQL_ALCHEMY_CONN=database):
@@ -189,6 +190,7 @@ Token.objects.create(user=User.objects.create_superuser("admin"), key="{key}")
 """
 
 
+@pytest.mark.release
 def test_nautobot_finishes_jobs_sent_through_its_api(database: str, cache: str, writable: Path) -> None:
     nautobot = KnownApp("nautobot", writable / "nautobot", program="nautobot-server")
     # Nautobot's 390 migrations would take longer than the rest of the test.

@@ -24,11 +24,10 @@ from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.errors import DeadLetterError
 
+pytestmark = pytest.mark.redeploys(everypool.SETTINGS)
 ECHO = "promises.app.echo"
 #: A task duration in seconds that exceeds the watchdog's limit for an unresponsive main process.
 LONGER = 60
-
-SETTINGS = everypool.SETTINGS
 
 
 @pytest.fixture

@@ -23,7 +23,7 @@ from clusterkit.ops.config import urls
 from clusterkit.ops.health import metrics
 from clusterkit.runtime.errors import DeadLetterError
 
-SETTINGS = everypool.SETTINGS
+pytestmark = pytest.mark.redeploys(everypool.SETTINGS)
 
 #: Task name -> its arguments, the number of calls per node, and the expected counter increases.
 TASKS: dict[str, tuple[list[Any], int, dict[str, int]]] = {
@@ -62,6 +62,7 @@ def catch_up(cluster: LocalCluster, app: Celery) -> None:
     )
 
 
+@pytest.mark.gate
 def test_every_pool_counts_each_task_once(cluster: LocalCluster, app: Celery) -> None:
     catch_up(cluster, app)
     before = counted(cluster)
@@ -102,6 +103,7 @@ def test_counts_dead_letters_by_queue_and_reason(cluster: LocalCluster, app: Cel
     eventually(lambda: died() != before, what="it is counted", cluster=cluster, every=2)
 
 
+@pytest.mark.gate
 def test_metrics_endpoint_requires_the_password(cluster: LocalCluster) -> None:
     (url,) = urls.metrics(cluster.model)
     for auth in (None, ("prometheus", "wrong")):

@@ -27,9 +27,9 @@ from clusterkit.runtime.contract.replies import OUTCOMES_COMMAND
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from clusterkit.runtime.errors import DeadLetterError
 
+pytestmark = pytest.mark.live_services()
 TIMEOUT = 3_600
 LIVE = {"unknown_task_timeout": TIMEOUT}
-LIVE_SERVICES = ()
 #: The tasks of `twoversions` that get a new keyword, each defined in another way.
 CHANGED = ("scale", "decorated", "claimed", "lenient", "custom", "retried", "keyed", "early", "awaited")
 

@@ -26,7 +26,7 @@ from clusterkit.runtime.contract.store_keys import OUTBOX
 from clusterkit.runtime.outbox.database import MESSAGES, add_tables
 from clusterkit.runtime.outbox.relay import Relay
 
-SETTINGS = storeproject.SETTINGS
+pytestmark = pytest.mark.redeploys(storeproject.SETTINGS)
 Start = Callable[..., subprocess.Popen[bytes]]
 
 

@@ -23,7 +23,7 @@ from labcluster import MEASUREMENTS
 from clusterkit.ops.remote import session
 from clusterkit.runtime import client
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.redeploys()]
 
 #: Seconds after which an experiment with Parallel Python counts as hung.
 DEADLINE = 45.0

@@ -21,7 +21,7 @@ from clusterkit.runtime._queues.dead_message import FAILURES, Selection
 from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.errors import BadInputError
 
-SETTINGS = everypool.SETTINGS
+pytestmark = pytest.mark.redeploys(everypool.SETTINGS)
 #: The nodes that can prefetch a message while their tasks run. Each has a queue of its own name.
 NODES = tuple(name for name in POOLS if name != "solo")
 #: What `promises.app.sleep_once` returns unless its message was redelivered.

@@ -18,7 +18,7 @@ from clusterkit.ops.queues import transport
 from clusterkit.ops.remote import session
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.redeploys()]
 NODES: list[dict[str, Any]] = [
     {"name": "both", "queues": ["default", "work"], "concurrency": 2, "prefetch_multiplier": 8},
     {"name": "only", "queues": ["work"], "pool": "threads", "concurrency": 2, "prefetch_multiplier": 4},

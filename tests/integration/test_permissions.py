@@ -37,6 +37,7 @@ from clusterkit.runtime.contract.queues import REVOKES
 from clusterkit.runtime.contract.replies import OUTCOMES_COMMAND, PAUSES_COMMAND
 from clusterkit.runtime.errors import NotAllowedError
 
+pytestmark = pytest.mark.gate
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 

@@ -8,8 +8,7 @@ import everypool
 import pytest
 from harness import LocalCluster
 
-pytestmark = pytest.mark.long
-SETTINGS = everypool.SETTINGS
+pytestmark = [pytest.mark.long, pytest.mark.redeploys(everypool.SETTINGS)]
 
 
 @pytest.mark.parametrize("name", ["task-exits", "many-revokes"])

@@ -9,7 +9,6 @@ import pytest
 from celery import Celery, group
 from harness import WAIT_TIMEOUT, LocalCluster
 
-pytestmark = pytest.mark.long
 #: Pool -> the configured concurrency and the expected number of slots. The `everypool` cluster covers the
 #: other pools.
 SLOTS: dict[str, tuple[int, int]] = {"gevent": (50, 50), "threads": (8, 8)}
@@ -27,6 +26,7 @@ def nodes(pools: dict[str, str]) -> list[dict[str, Any]]:
 
 # The first gevent node would add gevent to the release, and so replace every node.
 SETTINGS = {"worker_nodes": nodes({"cpu": "gevent"}), "log_format": "json"}
+pytestmark = [pytest.mark.long, pytest.mark.redeploys(SETTINGS)]
 
 
 def test_changing_a_pool_restarts_only_that_node(cluster: LocalCluster, app: Celery) -> None:

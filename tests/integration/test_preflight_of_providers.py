@@ -31,6 +31,7 @@ from clusterkit.ops.operations.deploy import existing_servers, up
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime.errors import ClusterUnreachableError
 
+pytestmark = pytest.mark.alone
 QUIET = Console(file=io.StringIO())
 MONTH = 28 * 86_400_000
 #: Words of the refusal -> the API's kind of object, its name and its content.

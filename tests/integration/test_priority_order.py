@@ -28,8 +28,8 @@ from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.priority_order import HEADER
 from clusterkit.runtime.executor import ClusterExecutor
 
+pytestmark = pytest.mark.live_services()
 LIVE = {"priority_order": "redis"}
-LIVE_SERVICES = ()
 #: No worker consumes it.
 PARKED = "io"
 EXPORTED = """

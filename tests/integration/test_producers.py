@@ -176,6 +176,7 @@ def folder(elsewhere: Machine) -> Path:
     return elsewhere.export("stock")
 
 
+@pytest.mark.gate
 def test_stock_celery_submits_tasks_with_the_exported_variables_or_module(folder: Path) -> None:
     for name in ("celery.env", "cluster_celery/settings.py"):
         assert (folder / name).stat().st_mode & 0o777 == 0o600

@@ -22,6 +22,7 @@ from clusterkit.runtime._builtin.drill import DRILL, key
 from clusterkit.runtime._config.profiles import PROFILES
 from clusterkit.runtime.bulk import submit_many
 
+pytestmark = pytest.mark.redeploys(everypool.SETTINGS)
 #: The number of 2 ms tasks per test: enough that some are still running when a process is killed.
 MANY = 1_500
 PROCESSES = 2
@@ -29,9 +30,6 @@ PROCESSES = 2
 HOUR = 3_600_000
 #: The most tasks that can be started but unacknowledged when a node is killed: one batch per process.
 IN_BATCHES = PROCESSES * PROFILES["throughput"].batch
-
-
-SETTINGS = everypool.SETTINGS
 
 
 def values(results: Iterable[AsyncResult]) -> list[Any]:

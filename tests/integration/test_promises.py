@@ -33,7 +33,7 @@ from clusterkit.runtime._store import revokes
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.errors import NotAllowedError
 
-SETTINGS = everypool.SETTINGS
+pytestmark = pytest.mark.redeploys(everypool.SETTINGS)
 
 #: Exceptions that do not inherit from `Exception`, and normally terminate a process, thread or greenlet.
 EXITS = (

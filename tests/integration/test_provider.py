@@ -33,6 +33,7 @@ from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime.errors import MessageTooLargeError
 from clusterkit.runtime.executor import ClusterExecutor
 
+pytestmark = pytest.mark.alone
 TASKS = """
 import os
 

@@ -14,6 +14,7 @@ from harness import BIN, ROOT, eventually
 
 from clusterkit.ops.build import release
 
+pytestmark = pytest.mark.alone
 OLDEST = ("celery==5.5.0", "kombu==5.5.2", "pytest==8.0.0")
 UNUSED = """
 import sys

@@ -10,6 +10,8 @@ import checkout
 import pytest
 from harness import PORT_BASE, ROOT
 
+pytestmark = pytest.mark.alone
+
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Iterator[Path]:

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from harness import new_cluster
 
+pytestmark = pytest.mark.alone
 CPU = {"name": "cpu", "queues": ["cpu", "io", "default"]}
 
 

@@ -5,10 +5,11 @@ from __future__ import annotations
 from contextlib import closing
 from pathlib import Path
 
+import pytest
 from harness import LocalCluster
 from workers import ENTRY, Workers
 
-LIVE_SERVICES = ()
+pytestmark = pytest.mark.live_services()
 
 
 def test_a_node_exits_after_three_refused_declarations(cluster: LocalCluster, tmp_path: Path) -> None:

@@ -25,6 +25,7 @@ from maketargets import MAKE
 from clusterkit.ops.remote.session import administrator
 from clusterkit.runtime.contract.failure_record import FAILED
 
+pytestmark = pytest.mark.redeploys()
 APP: dict[str, Any] = {
     "celery_app": "ledger.app:app",
     "queues": {"default": {}},
@@ -483,6 +484,7 @@ def test_refuses_a_same_named_inventory_in_another_folder_until_declared_moved(
         record.write_text(content)
 
 
+@pytest.mark.gate
 def test_rollback_restores_dependencies_and_survives_the_next_up(
     cluster: LocalCluster, source: Path, settings: dict[str, Any]
 ) -> None:

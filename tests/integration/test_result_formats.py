@@ -21,8 +21,8 @@ from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.executor import ClusterExecutor
 from tests.component.ops.config.test_plain_celery import export
 
+pytestmark = pytest.mark.live_services()
 LIVE = {"serializers": ["pickle"], "environment": {"C_FORCE_ROOT": "1"}}
-LIVE_SERVICES = ()
 #: Removes what Celery 5.7 has added for compressed results.
 OLDER_CELERY = """
 import celery.backends.base

@@ -11,6 +11,8 @@ import yaml
 from celery import Celery
 from harness import PORT_BASE, WAIT_TIMEOUT, LocalCluster, eventually, new_cluster
 
+pytestmark = pytest.mark.alone
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:

@@ -23,6 +23,7 @@ from clusterkit.ops.build import interpreter
 from clusterkit.ops.inventory.model.fields import PYTHONS
 
 SETTINGS = everypool.SETTINGS
+pytestmark = pytest.mark.redeploys(SETTINGS)
 QUEUE = "default"
 #: Long enough that the watchdog never kills a worker on a busy machine.
 WATCHED = {"CLUSTERKIT_WATCHDOG": "3600"}

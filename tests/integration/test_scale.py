@@ -34,6 +34,7 @@ from clusterkit.runtime._builtin.drill import DRILL, key
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 
 SETTINGS = everypool.SETTINGS
+pytestmark = [pytest.mark.redeploys(SETTINGS), pytest.mark.last]
 #: The first is the prefork node `default`.
 NODES = SETTINGS["worker_nodes"]
 
@@ -205,6 +206,7 @@ def test_shrinks_although_prefetched_tasks_keep_every_process_busy(
         load.ran_once()
 
 
+@pytest.mark.gate
 def test_scales_greenlets_and_their_prefetch(cluster: LocalCluster, load: Load) -> None:
     assert scale(cluster, "gevent", 6)["after"] == 6
     load.send(8, 6, "gevent")  # long enough for the sixth to start before the first finishes

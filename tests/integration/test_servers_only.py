@@ -37,6 +37,7 @@ from clusterkit.ops.state.credentials import secrets
 from clusterkit.ops.state.credentials.vault import Vault
 from clusterkit.runtime import client
 
+pytestmark = pytest.mark.alone
 HOST = {"hosts": {"localhost": {"ansible_connection": "local", "ansible_python_interpreter": sys.executable}}}
 APPS = {"billing": PORT_BASE + 1_390, "search": PORT_BASE + 1_391}
 

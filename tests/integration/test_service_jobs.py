@@ -16,11 +16,11 @@ from clusterkit.ops.health import checks
 from clusterkit.ops.remote import session
 from clusterkit.runtime.contract.schedule_keys import LOCK
 
+pytestmark = [pytest.mark.live_services("worker-all", "scheduler", "flower", "metrics"), pytest.mark.gate]
 LIVE = {
     "queues": {"default": {}, "cpu": {}, "io": {}},
     "worker_nodes": [{"name": "all", "queues": ["default", "cpu", "io"], "concurrency": 1}],
 }
-LIVE_SERVICES = ("worker-all", "scheduler", "flower", "metrics")
 
 
 @contextlib.contextmanager

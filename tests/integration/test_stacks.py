@@ -39,12 +39,12 @@ from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.headers import FAILURE
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, ClusterUnreachableError
 
+pytestmark = pytest.mark.live_services()
 QUEUE = "away"
 LIVE = {
     "queues": {name: {} for name in ("default", "cpu", "io", QUEUE)},
     "worker_nodes": [*everypool.LIVE["worker_nodes"], {"name": QUEUE, "queues": [QUEUE], "external": True}],
 }
-LIVE_SERVICES = ()
 #: Pool -> its tasks that stay on one line.
 TASKS = {
     "prefork": ("deadlock", "wait_in_c", "async_deadlock"),

@@ -19,7 +19,7 @@ from clusterkit.runtime.services.exporter import Certificates
 from clusterkit.runtime.services.flower.site import Site
 from clusterkit.runtime.services.metrics import Metrics
 
-LIVE_SERVICES = ("scheduler",)
+pytestmark = pytest.mark.live_services("scheduler")
 #: A task of `keysapp` without a key. Its arguments are a label, the seconds to sleep, and an action.
 WORK = "own attribute"
 

@@ -23,8 +23,8 @@ from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.headers import FAILURE
 from clusterkit.runtime.errors import BadInputError
 
+pytestmark = pytest.mark.live_services()
 LIVE = everypool.LIVE | {"force_acks_late": True}
-LIVE_SERVICES = ()
 
 
 @pytest.fixture(scope="module")

@@ -11,7 +11,6 @@ from harness import LocalCluster, eventually
 
 from clusterkit.ops.operations.scaling import tune
 
-pytestmark = pytest.mark.long
 NODES = [
     {"name": "work", "pool": "prefork", "queues": ["default", "cpu"], "concurrency": 1},
     {"name": "io", "pool": "gevent", "queues": ["io"], "concurrency": 4},
@@ -19,6 +18,7 @@ NODES = [
 
 
 SETTINGS = {"worker_nodes": NODES}
+pytestmark = [pytest.mark.long, pytest.mark.redeploys(SETTINGS)]
 
 
 def make_json(cluster: LocalCluster, target: str, *variables: str) -> dict[str, Any]:

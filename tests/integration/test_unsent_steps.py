@@ -20,7 +20,7 @@ from clusterkit.runtime._queues.dead_message import FAILURES, Selection
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.queues import EXCHANGE
 
-LIVE_SERVICES = ()
+pytestmark = pytest.mark.live_services()
 
 
 @pytest.fixture(scope="module", params=["prefork", "threads"])

@@ -20,6 +20,7 @@ from clusterkit.ops.remote.session import operator_app
 from clusterkit.runtime.errors import DeadLetterError
 
 SETTINGS = everypool.SETTINGS
+pytestmark = pytest.mark.redeploys(SETTINGS)
 #: Together, these also cover each Celery version with the oldest and newest libraries that it allows.
 COMBINATIONS = {
     "celery5.5-redis5": "celery==5.5.0 kombu==5.5.2 billiard==4.2.1 amqp==5.1.1 redis==5.0.0",

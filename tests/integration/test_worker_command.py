@@ -37,6 +37,7 @@ from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.headers import DELIVERIES
 from clusterkit.runtime.errors import DeadLetterError
 
+pytestmark = pytest.mark.live_services("scheduler")
 QUEUE = "away"
 #: Celery's default queue has the name of the task exchange.
 LIVE = {
@@ -47,7 +48,6 @@ LIVE = {
         {"name": "main", "queues": ["celery"], "external": True},
     ],
 }
-LIVE_SERVICES = ("scheduler",)
 NO_BROKER = "the node cannot connect to the broker (unreachable); see its log"
 #: Runs its arguments as PID 1, as a user without a passwd entry, who can write only to $0 and /dev/shm.
 CONTAINER = """

@@ -1,13 +1,18 @@
-"""The README's first commands work: `make cluster-up` starts a cluster whose pools run tasks."""
+"""The README's first commands work: `make cluster-up` starts a cluster whose pools run tasks.
+
+Unit tests follow in this process, so only other processes connect to the cluster: a producer patches Celery.
+"""
 
 from __future__ import annotations
 
+import json
 import re
+import subprocess
 from collections.abc import Iterator
+from typing import Any
 
-import processstate
 import pytest
-from harness import PORT_BASE, WAIT_TIMEOUT, LocalCluster, new_cluster
+from harness import BIN, ENVIRONMENT, PORT_BASE, ROOT, WAIT_TIMEOUT, LocalCluster, eventually, new_cluster
 
 #: Pool -> the only queue of its worker node.
 QUEUES = {"prefork": "default", "gevent": "io", "eventlet": "cpu"}
@@ -23,8 +28,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     try:
         done = cluster.make("cluster-up")
         cluster.directory.with_name("printed").write_text(done.stderr + done.stdout)
-        with processstate.restored():  # unit tests follow in this process
-            yield cluster
+        yield cluster
     finally:
         cluster.remove_leftovers()
 
@@ -47,17 +51,18 @@ def test_a_new_broker_starts_once_before_the_import_and_gets_its_queues_after_it
 
 
 def test_the_cluster_is_healthy_with_a_node_of_each_pool(cluster: LocalCluster) -> None:
-    nodes = cluster.healthy()["nodes"]
+    def nodes_if_healthy() -> Any:
+        command = [str(BIN / "clusterkit"), "cluster", "status", "--json", f"--cluster={cluster.directory}"]
+        done = subprocess.run(command, cwd=ROOT, env=ENVIRONMENT, capture_output=True, check=False)
+        return done.returncode == 0 and json.loads(done.stdout)["nodes"]
+
+    nodes = eventually(nodes_if_healthy, what="the cluster is healthy", cluster=cluster)
     assert {node["pool"]: node["queues"] for node in nodes} == {
         pool: [queue] for pool, queue in QUEUES.items()
     }
 
 
 @pytest.mark.parametrize("pool", QUEUES)
-def test_a_task_runs_on_the_pool(cluster: LocalCluster, pool: str) -> None:
-    result = cluster.producer().send_task("tasks.hello.add", [1, 2], queue=QUEUES[pool])
-    assert result.get(timeout=WAIT_TIMEOUT) == 3
-
-
-def test_submit_prints_the_result(cluster: LocalCluster) -> None:
-    assert cluster.make("submit", "TASK=tasks.hello.add", "ARGS=[1, 2]").stdout.strip() == "3"
+def test_submit_prints_the_result_from_the_pool(cluster: LocalCluster, pool: str) -> None:
+    task = ("TASK=tasks.hello.add", "ARGS=[1, 2]", f"QUEUE={QUEUES[pool]}", f"TIMEOUT={WAIT_TIMEOUT}")
+    assert cluster.make("submit", *task).stdout.strip() == "3"

@@ -5,13 +5,18 @@ pyproject.toml loads this module as a plugin, so that plain `pytest` runs what `
 
 from __future__ import annotations
 
+import functools
 import os
+import re
 from pathlib import Path
 from typing import Final
 
 import pytest
 
-TIERS: Final = ("test", "test-integration", "test-hosts", "test-long")
+GATE: Final = ("test", "test-component", "test-integration", "test-hosts")
+TIERS: Final = (*GATE, "test-long")
+#: The targets that run long tests. `test-release` runs a selection of them.
+LONG_TARGETS: Final = ("test-long", "test-release")
 #: Every collected test, including the deselected ones.
 COLLECTED: Final = pytest.StashKey[list[pytest.Item]]()
 
@@ -19,31 +24,33 @@ _TESTS: Final = Path(__file__).resolve().parents[1]
 _FOLDERS: Final = {
     "unit": "test",
     "smoke": "test",
-    "component": "test-integration",
+    "component": "test-component",
     "integration": "test-integration",
     "cluster": "test-hosts",
     "compose": "test-hosts",
     "pytest_celery": "test-hosts",
 }
-#: A marker overrides the folder. The first one that a test has decides.
-_MARKERS: Final = {"long": "test-long", "integration": "test-integration"}
+#: The tests in these folders are expensive, so they are in the long tier unless the gate needs them.
+_LONG_BY_DEFAULT: Final = ("integration", "cluster")
 #: Number of processes for a whole tier. Live tests wait for much of their time, so three keep two cores busy.
-_PROCESSES: Final = {"test": 3, "test-integration": 3, "test-hosts": 1}
+PROCESSES: Final = {"test": 3, "test-component": 3, "test-integration": 3, "test-hosts": 1, "test-release": 2}
 
 
 def pytest_load_initial_conftests(early_config: pytest.Config, args: list[str]) -> None:
-    """Choose the tier and its options. Paths on the command line select tests from any tier but the long one.
+    """Choose the tier and its options. Paths on the command line select tests from any tier.
 
     This runs before tests/conftest.py imports the harness, which reads the variables that are set here.
     """
     paths = [Path(word.partition("::")[0]) for word in early_config.known_args_namespace.file_or_dir]
     tier = current() or "test"
-    if paths and tier != "test-long":
+    if paths and tier not in LONG_TARGETS:
         tier = ""
     os.environ["TEST_TIER"] = tier
-    if tier in _PROCESSES:
+    if tier in PROCESSES:
+        args.insert(0, f"--numprocesses={PROCESSES[tier]}")
+    if tier in GATE:
         # Once a test has broken a cluster, the later ones would time out and bury the first failure.
-        args[:0] = [f"--numprocesses={_PROCESSES[tier]}", f"--maxfail={os.environ.get('TEST_MAXFAIL', '5')}"]
+        args.insert(0, f"--maxfail={os.environ.get('TEST_MAXFAIL', '5')}")
     if tier == "test" or (not tier and {tier_of_path(path) for path in paths} == {"test"}):
         os.environ.setdefault("TEST_WAIT_TIMEOUT", "60")
 
@@ -70,9 +77,31 @@ def tier_of(item: pytest.Item) -> str:
     folder = item.nodeid.split("/")[1]
     if folder not in _FOLDERS:
         raise pytest.UsageError(f"{item.nodeid} is in no tier: add its folder to tests/support/tiers.py")
-    return next((tier for name, tier in _MARKERS.items() if item.get_closest_marker(name)), _FOLDERS[folder])
+    if item.get_closest_marker("long"):
+        return "test-long"
+    if folder in _LONG_BY_DEFAULT and not (
+        item.get_closest_marker("gate") or _function(item) in guarantees()
+    ):
+        return "test-long"
+    return "test-component" if item.get_closest_marker("component") else _FOLDERS[folder]
 
 
-def is_selected(item: pytest.Item, tier: str) -> bool:
-    """Return whether a run of ``tier`` includes a test. Without a tier, all but the long tests run."""
-    return tier_of(item) == tier if tier else tier_of(item) != "test-long"
+@functools.cache
+def guarantees() -> frozenset[str]:
+    """Return the names of the test functions that docs/promises.md cites."""
+    text = (_TESTS.parent / "docs" / "promises.md").read_text(encoding="utf-8")
+    return frozenset(re.findall(r"`(test_\w+)`", text))
+
+
+def select(items: list[pytest.Item], target: str) -> list[pytest.Item]:
+    """Return the tests that a make target runs. Without a target, that is all but those marked `long`."""
+    if not target:
+        return [item for item in items if not item.get_closest_marker("long")]
+    if target != "test-release":
+        return [item for item in items if tier_of(item) == target]
+    unchecked = guarantees() - {_function(item) for item in items if tier_of(item) in GATE}
+    return [item for item in items if item.get_closest_marker("release") or _function(item) in unchecked]
+
+
+def _function(item: pytest.Item) -> str:
+    return item.name.partition("[")[0]

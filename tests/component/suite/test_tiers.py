@@ -1,4 +1,4 @@
-"""Every test is in one tier, and the list of long tests is complete. `make test-integration` collects all."""
+"""Every test is in one tier, and the list of long tests is complete. `make test-component` collects all."""
 
 from __future__ import annotations
 
@@ -6,19 +6,30 @@ import os
 import re
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 import longruns
 import pytest
 from harness import ROOT
-from tiers import COLLECTED, TIERS, is_selected
+from tiers import COLLECTED, GATE, TIERS, guarantees, select
 
 
-def test_every_test_is_run_by_exactly_one_make_target(pytestconfig: pytest.Config) -> None:
+def test_every_test_is_in_exactly_one_tier(pytestconfig: pytest.Config) -> None:
     targets = re.findall(r"^(test[a-z-]*):", (ROOT / "Makefile").read_text(), re.MULTILINE)
-    assert sorted(targets) == sorted(TIERS)
+    assert set(targets) == {*TIERS, "test-release"}
     items = pytestconfig.stash[COLLECTED]
-    assert [item.nodeid for item in items if sum(is_selected(item, tier) for tier in targets) != 1] == []
+    assert Counter(item for tier in TIERS for item in select(items, tier)) == Counter(items)
+
+
+def test_the_gate_or_the_release_tests_check_every_guarantee(pytestconfig: pytest.Config) -> None:
+    def functions(items: list[pytest.Item]) -> set[str]:
+        return {item.name.partition("[")[0] for item in items}
+
+    items = pytestconfig.stash[COLLECTED]
+    checked = functions([item for target in (*GATE, "test-release") for item in select(items, target)])
+    assert "test_a_killed_broker_loses_no_confirmed_task" in guarantees()
+    assert (guarantees() & functions(items)) - checked == set()
 
 
 def test_the_list_of_long_runs_has_every_file_with_long_tests_and_no_other(
@@ -32,57 +43,93 @@ def test_the_list_of_long_runs_has_every_file_with_long_tests_and_no_other(
 CONFTEST = """
 import longruns, pytest, tiers
 def pytest_configure(config):
-    config.pluginmanager.register(longruns.Recorder(config.rootpath / "table.md", {minutes}), "recorder")
+    config.pluginmanager.register(longruns.Recorder(config.rootpath / "table.md", *{arguments}))
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
     config.stash[tiers.COLLECTED] = items.copy()
 """
 LONG_TESTS = """
 import pytest
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.release]
 def test_one(request): {body}
 def test_two(): pass
 """
 
 
-def run_long(root: Path, files: dict[str, tuple[int, str]], minutes: int, *options: str) -> dict[str, str]:
-    """Run ``files`` (name -> year of a run of 20 minutes or 0, code of a test); return the new results."""
-    (root / "tests/unit").mkdir(parents=True)
-    (root / "conftest.py").write_text(CONFTEST.format(minutes=minutes))
-    with (root / "table.md").open("w") as table:
-        for name, (year, body) in files.items():
-            (root / f"tests/unit/test_{name}.py").write_text(LONG_TESTS.format(body=body))
-            table.write(f"| `unit/test_{name}.py` | {year}-01-01 | old | 20 |\n" * bool(year))
+def run_long(
+    root: Path, bodies: dict[str, str], *options: str, commit: str = "abc", shard: tuple[int, int] = (1, 1)
+) -> tuple[int, set[str]]:
+    """Add and run ``bodies`` (file's name -> a test's code); return the exit code and the names that ran."""
+    (root / "tests/unit").mkdir(parents=True, exist_ok=True)
+    (root / "conftest.py").write_text(CONFTEST.format(arguments=("test-release", commit, shard)))
+    for name, body in bodies.items():
+        (root / f"tests/unit/test_{name}.py").write_text(LONG_TESTS.format(body=body))
     variables = {"PYTHONPATH": str(ROOT / "tests/support"), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    command = [sys.executable, "-m", "pytest", f"--rootdir={root}", *options]
-    code = subprocess.run(command, cwd=root, env=os.environ | variables, check=False).returncode
-    runs = longruns.read(root / "table.md")
-    results = {name: result for name in files if (result := runs[f"unit/test_{name}.py"].result) != "old"}
-    assert code == ("failed" in results.values())
-    return results
+    command = [sys.executable, "-B", "-m", "pytest", "--verbose", f"--rootdir={root}", *options]
+    done = subprocess.run(
+        command, cwd=root, env=os.environ | variables, capture_output=True, text=True, check=False
+    )
+    return done.returncode, set(re.findall(r"test_(\w+)\.py::test_one", done.stdout))
+
+
+def recorded(root: Path) -> dict[str, str]:
+    """Return the name of each file -> its result on the commit `abc`."""
+    runs = longruns.read(root / "table.md").items()
+    return {
+        Path(file).stem.removeprefix("test_"): run.result for (_, file), run in runs if run.commit == "abc"
+    }
 
 
 def test_a_file_is_recorded_with_its_worst_outcome_and_passes_only_as_a_whole(tmp_path: Path) -> None:
     bodies = {"good": "pass", "bad": "request.addfinalizer(pytest.fail)", "skip": "pytest.skip()"}
     bodies |= {"half_good": "pass", "half_bad": "assert False"}
-    files = {name: (2001, body) for name, body in bodies.items()}
-    results = run_long(tmp_path, files, 1_000, "-k", "not (half_ and test_two)")
-    assert results == {"good": "passed", "bad": "failed", "skip": "skipped", "half_bad": "failed"}
+    assert run_long(tmp_path, bodies, "-k", "not (half_ and test_two)") == (1, set(bodies))
+    assert recorded(tmp_path) == {"good": "passed", "bad": "failed", "skip": "skipped", "half_bad": "failed"}
 
 
 def test_a_file_is_recorded_if_its_tests_run_in_different_processes(tmp_path: Path) -> None:
     options = ("-p", "xdist.plugin", "--numprocesses=2")  # each process gets one of the two tests
-    assert run_long(tmp_path, {"spread": (2001, "pass")}, 1_000, *options) == {"spread": "passed"}
+    assert run_long(tmp_path, {"spread": "pass"}, *options) == (0, {"spread"})
+    assert recorded(tmp_path) == {"spread": "passed"}
+    assert run_long(tmp_path, {}, *options) == (0, set())
 
 
-def test_oldest_selects_the_least_recently_run_files_that_fill_the_time(tmp_path: Path) -> None:
-    files = {"a": (2003, "pass"), "b": (2001, "pass"), "c": (2002, "pass"), "never": (0, "pass")}
-    assert run_long(tmp_path, files, 40).keys() == {"never", "b", "c"}
+def test_an_interrupted_run_resumes_only_on_the_same_commit(tmp_path: Path) -> None:
+    bodies = {"a": "pass", "b": "assert False", "c": "raise KeyboardInterrupt", "d": "pass"}
+    assert run_long(tmp_path, bodies) == (pytest.ExitCode.INTERRUPTED, {"a", "b", "c"})
+    assert run_long(tmp_path, {"b": "pass", "c": "pass"}) == (0, {"b", "c", "d"})
+    assert run_long(tmp_path, {}, "tests/unit/test_a.py") == (0, {"a"})
+    for commit in ("def", "def+", "def+"):
+        assert run_long(tmp_path, {}, commit=commit) == (0, set(bodies))
 
 
-def test_oldest_finishes_the_running_file_when_the_time_is_over(tmp_path: Path) -> None:
-    an_hour_passes = "request.config.pluginmanager.getplugin('recorder')._started -= 3_600"
-    assert run_long(tmp_path, {"a": (2001, an_hour_passes), "b": (2001, "pass")}, 40) == {"a": "passed"}
+def test_shards_divide_the_files_by_their_recorded_minutes(tmp_path: Path) -> None:
+    minutes = {"a": 10, "b": 30, "c": 15}
+    rows = [f"| `unit/test_{name}.py` | test-long | - | - | passed | {minutes[name]} |\n" for name in minutes]
+    for number, expected in enumerate([{"b"}, {"a", "c"}], start=1):
+        (tmp_path / "table.md").write_text("".join(rows))
+        assert run_long(tmp_path, dict.fromkeys(minutes, "pass"), shard=(number, 2)) == (0, expected)
+
+
+def test_the_commit_under_test_changes_with_every_file_but_the_table(tmp_path: Path) -> None:
+    def commit_all() -> None:
+        git = ["git", "-c", "user.name=Ann", "-c", "user.email=ann@example.com"]
+        for arguments in (["init"], ["add", "."], ["commit", "--no-gpg-sign", "--message=Change"]):
+            subprocess.run([*git, *arguments], cwd=tmp_path, check=True)
+
+    table = tmp_path / "tests" / "table.md"
+    table.parent.mkdir()
+    (tmp_path / "code.py").touch()
+    commit_all()
+    first = longruns.commit(table)
+    table.touch()
+    assert longruns.commit(table) == first
+    commit_all()
+    assert longruns.commit(table) == first
+    (tmp_path / "code.py").write_text("changed")
+    assert longruns.commit(table) == f"{first}+"
+    commit_all()
+    assert not longruns.commit(table).startswith(first)
 
 
 def test_plain_pytest_runs_the_quick_tier_and_imports_no_other_file() -> None:

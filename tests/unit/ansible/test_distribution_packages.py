@@ -349,7 +349,7 @@ def test_upgrade_skips_installed_version(host: Host) -> None:
     assert host.called("apt-get") == 0
 
 
-@pytest.mark.integration
+@pytest.mark.component
 def test_reads_the_backported_fixes_from_the_changelog(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

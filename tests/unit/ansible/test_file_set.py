@@ -78,7 +78,7 @@ def accounts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(clusterkit_files, "pwd", SimpleNamespace(getpwnam=known.__getitem__))
 
 
-@pytest.mark.integration
+@pytest.mark.component
 @needs_root
 @pytest.mark.usefixtures("accounts")
 def test_applies_default_owner_unless_overridden(call: Call, tmp_path: Path) -> None:
@@ -99,7 +99,7 @@ def test_reports_unknown_owner(call: Call, tmp_path: Path) -> None:
     assert call("file_set", check_mode=True, owner="three", **wanted(tmp_path))["failed"] is False
 
 
-@pytest.mark.integration
+@pytest.mark.component
 @needs_root
 @pytest.mark.usefixtures("accounts")
 def test_rejects_symlink_in_another_users_directory(call: Call, tmp_path: Path) -> None:

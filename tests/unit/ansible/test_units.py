@@ -168,7 +168,7 @@ needs_systemd_analyze = pytest.mark.skipif(
 )
 
 
-@pytest.mark.integration
+@pytest.mark.component
 @needs_systemd_analyze
 def test_systemd_analyze_accepts_the_unit() -> None:
     everything = text(
@@ -187,7 +187,7 @@ def test_systemd_analyze_accepts_the_unit() -> None:
     verify({"clusterkit-cpu.service": everything})
 
 
-@pytest.mark.integration
+@pytest.mark.component
 @needs_systemd_analyze
 @pytest.mark.parametrize(
     ("more", "message"),

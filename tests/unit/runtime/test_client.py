@@ -170,7 +170,7 @@ def test_find_file_refuses_a_world_writable_path(checkout: Path, part: str) -> N
         client.find_file("unit")
 
 
-@pytest.mark.integration
+@pytest.mark.component
 @as_root
 @pytest.mark.parametrize("part", PARTS)
 def test_find_file_refuses_a_path_of_another_user(checkout: Path, part: str) -> None:
@@ -180,7 +180,7 @@ def test_find_file_refuses_a_path_of_another_user(checkout: Path, part: str) -> 
     assert "CLUSTERKIT_CONFIG" in refused.value.next_step
 
 
-@pytest.mark.integration
+@pytest.mark.component
 @as_root
 def test_find_file_refuses_a_link_of_another_user(checkout: Path) -> None:
     link = checkout / "below" / ".cluster"
@@ -191,7 +191,7 @@ def test_find_file_refuses_a_link_of_another_user(checkout: Path) -> None:
         client.find_file("unit")
 
 
-@pytest.mark.integration
+@pytest.mark.component
 @as_root
 def test_find_file_accepts_group_write_only_for_the_owners_private_group(checkout: Path) -> None:
     (checkout / ".cluster").chmod(0o775)  # umask 002

@@ -41,7 +41,7 @@ def test_a_shared_filesystem_is_never_filled(cluster: Cluster, tmp_path: Path) -
     assert not (tmp_path / "calls").exists()
 
 
-@pytest.mark.integration
+@pytest.mark.component
 def test_writes_fail_while_the_disk_is_full_and_data_is_kept(cluster: Cluster, tmp_path: Path) -> None:
     if why := disks.obstacle(cluster):
         pytest.skip(why)

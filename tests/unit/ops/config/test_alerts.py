@@ -373,7 +373,7 @@ def promtool_test(name: str, series: str, *expected: dict[str, Any]) -> dict[str
     }
 
 
-@pytest.mark.integration
+@pytest.mark.component
 def test_each_alert_fires_in_time_and_clears(inventory: Inventory, tmp_path: Path) -> None:
     tests = []
     for case in CASES:
@@ -388,7 +388,7 @@ def test_each_alert_fires_in_time_and_clears(inventory: Inventory, tmp_path: Pat
     assert promtool(tmp_path, inventory, tests) == ""
 
 
-@pytest.mark.integration
+@pytest.mark.component
 def test_no_alert_fires_during_normal_operation(inventory: Inventory, tmp_path: Path) -> None:
     ever = {"expr": f"count_over_time({FIRING}[4h])", "eval_time": "200m"}
     assert promtool(tmp_path, inventory, [promtool_test(*quiet, ever) for quiet in QUIET.items()]) == ""

@@ -41,7 +41,7 @@ def test_no_page_when_prometheus_is_disabled(inventory: Inventory) -> None:
     assert urls.pages(inventory.load()).keys() == {"flower", "rabbitmq"}
 
 
-@pytest.mark.integration
+@pytest.mark.component
 def test_prometheus_config_is_valid_and_scrapes_the_local_exporter(
     inventory: Inventory, tmp_path: Path
 ) -> None:

@@ -29,7 +29,7 @@ clusterkit_broker_alarm{broker="rabbit@h2"} 0x194 stale _x4 0x100
 """
 
 
-@pytest.mark.integration
+@pytest.mark.component
 def test_each_objective_query_returns_the_compliant_ratio(tmp_path: Path) -> None:
     page = (ROOT / "docs/howto/metrics.md").read_text(encoding="utf-8")
     queries = re.findall(r"^\| .+? \| `(.+)` \| [\d.]+ % \|$", page, re.MULTILINE)

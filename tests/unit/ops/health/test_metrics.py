@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 ROOT = Path(__file__).resolve().parents[4]
 
 
-@pytest.mark.integration
+@pytest.mark.component
 def test_promtool_accepts_the_exported_configuration(inventory: Inventory, tmp_path: Path) -> None:
     cluster = inventory.load()
     cluster.state_dir.mkdir(parents=True)

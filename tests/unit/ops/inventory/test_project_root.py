@@ -24,7 +24,7 @@ def test_does_not_search_above_a_repository(inventory: Inventory, monkeypatch: p
     assert project_root.find() == ROOT
 
 
-@pytest.mark.integration
+@pytest.mark.component
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root to change a folder's owner")
 def test_ignores_inventories_of_another_user(inventory: Inventory, monkeypatch: pytest.MonkeyPatch) -> None:
     os.chown(inventory.directory.parent, 65534, 65534)
