@@ -140,7 +140,7 @@ def test_undrain_restores_the_consumers_after_an_unfinished_drain(cluster: Local
 def test_audit_log_records_commands_and_their_outcomes(cluster: LocalCluster) -> None:
     output = cluster.make("cluster-audit", "LINES=200", "JSON=1").stdout
     entries = [(e["command"].partition(" --cluster")[0], e["outcome"], e["code"]) for e in json.loads(output)]
-    assert ("broker restart --timeout 1", "failed", 5) in entries
+    assert ("host drain localhost", "failed", 4) in entries
     assert ("host undrain localhost", "ok", 0) in entries
     assert "Changes to cluster itest" in cluster.make("cluster-audit").stdout
 

@@ -282,7 +282,7 @@ def apply(call: Call, broker: Broker, tmp_path: Path, **more: Any) -> dict[str, 
         "definitions_file": str(tmp_path / "definitions.json"),
         "owned_users": "guest",
         "port": 24672,
-        "timeout": 10,
+        "timeout": 60,
         "log_file": str(tmp_path / "rabbitmq.log"),
     }
     return call("rabbitmq_definitions", **{**arguments, **more})

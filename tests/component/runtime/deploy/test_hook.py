@@ -146,15 +146,17 @@ def test_redacts_secrets_from_the_output(tmp_path: Path, secret: str, command: s
 
 
 def test_kills_the_process_group_of_a_command_that_times_out(tmp_path: Path) -> None:
-    (result, *others) = run(
-        "echo started; sleep 1000 & echo $! > child; wait", "echo more", directory=tmp_path, time_limit=1
-    )
+    commands = "echo started; sleep 1000 & echo $! > pid; mv pid child; wait", "echo more"
+    for limit in (1, 60):  # on a busy machine, the first limit can end the shell before it has a child
+        (result, *others) = run(*commands, directory=tmp_path, time_limit=limit)
+        if (tmp_path / "child").exists():
+            break
     assert not others
     assert result.code == TIMED_OUT
-    assert result.output == "started\n\nkilled: it took more than 1 s"
+    assert result.output == f"started\n\nkilled: it took more than {limit} s"
     child = (tmp_path / "child").read_text().strip()
     with contextlib.suppress(psutil.NoSuchProcess):
-        assert psutil.Process(int(child)).status() == psutil.STATUS_ZOMBIE
+        eventually(lambda: psutil.Process(int(child)).status() == psutil.STATUS_ZOMBIE, what="the child ends")
 
 
 def test_commands_wait_for_those_of_a_deployment_that_was_killed(tmp_path: Path) -> None:
