@@ -119,6 +119,7 @@ nav:
       - reference/doctor.md
       - reference/exit-codes.md
       - reference/metrics.md
+      - reference/limits.md
       - reference/ports.md
       - reference/permissions.md
       - reference/roles.md

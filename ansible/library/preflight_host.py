@@ -16,6 +16,7 @@ Options:
 
 Returns:
     python, machine, cores: The host's Python version, architecture and usable cores.
+    memory: The host's memory in MiB.
     running: Whether a process of the cluster (systemd) or its supervisord is running.
     packages, programs: The missing packages that can be installed; the paths, as in `distribution_packages`.
     servers: The version and the backported fixes of RabbitMQ and Valkey, if they are among `packages`.
@@ -42,7 +43,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ansible.module_utils.basic import AnsibleModule
-from ansible.module_utils.clusterkit_capacity import cores_of
+from ansible.module_utils.clusterkit_capacity import cores_of, memory_of
 from ansible.module_utils.clusterkit_firewall import admitted_operators, kernel_problem, rules_file
 from ansible.module_utils.clusterkit_packages import PACKAGE, found, server_versions
 from ansible.module_utils.clusterkit_processes import (
@@ -566,6 +567,7 @@ def main() -> None:
         "python": f"{sys.version_info.major}.{sys.version_info.minor}",
         "machine": os.uname().machine,
         "cores": cores_of(Path("/")),
+        "memory": memory_of(Path("/"))[0],
         "control_address": control_address(),
         "operators": admitted_operators(rules_file(options["cluster"])),
     }

@@ -6,7 +6,9 @@ States:
         returns the Sentinels' `epoch`, which grows with each failover, whether the host has `data`, and the
         existing configuration `files` that the server and Sentinel rewrite.
     ready: Wait until the server is the master or a synchronized replica, and its Sentinel knows all the
-        others. Update users, certificates and the quorum without a restart. Also returns `version`.
+        others. Update users, certificates, size and quorum without a restart. Also returns `version`.
+    fits: Fail if the running server would shrink to less than its data needs, and change nothing. The new
+        size is `size` (MiB), or else the deployed size, which a restart restores.
     renewed: Reload the server's certificate, even if the old one has expired. Also returns whether the
         Sentinel's certificate has `expired`.
     replica: Fail over to another server if this one is the master, and wait until this one is in sync.
@@ -18,6 +20,7 @@ States:
 from __future__ import annotations
 
 import hashlib
+import math
 import os
 import re
 import socket
@@ -44,6 +47,9 @@ _MAX_LAG = 10
 _NO_CHECK_TIME = 0x200000
 # X509_V_ERR_CERT_HAS_EXPIRED of OpenSSL.
 _HAS_EXPIRED = 10
+_MIB = 1024 * 1024
+# A store may shrink to this multiple of its data.
+_HEADROOM = 1.1
 
 
 class ReplyError(Exception):
@@ -56,6 +62,10 @@ class NotReadyError(Exception):
 
 class WrongServerError(Exception):
     """A permanent failure: an unexpected server is on the port, or the server rejects the password."""
+
+
+class TooSmallError(Exception):
+    """The server's data does not fit the size that the server would get."""
 
 
 def command(*words: str) -> bytes:
@@ -211,6 +221,12 @@ class Cluster:
             )
         if self.tls:
             self._reload_certificate()
+        if info.get("loading") == "1":
+            raise NotReadyError("the server is still loading its data")
+        size = self._deployed_size()
+        if size and size * _MIB != int(info["maxmemory"]):
+            require_room(info, size)
+            self._apply("size", self.server, "CONFIG", "SET", "maxmemory", f"{size}mb")
         self._update_users(self.server, self.directory / "users.acl")
         master = self.address
         if self.options["sentinel_port"]:
@@ -225,6 +241,33 @@ class Cluster:
             "version": info.get("valkey_version") or info.get("redis_version", ""),
             "master": master,
         }
+
+    def fits(self) -> dict[str, Any]:
+        """Handle `state=fits`. A server that does not answer passes, because a restart may repair it."""
+        size = self.options["size"] or self._deployed_size()
+        info = self._info()
+        if size and info:
+            require_room(info, size)
+        return {}
+
+    def _deployed_size(self) -> int:
+        """Return the MiB with which the server starts, or 0 if it has not been deployed."""
+        file = self.directory / "memory.conf"
+        if not file.exists():  # the size was fixed in 1.0.0rc1
+            return 1024 if (self.directory / "settings.conf").exists() else 0
+        size = re.search(r"^maxmemory (\d+)mb$", file.read_text(), re.MULTILINE)
+        return int(size[1]) if size else 0
+
+    def _info(self) -> dict[str, str]:
+        try:
+            return fields(self.expired_server.execute(("INFO",))[0])
+        except (ReplyError, WrongServerError, OSError):
+            return {}
+
+    def loaded_bytes(self) -> int:
+        """Return how much the server has read of the data that it is receiving or loading, or else 0."""
+        info = self._info()
+        return int(info.get("master_sync_read_bytes", 0)) + int(info.get("loading_loaded_bytes", 0))
 
     def _joined(self, info: dict[str, str]) -> str:
         """Return the master's address. Raise NotReadyError until replication and Sentinel are ready."""
@@ -372,6 +415,18 @@ class Cluster:
         return str(master)
 
 
+def require_room(info: dict[str, str], size: int) -> None:
+    """Raise TooSmallError if `size` MiB are less than the limit in `info`, and too few for the data."""
+    used = int(info["used_memory"])
+    limit = int(info["maxmemory"]) or math.inf
+    needed = math.ceil(used * _HEADROOM / _MIB)
+    if size * _MIB < limit and size < needed:
+        raise TooSmallError(
+            f"holds {used // _MIB}M, so its configured size of {size}M would leave no room for new results."
+            f" Set `result_memory` to at least {needed}M in the inventory, and deploy it"
+        )
+
+
 def join_selectors(rules: list[str]) -> list[str]:
     """Join the words of each parenthesized ACL selector into a single argument."""
     found: list[str] = []
@@ -397,16 +452,28 @@ def recent_log(module: AnsibleModule, name: str) -> list[str]:
     return str(output).splitlines()
 
 
-def retry(timeout: float, attempt: Callable[[], dict[str, Any]]) -> dict[str, Any]:
-    """Retry `attempt` until it succeeds; return its result. After `timeout` s, raise the last error."""
+def retry(
+    timeout: float, attempt: Callable[[], dict[str, Any]], progress: Callable[[], int]
+) -> dict[str, Any]:
+    """Retry `attempt` until it succeeds; return its result. After `timeout` s, raise the last error.
+
+    The timeout starts again if `progress` has grown, because a large store takes minutes to load.
+    """
+    reached = 0
     deadline = time.monotonic() + timeout
     while True:
         try:
             return attempt()
         except (NotReadyError, ReplyError, OSError, KeyError) as error:
             # Retrying does not fix an invalid certificate.
-            if time.monotonic() > deadline or isinstance(error, ssl.SSLCertVerificationError):
+            if isinstance(error, ssl.SSLCertVerificationError):
                 raise
+            if time.monotonic() > deadline:
+                previous = reached
+                reached = progress()
+                if reached <= previous:
+                    raise
+                deadline = time.monotonic() + timeout
         time.sleep(_POLL)
 
 
@@ -414,7 +481,11 @@ def main() -> None:
     """Run the module."""
     module = AnsibleModule(
         argument_spec={
-            "state": {"type": "str", "choices": ["query", "ready", "renewed", "replica"], "default": "ready"},
+            "state": {
+                "type": "str",
+                "choices": ["query", "ready", "fits", "renewed", "replica"],
+                "default": "ready",
+            },
             "address": {"type": "str", "required": True},
             "port": {"type": "int", "required": True},
             "sentinel_port": {"type": "int", "default": 0},
@@ -424,6 +495,7 @@ def main() -> None:
             "ca": {"type": "str", "default": ""},
             "directory": {"type": "path", "required": True},
             "log_directory": {"type": "path", "required": True},
+            "size": {"type": "int", "default": 0},
             "timeout": {"type": "int", "default": 60},
         },
         supports_check_mode=True,
@@ -432,7 +504,9 @@ def main() -> None:
     where = f"the result store at {options['address']}:{options['port']}"
     cluster = Cluster(options)
     try:
-        result = retry(options["timeout"], getattr(cluster, options["state"]))
+        result = retry(options["timeout"], getattr(cluster, options["state"]), cluster.loaded_bytes)
+    except TooSmallError as error:
+        module.fail_json(msg=f"{where} {error}")
     except (WrongServerError, ssl.SSLCertVerificationError) as error:
         module.fail_json(msg=f"{where} is not the expected server: {error}")
     except (NotReadyError, ReplyError, OSError, KeyError) as error:

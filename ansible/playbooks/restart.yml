@@ -22,6 +22,14 @@
         fail_msg: "there is no service {{ __unknown | join(', ') }}; there are: {{ __known | join(', ') or 'none' }}"
       run_once: true
 
+    - name: Check the size of the result store
+      ansible.builtin.include_role:
+        name: valkey
+        tasks_from: check_size
+      when:
+        - inventory_hostname in cluster_roles.valkey
+        - cluster_services | length == 0 or 'valkey' in cluster_services
+
     # On all hosts, before the first broker's safety check.
     - name: Revive a broker that an interrupted run drained
       ansible.builtin.include_role:
@@ -83,3 +91,9 @@
         name: valkey
         tasks_from: failover
       when: __store
+
+    - name: Wait until a single result store has loaded its data
+      ansible.builtin.include_role:
+        name: valkey
+        tasks_from: wait
+      when: not cluster.sentinel and 'valkey' in __wanted and inventory_hostname in cluster_roles.valkey

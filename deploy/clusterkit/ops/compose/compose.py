@@ -17,9 +17,9 @@ from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.compose import images as compose_images
 from clusterkit.ops.compose import plan
-from clusterkit.ops.config import app_report, app_settings, cluster_files, routes, topology
+from clusterkit.ops.config import app_report, app_settings, cluster_files, routes, sizes, topology
 from clusterkit.ops.config.servers import Servers
-from clusterkit.ops.health import checks, status
+from clusterkit.ops.health import checks, status, store_size
 from clusterkit.ops.health.models import Hosts, ServiceStatus
 from clusterkit.ops.operations.release import compatibility
 from clusterkit.ops.operations.release.compatibility import Interface
@@ -110,7 +110,11 @@ def up(
         progress.notify(*compatibility.check(cluster, old, new, accept=allow_missing))
         changes = variable_changes.compare(cluster, environment, secrets)
         progress.notify(*changes.remarks())
-        planned = plan.services(project, secrets, environment, built.id, compose_images.cores())
+        memory = dict.fromkeys(cluster.hosts, compose_images.memory())
+        progress.notify(*store_size.check(cluster, memory))
+        planned = plan.services(
+            project, secrets, environment, built.id, compose_images.cores(), memory=memory
+        )
         hooks = ReleaseHooks(
             cluster,
             record,
@@ -126,7 +130,7 @@ def up(
             cluster_files.write_here(cluster, secrets, manifest["tasks"])
             progress.start(_SERVERS)
             compose.up_brokers()
-            compose.up(*cluster.group("results"))
+            _start_store(compose, cluster, memory)
             _apply_definitions(cluster, secrets)
             _wait_for_members(cluster)
             progress.notify(*checks.priority_notes(cluster, manifest))
@@ -143,6 +147,14 @@ def up(
             compose.remove_orphans()
         nodes = status.nodes(cluster, session.operator_app(cluster))
         return Up(progress.changes, progress.seconds, built.id, nodes, probes)
+
+
+def _start_store(compose: _Compose, cluster: Cluster, memory: dict[str, int]) -> None:
+    """Start the result store, and apply `result_memory`, which a running container does not read again."""
+    compose.up(*cluster.group("results"))
+    if cluster.own_store:
+        with session.store(cluster) as store:
+            store.config_set("maxmemory", f"{sizes.result_memory(cluster, memory)}mb")
 
 
 def down(cluster: Cluster, console: Console, *, volumes: bool) -> None:

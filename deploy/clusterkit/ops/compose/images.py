@@ -57,6 +57,11 @@ def cores() -> int:
     return int(images.docker("info", "--format", "{{.NCPU}}"))
 
 
+def memory() -> int:
+    """Return the MiB of memory available to containers."""
+    return int(images.docker("info", "--format", "{{.MemTotal}}")) // (1024 * 1024)
+
+
 def ensure(cluster: Cluster, release: Release, debian: ComposeRelease, report: Report) -> dict[str, str]:
     """Build the broker, result store and worker images that are missing. Return all their tags by name.
 

@@ -187,12 +187,19 @@ class Service:
     """Graceful shutdown timeout in seconds."""
 
 
-def services(
-    project: Project, secrets: Secrets, environment: AppEnvironment, release: str, cores: int
+def services(  # noqa: PLR0913 - options by name
+    project: Project,
+    secrets: Secrets,
+    environment: AppEnvironment,
+    release: str,
+    cores: int,
+    *,
+    memory: dict[str, int] | None = None,
 ) -> list[Service]:
     """Return the files and environment of each Compose service, rendered from the service's Ansible role.
 
-    ``cores`` is the Docker engine's number of CPU cores, used for `concurrency: auto`.
+    ``cores`` is the Docker engine's number of CPU cores, used for `concurrency: auto`. ``memory`` has the
+    engine's MiB for each host.
     """
     cluster = project.cluster
     app = App(_with_one_broker(_by_name(cluster)), secrets, environment, release)
@@ -200,7 +207,7 @@ def services(
     monitor = flower.services_in(f"{release}/helpers", app.cluster, secrets, _ALL_INTERFACES, api)
     return [
         *_containers(rabbitmq.entries(cluster, secrets, None)),
-        *_containers(valkey.entries(cluster, secrets, None)),
+        *_containers(valkey.entries(cluster, secrets, None, memory)),
         *_workers(app, cores),
         *_containers(scheduler.entries(app)),
         *_containers({host: {"service_set": monitor} for host in cluster.group("monitors")}),
@@ -251,8 +258,10 @@ def _container(name: str, home: Path, services: list[shapes.Service], files: lis
 
 
 def _digest(files: dict[str, str]) -> str:
-    """Return a digest of ``files``, omitting RabbitMQ's definitions.json, whose changes need no restart."""
-    counted = sorted(item for item in files.items() if not item[0].endswith("definitions.json"))
+    """Return a digest of ``files``, omitting those whose changes need no restart."""
+    counted = sorted(
+        item for item in files.items() if not item[0].endswith(("definitions.json", "memory.conf"))
+    )
     return hashlib.sha256(repr(counted).encode()).hexdigest()
 
 

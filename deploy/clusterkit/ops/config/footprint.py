@@ -63,6 +63,8 @@ def command(cluster: Cluster) -> str:
         )
     # `concurrency: auto` depends on the number of cores.
     steps.append("echo cores: $(nproc) $(cat /sys/fs/cgroup/cpu.max)")
+    # So does `result_memory` on the memory. The shift hides the small differences between kernels.
+    steps.append("echo memory: $(($(getconf _PHYS_PAGES) >> 16)) $(cat /sys/fs/cgroup/memory.max)")
     return f"(cd {quote(str(cluster.home))}; {'; '.join(steps)}) 2>/dev/null"
 
 

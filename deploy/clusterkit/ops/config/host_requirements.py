@@ -55,6 +55,8 @@ class HostFacts:
     """On a result store host, the program that it has or would get: `valkey-server` or `redis-server`."""
     proxied: bool = False
     """Whether SSH goes through a bastion, so that `control_address` is the bastion's address."""
+    memory: int = 0
+    """The host's memory in MiB, within its cgroup's limit; 0 if unknown."""
 
     @classmethod
     def of(cls, result: dict[str, Any], *, proxied: bool = False) -> Self:

@@ -442,6 +442,11 @@ def _one_host_without_systemd(written: RawSettings) -> Iterator[Finding]:
         )
 
 
+def _result_memory_has_a_store(written: RawSettings) -> Iterator[Finding]:
+    if written.raw.get("result_memory") and written.raw.get("result_url"):
+        yield ("result_memory",), "has no effect with `result_url`: set the size where that store is managed"
+
+
 def _alerts_have_a_prometheus(written: RawSettings) -> Iterator[Finding]:
     if written.raw.get("alerts") and not written.raw.get("prometheus"):
         yield ("alerts",), "requires `prometheus: true`"
@@ -501,6 +506,7 @@ _RULES: Final[tuple[Callable[[RawSettings], Iterator[Finding]], ...]] = (
     _apps_have_servers,
     _apps_have_stores,
     _one_host_without_systemd,
+    _result_memory_has_a_store,
     _alerts_have_a_prometheus,
     _stock_settings_are_for_drills,
     _app_source_exists,

@@ -43,6 +43,7 @@ FACTS: dict[str, Any] = {
     "python": "3.11",
     "machine": "x86_64",
     "cores": 2,
+    "memory": 8192,
     "control_address": "192.0.2.9",
     "programs": {},
     "operators": [],

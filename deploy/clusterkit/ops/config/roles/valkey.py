@@ -10,12 +10,12 @@ import hmac
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.ops.config import apps, result_acl
+from clusterkit.ops.config import apps, result_acl, sizes
 from clusterkit.ops.config.roles import shapes
 from clusterkit.ops.state.records import servers
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from clusterkit.ops.config.roles.shapes import Directory, File, Service, ServiceSet
     from clusterkit.ops.inventory.model import Cluster, GuestApp
@@ -28,8 +28,10 @@ _MASTER_NAME: Final = "results"
 _render = partial(shapes.render, "valkey")
 
 
-def entries(cluster: Cluster, secrets: Secrets, pki: Pki | None) -> dict[str, dict[str, Any]]:
-    """Return the role's data by result store host.
+def entries(
+    cluster: Cluster, secrets: Secrets, pki: Pki | None, memory: Mapping[str, int] | None = None
+) -> dict[str, dict[str, Any]]:
+    """Return the role's data by result store host. ``memory`` has the MiB of each inspected host.
 
     `first_files` has, for the address of each possible master, the files that a new server starts with.
 
@@ -40,10 +42,11 @@ def entries(cluster: Cluster, secrets: Secrets, pki: Pki | None) -> dict[str, di
         shapes.check_secret(f"results.{user}", password)
     hosts = {host: shapes.listen_address(cluster, host) for host in cluster.group("results")}
     addresses = list(hosts.values())
+    size_of = partial(sizes.result_memory, cluster, memory or {})
     return {
         host: {
             "service_set": _service_set(
-                cluster, secrets, address, shapes.certificates(pki, host) if pki else {}
+                cluster, secrets, address, shapes.certificates(pki, host) if pki else {}, size_of()
             ),
             "replicated": cluster.sentinel,
             "first_files": {
@@ -62,14 +65,17 @@ def entries(cluster: Cluster, secrets: Secrets, pki: Pki | None) -> dict[str, di
                 "log_directory": f"{cluster.home}/log",
             },
             "apps": {
-                app.name: _app(cluster, secrets, pki, host, app) for app in apps.stores_on(cluster, host)
+                app.name: _app(cluster, secrets, pki, app, size_of(app))
+                for app in apps.stores_on(cluster, host)
             },
         }
         for host, address in hosts.items()
     }
 
 
-def _service_set(cluster: Cluster, secrets: Secrets, address: str, tls: dict[str, str]) -> ServiceSet:
+def _service_set(
+    cluster: Cluster, secrets: Secrets, address: str, tls: dict[str, str], size: int
+) -> ServiceSet:
     directory, passwords = f"{cluster.home}/valkey", secrets.results
     acls = {
         user: acl
@@ -90,7 +96,7 @@ def _service_set(cluster: Cluster, secrets: Secrets, address: str, tls: dict[str
         programs=_programs(cluster),
     )
     settings, start = render("valkey.conf.j2"), render("start.sh.j2")
-    texts = {"settings.conf": settings, "start.sh": start}
+    texts = {"settings.conf": settings, "memory.conf": _memory_file(size), "start.sh": start}
     texts["users.acl"] = render("users.acl.j2", users={user: acl.rules for user, acl in acls.items()})
     directories: list[Directory] = [
         {"path": f"{cluster.home}/bin", "owner": "root", "mode": "0755"},
@@ -141,8 +147,9 @@ def _service_set(cluster: Cluster, secrets: Secrets, address: str, tls: dict[str
     )
 
 
-def _app(cluster: Cluster, secrets: Secrets, pki: Pki | None, host: str, app: GuestApp) -> dict[str, Any]:
+def _app(cluster: Cluster, secrets: Secrets, pki: Pki | None, app: GuestApp, size: int) -> dict[str, Any]:
     """Return the service set and the module's arguments for the store of a further ``app``."""
+    host = apps.store_host(cluster, app)
     parent, address = f"{cluster.home}/{apps.STORES}", cluster.listen_address(host)
     directory = f"{parent}/{app.user}"
     # The app's server sees this password, so it must not open any other.
@@ -161,6 +168,7 @@ def _app(cluster: Cluster, secrets: Secrets, pki: Pki | None, host: str, app: Gu
     )
     settings, start = render("valkey.conf.j2"), render("start.sh.j2")
     texts = {"settings.conf": settings, "start.sh": start, "users.acl": render("users.acl.j2")}
+    texts["memory.conf"] = _memory_file(size)
     service: Service = {
         "name": f"valkey-{app.user}",
         "command": f"/bin/sh {directory}/start.sh server",
@@ -179,6 +187,7 @@ def _app(cluster: Cluster, secrets: Secrets, pki: Pki | None, host: str, app: Gu
         "service_set": shapes.service_set(
             cluster, app.user, [service], user=f"clusterkit-{app.user}", directories=directories, files=files
         ),
+        "size": size,
         "server": {
             "address": address,
             "port": app.results_port,
@@ -189,6 +198,11 @@ def _app(cluster: Cluster, secrets: Secrets, pki: Pki | None, host: str, app: Gu
             "log_directory": f"{cluster.home}/log",
         },
     }
+
+
+def _memory_file(size: int) -> str:
+    """Return the settings of a store of ``size`` MiB, which the module `valkey_cluster` applies live."""
+    return f"maxmemory {size}mb\n"
 
 
 def _hashes(logins: dict[str, str]) -> dict[str, str]:

@@ -6,7 +6,7 @@ from typing import Final
 
 from pydantic import Field
 
-from clusterkit.ops.inventory.model.fields import Name, Networks
+from clusterkit.ops.inventory.model.fields import Name, Networks, StorageSize
 from clusterkit.ops.inventory.model.ports import Port
 from clusterkit.ops.inventory.strict import Model
 
@@ -23,6 +23,9 @@ class GuestApp(Model):
 
     results_port: Port
     """TCP port of the app's result store, such as 6380."""
+
+    result_memory: StorageSize | None = None
+    """Size of the app's result store, like the cluster's `result_memory`."""
 
     results_host: str = ""
     """The host of the group `results` that runs the app's store, which has no replica. Required if the

@@ -31,6 +31,8 @@ SHARED_FILE = re.compile(r"\.\./\w[\w.-]*\.ya?ml")
 KIT_VERSION = re.compile(r"\d+(\.\d+){1,2}(rc\d+)?(\.dev\d+)?")
 _SCHEDULER = re.compile(r"cluster|app|[A-Za-z_]\w*(\.[A-Za-z_]\w*)*[:.][A-Za-z_]\w*")
 _SIZE = re.compile(r"[1-9]\d*[KMG]")
+#: Twice the replication backlog, which counts towards the size of a result store.
+_MIN_STORAGE_MIB = 128
 
 
 def _matching(pattern: str, what: str, advice: str) -> AfterValidator:
@@ -177,6 +179,18 @@ def _size(value: Any) -> Any:
     return value
 
 
+def mebibytes(size: str) -> int:
+    """Convert a `Size`, such as `2G`, to whole MiB."""
+    kibibytes = {"K": 1, "M": 1024, "G": 1024 * 1024}
+    return int(size[:-1]) * kibibytes[size[-1]] // 1024
+
+
+def _storage_size(size: str) -> str:
+    if mebibytes(size) < _MIN_STORAGE_MIB:
+        raise ValueError(f"must be at least {_MIN_STORAGE_MIB}M, not {size}")
+    return size
+
+
 Name = Annotated[
     str,
     _matching(r"[a-z][a-z0-9_-]{0,39}", "name", "use up to 40 of a-z, 0-9, - and _, starting with a letter"),
@@ -185,6 +199,7 @@ QueueName = Annotated[str, AfterValidator(queue_name)]
 Names = Annotated[tuple[str, ...], Field(strict=False)]
 AppQueues = Annotated[tuple[Annotated[str, AfterValidator(_app_queue)], ...], Field(strict=False)]
 Size = Annotated[str, BeforeValidator(_size)]
+StorageSize = Annotated[Size, AfterValidator(_storage_size)]
 Packages = Annotated[
     tuple[Annotated[str, AfterValidator(app_requirements.package)], ...], Field(strict=False)
 ]

@@ -34,6 +34,7 @@ from clusterkit.ops.inventory.model.fields import (
     QueueName,
     Scheduler,
     SetupFunction,
+    StorageSize,
 )
 from clusterkit.ops.inventory.model.ports import HIGHEST_PORT_BASE, LOWEST_PORT_BASE, Ports, default_ports
 from clusterkit.ops.inventory.model.producers import Producer
@@ -217,6 +218,10 @@ class Settings(Model):
 
     result_expires: int = Field(default=86_400, ge=1)
     """Seconds to keep a task result. If the app sets `result_expires`, that is the default."""
+
+    result_memory: StorageSize | None = None
+    """Size of the result store, such as `1500M`. A full store evicts nothing, so the workers wait. The
+    default [follows the smallest store host](limits.md#the-size-of-the-result-store). Needs no restart."""
 
     unknown_task_timeout: int = Field(default=600, ge=0, le=86_400)
     """Seconds for which a message [waits for another release](../howto/signatures.md) if its sender has a

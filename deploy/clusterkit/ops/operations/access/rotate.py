@@ -12,10 +12,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.config import addresses, cluster_files
+from clusterkit.ops.config import addresses, cluster_files, sizes
 from clusterkit.ops.config.roles import flower
 from clusterkit.ops.config.servers import Servers
-from clusterkit.ops.health import certificates, checks, rotation
+from clusterkit.ops.health import certificates, checks, rotation, store_size
 from clusterkit.ops.operations.deploy import existing_servers, extra_vars, prepare
 from clusterkit.ops.operations.deploy.credentials import Credentials
 from clusterkit.ops.operations.deploy.prepare import PREFLIGHT
@@ -120,7 +120,9 @@ def _started(
     phases = [PREFLIGHT, *playbook.phases(cluster, "rotate")]
     with locked_progress(cluster, title, phases, console) as progress:
         Clone(cluster).check_inventory()  # the playbook also applies the firewall, queues and users
-        yield progress, prepare.check_hosts(cluster, progress)
+        hosts = prepare.check_hosts(cluster, progress)
+        progress.notify(*store_size.check(cluster, sizes.memory_of(hosts)))
+        yield progress, hosts
 
 
 def _check_finish(cluster: Cluster, roles: list[str], *, force: bool, has_new_ca: bool = False) -> None:

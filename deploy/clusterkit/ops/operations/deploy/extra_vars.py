@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.build import broker_packages, helpers, release, servers
-from clusterkit.ops.config import footprint, operators
+from clusterkit.ops.config import footprint, operators, sizes
 from clusterkit.ops.config.roles import (
     flower,
     host,
@@ -92,7 +92,7 @@ def for_servers(cluster: Cluster, keys: Credentials, hosts: dict[str, HostFacts]
             "packages": packages.entries(cluster, broker_packages.pack(cluster)),
             "rabbitmq": rabbitmq.entries(cluster, keys.secrets, keys.pki, *servers.rabbitmq_paths(cluster)),
             "proxy": proxy.entries(cluster, keys.secrets, keys.pki),
-            "valkey": valkey.entries(cluster, keys.secrets, keys.pki),
+            "valkey": valkey.entries(cluster, keys.secrets, keys.pki, sizes.memory_of(hosts)),
         },
         "cluster_bundle": "",
     }

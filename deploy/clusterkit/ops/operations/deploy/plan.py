@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Any
 from clusterkit.ops.build import release
 from clusterkit.ops.common.errors import DeployError, ReleaseError
 from clusterkit.ops.common.progress import Progress
-from clusterkit.ops.config import addresses, app_report, app_settings, operators, routes
+from clusterkit.ops.config import addresses, app_report, app_settings, operators, routes, sizes
 from clusterkit.ops.config.host_requirements import refuse_mixed_stores
+from clusterkit.ops.health import store_size
 from clusterkit.ops.operations.deploy import (
     check,
     existing_servers,
@@ -71,8 +72,10 @@ def plan(cluster: Cluster, console: Console, *, allow_missing: bool = False) -> 
     pinned = record.pinned(cluster)
     notes = [pinned.why_pinned(cluster)] if pinned else []
     phases = [prepare.PREFLIGHT, prepare.BUILD, *playbook.phases(cluster, "up")]
-    title = f"cluster {cluster.name}: plan"
-    with vault.read_only(), Progress(title, phases, console, changed="pending") as progress:
+    with (
+        vault.read_only(),
+        Progress(f"cluster {cluster.name}: plan", phases, console, changed="pending") as progress,
+    ):
         clone = Clone(cluster, force=True)  # the plan shows in detail what an outdated clone would undo
         clone.check_inventory()
         cluster = membership.skip(cluster, progress)
@@ -80,6 +83,7 @@ def plan(cluster: Cluster, console: Console, *, allow_missing: bool = False) -> 
             cluster, progress, pinned.id if pinned else "", check=cluster.hosts, known={}
         )
         refuse_mixed_stores(hosts)
+        resized = store_size.check(cluster, sizes.memory_of(hosts))
         if not pinned:
             record.refuse_stopped(cluster, built.id)
             clone.check_app(built.id)
@@ -125,12 +129,13 @@ def plan(cluster: Cluster, console: Console, *, allow_missing: bool = False) -> 
             for host, left in membership.leaving(cluster).items()
         ),
         *(Change(action, "variable", name) for name, action in edited.items()),
+        *(Change("resize", "result store", "valkey", cluster.group("results")) for _ in resized),
         *plan_changes.definitions(cluster, on_broker),
         *plan_changes.of_hosts(cluster, hosts, outcome, operators.wanted(cluster, hosts)),
     ]
     if not record.current and not compared:
         changes += [Change("add", "queue", name) for name in cluster.queues]
-    return Plan(cluster.name, built.id, plan_changes.merged(changes), notes)
+    return Plan(cluster.name, built.id, plan_changes.merged(changes), [*notes, *resized])
 
 
 def _compare_tasks(

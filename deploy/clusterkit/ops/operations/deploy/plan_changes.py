@@ -106,9 +106,10 @@ def _services(cluster: Cluster, step: Step) -> Iterator[Change]:
         return
     # The next deployment after a handover deletes the definitions of the old worker nodes.
     explained = bool(summary or result["removed"] or result["retired"])
+    is_resized = f"{cluster.home}/valkey/memory.conf" in result["changed_paths"]  # also changes its checksum
     for change in _files(cluster, step):
         is_new_node = change.action == "resize" and summary.get(f"worker-{change.name}") == "add"
-        if not is_new_node and not (explained and _MANAGER_FILE.match(change.name)):
+        if not is_new_node and not ((explained or is_resized) and _MANAGER_FILE.match(change.name)):
             yield change
     if result["changed"] and not explained and not result["changed_paths"]:
         yield Change("run", "step", step.task, (step.host,), "enables a unit or creates a user")
@@ -119,6 +120,8 @@ def _files(cluster: Cluster, step: Step) -> Iterator[Change]:
         name = path.removeprefix(f"{cluster.home}/")
         if size := re.fullmatch(r"worker/sizes/(.+)\.json", name):
             yield Change("resize", "worker node", size[1], (step.host,))
+        elif name == "valkey/memory.conf":
+            yield Change("resize", "result store", "valkey", (step.host,))
         elif service := re.fullmatch(r"(\w+)/tls/\w+\.pem", name):
             yield Change("change", "certificate", service[1], (step.host,))
         else:

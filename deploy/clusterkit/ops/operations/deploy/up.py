@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, Final
 from rich.markup import escape
 
 from clusterkit.ops.build import bundle
-from clusterkit.ops.config import addresses, routes, urls
+from clusterkit.ops.config import addresses, routes, sizes, urls
 from clusterkit.ops.config.host_requirements import refuse_mixed_stores
-from clusterkit.ops.health import checks, problems
+from clusterkit.ops.health import checks, problems, store_size
 from clusterkit.ops.health.crashes import CrashWatch
 from clusterkit.ops.health.models import Hosts
 from clusterkit.ops.health.preflight.report import Report
@@ -216,6 +216,10 @@ class Deployment:
                 cluster, self._environment, self.progress, release_id, check=unknown, known=facts, early=early
             )
         refuse_mixed_stores(self.ready.hosts)
+        if resized := store_size.check(cluster, sizes.memory_of(self.ready.hosts)):
+            self.progress.notify(*resized)
+            for applied in self._known.applied.values():  # the size may have been changed by hand
+                applied.pop("valkey", None)
         if self._options.bundle:
             self.ready.variables["cluster_bundle"] = str(self._options.bundle.resolve())
 

@@ -1,0 +1,70 @@
+"""The limits that follow a host's memory or disk (docs/reference/limits.md). All sizes are in MiB."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from clusterkit.ops.common.errors import PreflightError
+from clusterkit.ops.config import apps
+from clusterkit.ops.inventory.model.fields import mebibytes
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from clusterkit.ops.config.host_requirements import HostFacts
+    from clusterkit.ops.inventory.model import Cluster, Group, GuestApp
+
+MIB: Final = 1024 * 1024
+#: Percent of a host's memory that remains after the system, the scheduler and the monitoring services.
+_USABLE: Final = 90
+#: Percent of a host's memory that is left to another role. The broker's is its memory alarm threshold.
+_RESERVED: Final[dict[Group, int]] = {"brokers": 40, "workers": 20}
+#: A store forks to rewrite its log and to synchronize a replica, which can double its memory use.
+_FORK_FACTOR: Final = 2
+#: Defaults are multiples of this, because a host's usable memory varies a little between kernels.
+_STEP: Final = 128
+#: The size of a store whose host was not inspected, such as the temporary one of `clusterkit check`.
+_UNINSPECTED: Final = 1024
+
+
+def memory_of(hosts: Mapping[str, HostFacts]) -> dict[str, int]:
+    """Return the memory of each of ``hosts``."""
+    return {name: facts.memory for name, facts in hosts.items()}
+
+
+def result_memory(cluster: Cluster, memory: Mapping[str, int], app: GuestApp | None = None) -> int:
+    """Return the size of the cluster's result store, or that of a further ``app``. ``memory`` is by host.
+
+    All replicas get the same size, because any of them can become the master.
+    """
+    if declared := (app or cluster).result_memory:
+        return mebibytes(declared)
+    hosts = [apps.store_host(cluster, app)] if app else cluster.group("results")
+    shares = [_store_share(cluster, host, memory[host]) for host in hosts if memory.get(host)]
+    return min(shares, default=_UNINSPECTED)
+
+
+def _store_share(cluster: Cluster, host: str, memory: int) -> int:
+    """Return the size of each store on ``host`` for which the inventory has none."""
+    # All containers of a Compose project share one machine.
+    groups = _RESERVED if cluster.service_backend == "compose" else cluster.hosts[host].groups
+    percent = _USABLE - sum(_RESERVED.get(group, 0) for group in groups)
+    declared = [cluster.result_memory, *(app.result_memory for app in apps.stores_on(cluster, host))]
+    remaining = memory * percent // 100 // _FORK_FACTOR - sum(mebibytes(size) for size in declared if size)
+    share = remaining // declared.count(None)
+    return max(share - share % _STEP, _STEP)
+
+
+def refuse_oversized_stores(cluster: Cluster, memory: Mapping[str, int]) -> None:
+    """Raise `PreflightError` if a host would run out of ``memory`` before its result stores are full."""
+    problems = []
+    for host in cluster.group("results"):
+        total = sum(result_memory(cluster, memory, app) for app in (None, *apps.stores_on(cluster, host)))
+        if memory.get(host) and total > memory[host] * _USABLE // 100:
+            problems.append(f"{host}: {total}M for results, of {memory[host]}M")
+    if problems:
+        raise PreflightError(
+            f"nothing was changed; `result_memory` exceeds {_USABLE} % of a host's memory:",
+            problems,
+            next_step="lower `result_memory`, or give these hosts more memory",
+        )

@@ -1,0 +1,48 @@
+"""Compare the size that a deployment gives the result store with the hosts and with the store's data."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Any, Final
+
+from clusterkit.ops.common.errors import PreflightError
+from clusterkit.ops.config import sizes
+from clusterkit.ops.config.sizes import MIB
+from clusterkit.ops.remote import session
+from clusterkit.runtime.errors import ClusterUnreachableError
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from clusterkit.ops.inventory.model import Cluster
+
+#: A store may shrink to this multiple of its data, as in the module `valkey_cluster`, which guards restarts.
+_HEADROOM: Final = 1.1
+
+
+def check(cluster: Cluster, memory: Mapping[str, int]) -> list[str]:
+    """Return a note if a deployment resizes the running store. ``memory`` has each host's MiB.
+
+    Raises:
+        PreflightError: the size exceeds a host's memory, or leaves less room than the data needs.
+    """
+    sizes.refuse_oversized_stores(cluster, memory)
+    if not (cluster.own_store and cluster.operator_file.exists()):
+        return []
+    try:
+        with session.store(cluster) as store:
+            info: Any = store.info("memory")
+    except ClusterUnreachableError:  # the deployment starts the store, and then tests a write
+        return []
+    wanted = sizes.result_memory(cluster, memory)
+    if wanted * MIB == info["maxmemory"]:
+        return []
+    needed = math.ceil(info["used_memory"] * _HEADROOM / MIB)
+    if wanted < needed:
+        raise PreflightError(
+            f"nothing was changed; the result store holds {info['used_memory'] // MIB}M, so a size of"
+            f" {wanted}M would leave no room for new results",
+            next_step=f"set `result_memory` to at least {needed}M, and run the command again",
+        )
+    before = f"{info['maxmemory'] // MIB}M" if info["maxmemory"] else "unlimited"
+    return [f"the result store's size (`result_memory`) changes from {before} to {wanted}M"]
