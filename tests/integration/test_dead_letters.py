@@ -123,7 +123,6 @@ BAD: dict[str, tuple[bytes, dict[str, Any], str]] = {
 }
 
 
-@pytest.mark.core
 def test_lists_rejected_messages_with_the_workers_reason(cluster: LocalCluster) -> None:
     for body, headers, _ in BAD.values():
         put(cluster, "default", body, **headers, **({"id": str(uuid.uuid4())} if headers else {}))
@@ -150,7 +149,6 @@ def test_lists_rejected_messages_with_the_workers_reason(cluster: LocalCluster) 
     assert "6 dead letters" in cluster.make("cluster-status").stdout
 
 
-@pytest.mark.core
 def test_delayed_unknown_task_is_dead_lettered_from_its_target_queue(
     cluster: LocalCluster, app: Celery
 ) -> None:
@@ -175,7 +173,6 @@ def test_expired_task_is_dead_lettered_and_replays_only_with_force(
     assert listed(cluster) == []
 
 
-@pytest.mark.core
 @pytest.mark.gate
 def test_replay_preserves_body_and_headers(cluster: LocalCluster) -> None:
     death = [{"queue": "io", "reason": "delivery_limit", "count": 1}]

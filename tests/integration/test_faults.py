@@ -46,7 +46,6 @@ def _healthy_afterwards(cluster: LocalCluster) -> Iterator[None]:
     cluster.healthy()
 
 
-@pytest.mark.core
 @pytest.mark.gate
 def test_a_task_whose_pool_process_is_killed_completes(cluster: LocalCluster, app: Celery) -> None:
     result, process = start_task(cluster, app, "default", 8)
@@ -54,12 +53,10 @@ def test_a_task_whose_pool_process_is_killed_completes(cluster: LocalCluster, ap
     assert result.get(timeout=WAIT_TIMEOUT) == 8
 
 
-@pytest.mark.core
 def test_a_task_that_kills_its_own_process_runs_again(app: Celery) -> None:
     assert "delivered again" in app.send_task("tasks.probes.crash", queue="default").get(timeout=WAIT_TIMEOUT)
 
 
-@pytest.mark.core
 def test_task_completes_and_node_restarts_after_the_node_is_killed(
     cluster: LocalCluster, app: Celery
 ) -> None:
@@ -87,7 +84,6 @@ def test_a_broker_restart_under_load_loses_nothing(cluster: LocalCluster, app: C
     assert [result.get(timeout=WAIT_TIMEOUT) for result in results] == list(range(len(results)))
 
 
-@pytest.mark.core
 def test_a_killed_broker_loses_no_confirmed_task(cluster: LocalCluster, app: Celery) -> None:
     control = operator_app(cluster.model).control
     assert control.ping(timeout=WAIT_TIMEOUT, limit=1), "a connection lies in the pool from here on"
@@ -132,7 +128,6 @@ def test_killed_broker_loses_no_submitted_task(cluster: LocalCluster, app: Celer
     assert len(found) - 5_000 <= 500, "at most a window was sent twice"
 
 
-@pytest.mark.core
 @pytest.mark.gate
 def test_retries_and_delays_work_on_quorum_queues(cluster: LocalCluster, app: Celery) -> None:
     started = time.monotonic()
@@ -152,7 +147,6 @@ def test_a_worker_restores_the_delay_binding_of_its_queue(cluster: LocalCluster,
     assert app.send_task("tasks.probes.echo", [1], queue="io", countdown=1).get(timeout=WAIT_TIMEOUT) == 1
 
 
-@pytest.mark.core
 def test_task_that_always_kills_its_process_is_dead_lettered(cluster: LocalCluster, app: Celery) -> None:
     dead = cluster.waiting(DEAD_LETTERS)
     sent = app.send_task("tasks.probes.crash", kwargs={"again": True}, queue="io")
@@ -167,7 +161,6 @@ def test_task_that_always_kills_its_process_is_dead_lettered(cluster: LocalClust
     assert app.send_task("tasks.probes.echo", [1], queue="io").get(timeout=WAIT_TIMEOUT) == 1
 
 
-@pytest.mark.core
 def test_refuses_an_undeclared_queue(app: Celery) -> None:
     with pytest.raises(NotAllowedError, match="Did you mean 'cpu'"):
         app.send_task("tasks.probes.echo", [1], queue="cpuu")
@@ -220,7 +213,6 @@ def test_publish_times_out_while_the_broker_is_down(cluster: LocalCluster, app: 
     assert back.get(timeout=WAIT_TIMEOUT) == "back"
 
 
-@pytest.mark.core
 def test_chord_completes_after_its_pool_processes_are_killed(cluster: LocalCluster, app: Celery) -> None:
     header = group(app.signature("tasks.probes.sleep", [0.5], queue="cpu") for _ in range(8))
     pool = cluster.pool("cpu")
@@ -234,7 +226,6 @@ def test_chord_completes_after_its_pool_processes_are_killed(cluster: LocalClust
     assert len(result.get(timeout=WAIT_TIMEOUT)) == 8
 
 
-@pytest.mark.core
 def test_warm_shutdown_lets_running_tasks_finish(cluster: LocalCluster, app: Celery) -> None:
     result, _ = start_task(cluster, app, "io", 10)
     cluster.make("cluster-restart", "SERVICE=worker-io")

@@ -64,7 +64,6 @@ def _traffic(request: pytest.FixtureRequest, app: Celery) -> Iterator[None]:
         yield
 
 
-@pytest.mark.core
 @pytest.mark.gate
 def test_requires_the_password(login: tuple[str, str, str]) -> None:
     url, user, _ = login
@@ -83,14 +82,12 @@ def test_requires_the_password(login: tuple[str, str, str]) -> None:
             assert http_get(url + path, auth).status_code == 401
 
 
-@pytest.mark.core
 @pytest.mark.gate
 def test_options_file_is_private(cluster: LocalCluster) -> None:
     options = cluster.home / "flower" / "flower.py"
     assert options.stat().st_mode & 0o777 == 0o600
 
 
-@pytest.mark.core
 @pytest.mark.gate
 def test_the_api_reports_every_node_and_a_finished_task(
     login: tuple[str, str, str], cluster: LocalCluster, app: Celery

@@ -223,7 +223,6 @@ def test_rate_limited_tasks_do_not_block_others_and_each_runs_once(
     wait_until_settled(cluster)
 
 
-@pytest.mark.core
 def test_cluster_rate_limit_applies_across_all_nodes(app: Celery, store: Any) -> None:
     mark, sent_at = str(uuid.uuid4()), time.time()
     sent = group(app.signature("promises.app.limited_together", [mark], queue=name) for name in POOLS)

@@ -97,7 +97,6 @@ def monitoring(cluster: LocalCluster) -> tuple[int, int]:
     return running["flower"], running["metrics"]
 
 
-@pytest.mark.core
 def test_a_release_under_load_loses_no_task_and_runs_none_twice(cluster: LocalCluster, source: Path) -> None:
     new_version(source, "two")
     before = monitoring(cluster)

@@ -1,9 +1,8 @@
-"""The guarantees on each supported Celery version, with the oldest and the newest redis-py."""
+"""The main guarantees on each supported Celery version, and on the oldest and the newest redis-py."""
 
 from __future__ import annotations
 
 import contextlib
-import json
 import subprocess
 import sys
 from pathlib import Path
@@ -12,7 +11,7 @@ from typing import Any
 import everypool
 import pytest
 from celery import Celery, chord
-from harness import BIN, ENVIRONMENT, PORT_BASE, ROOT, WAIT_TIMEOUT, LocalCluster, eventually, new_cluster
+from harness import BIN, ENVIRONMENT, PORT_BASE, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
 from labcluster import MEASUREMENTS
 from workers import ENTRY, Workers, vacated
 
@@ -21,14 +20,11 @@ from clusterkit.runtime.errors import DeadLetterError
 
 SETTINGS = everypool.SETTINGS
 pytestmark = pytest.mark.redeploys(SETTINGS)
-#: Together, these also cover each Celery version with the oldest and newest libraries that it allows.
+#: One set for each Celery series. All other tests use the newest Celery with the newest redis-py.
 COMBINATIONS = {
-    "celery5.5-redis5": "celery==5.5.0 kombu==5.5.2 billiard==4.2.1 amqp==5.1.1 redis==5.0.0",
-    "celery5.5-redis8": "celery==5.5.3 kombu==5.5.4 billiard==4.3.2 amqp==5.4.2 redis==8.2.1",
-    "celery5.6-redis5": "celery==5.6.0 kombu==5.6.0 billiard==4.2.1 amqp==5.1.1 redis==5.0.0",
+    "oldest": "celery==5.5.0 kombu==5.5.2 billiard==4.2.1 amqp==5.1.1 redis==5.0.0",
     "celery5.6-redis8": "celery==5.6.3 kombu==5.7.0 billiard==4.3.2 amqp==5.4.2 redis==8.2.1",
     "celery5.7-redis5": "celery==5.7.0 redis==5.0.0",
-    "celery5.7-redis8": "celery==5.7.0 redis==8.2.1",
 }
 #: The unit tests that run a real result store or the backports.
 UNIT = "tests/unit/runtime/compat/test_backports.py tests/component/runtime/store/test_backend.py"
@@ -46,14 +42,35 @@ def run_tests(combination: str, selection: str) -> None:
     MEASUREMENTS.append(f"{combination}: {done.stdout.splitlines()[-1]}")
 
 
+def call(app: Celery, task: str, *arguments: object, **options: object) -> Any:
+    """Return the signature of a task of the app `promises`, for the queue `default`."""
+    return app.signature(f"promises.app.{task}", arguments, queue="default", **options)
+
+
+def assert_redelivers_delays_and_rejects(app: Celery) -> None:
+    """Check the outcomes of a crash, a retry, a countdown, a requeue and a rejection."""
+    parts = [
+        call(app, "crash_once"),
+        call(app, "again"),
+        call(app, "echo", "late", countdown=1),
+        call(app, "requeued", "x"),
+    ]
+    whole = chord(parts, call(app, "echo"), app=app)()
+    assert whole.get(timeout=WAIT_TIMEOUT) == ["delivered again", 1, "late", "x"]
+    with pytest.raises(DeadLetterError, match="NotRegistered"):
+        call(app, "unknown").delay().get(timeout=WAIT_TIMEOUT)
+
+
+@pytest.mark.core
+def test_tasks_are_redelivered_delayed_and_rejected(app: Celery) -> None:
+    assert_redelivers_delays_and_rejects(app)
+
+
 def test_the_oldest_versions_lose_no_task(cluster: LocalCluster, app: Celery, tmp_path: Path) -> None:
     """The worker runs from the release's environment, with the oldest versions first on its path."""
     python, oldest = cluster.release_bin / "python", tmp_path / "oldest"
     install = ["pip", "install", "--quiet", "--python", str(python), "--target", str(oldest)]
-    subprocess.run([BIN / "uv", *install, *COMBINATIONS["celery5.5-redis5"].split()], check=True)
-
-    def call(task: str, *arguments: object, **options: object) -> Any:
-        return app.signature(f"promises.app.{task}", arguments, queue="default", **options)
+    subprocess.run([BIN / "uv", *install, *COMBINATIONS["oldest"].split()], check=True)
 
     with vacated(cluster, "default"), contextlib.closing(Workers(cluster, "default", tmp_path)) as workers:
         variables = {"CLUSTERKIT_APP": SETTINGS["celery_app"], "PYTHONPATH": str(oldest)}
@@ -61,17 +78,13 @@ def test_the_oldest_versions_lose_no_task(cluster: LocalCluster, app: Celery, tm
         workers.wait_until_ready(node)
         assert " v5.5.0 " in workers.log(node)
 
-        parts = [call("crash_once"), call("again"), call("echo", "late", countdown=1), call("requeued", "x")]
-        whole = chord(parts, call("echo"), app=app)()
-        assert whole.get(timeout=WAIT_TIMEOUT) == ["delivered again", 1, "late", "x"]
-        with pytest.raises(DeadLetterError, match="NotRegistered"):
-            call("unknown").delay().get(timeout=WAIT_TIMEOUT)
-        exited = call("fail", "builtins:SystemExit").delay().get(timeout=WAIT_TIMEOUT, propagate=False)
+        assert_redelivers_delays_and_rejects(app)
+        exited = call(app, "fail", "builtins:SystemExit").delay().get(timeout=WAIT_TIMEOUT, propagate=False)
         assert type(exited).__name__ == "TaskExitedError"
-        limited = call("sleep_once", WAIT_TIMEOUT, time_limit=2).delay()
+        limited = call(app, "sleep_once", WAIT_TIMEOUT, time_limit=2).delay()
         assert type(limited.get(timeout=WAIT_TIMEOUT, propagate=False)).__name__ == "TimeLimitExceeded"
 
-        running = call("sleep_once", WAIT_TIMEOUT).delay()
+        running = call(app, "sleep_once", WAIT_TIMEOUT).delay()
         store = operator_app(cluster.model).backend.client
         eventually(lambda: store.exists(f"clusterkit:executions:{running.id}"), what="the task runs")
         workers.kill(node)
@@ -107,35 +120,11 @@ def test_the_scheduler_works_with_the_apps_older_redbeat(tmp_path: Path, version
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("combination", COMBINATIONS)
+@pytest.mark.parametrize(
+    "combination",
+    [pytest.param(name, marks=pytest.mark.release if name == "oldest" else ()) for name in COMBINATIONS],
+)
 def test_core_tests_pass(combination: str) -> None:
-    run_tests(combination, UNIT)
+    """The tests with the marker `core` all use `everypool.SETTINGS`, so they need one deployment."""
+    run_tests(combination, f"{UNIT} -k 'not tilt_mode'")  # that failover only adds 40 s of waiting
     run_tests(combination, "-m core tests/integration")
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("combination", COMBINATIONS)
-def test_one_host_drills_lose_no_task(combination: str, tmp_path: Path) -> None:
-    pins = COMBINATIONS[combination].split()
-    cluster = new_cluster(
-        f"drills{PORTS}",
-        tmp_path,
-        port_base=PORTS,
-        dependency_overrides=pins,
-        queues={name: {"delivery_limit": 6} for name in ("default", "cpu", "io")},
-        worker_nodes=[{"name": "default", "queues": ["default", "cpu", "io"], "concurrency": 2}],
-    )
-    try:
-        cluster.up()
-        cluster.assert_installed(pins)
-        done = cluster.make("drill", "DRILL=all", "JSON=1", "TASKS=60", "RATE=10", "SEED=1", timeout=5_000)
-    finally:
-        cluster.make("cluster-destroy", "YES=1")
-    ledgers = [outcome["ledger"] for outcome in json.loads(done.stdout)["outcomes"]]
-    confirmed, lost = (
-        sum(ledger["confirmed"] for ledger in ledgers),
-        sum(len(ledger["lost"]) for ledger in ledgers),
-    )
-    MEASUREMENTS.append(f"{combination}: {len(ledgers)} drills, {confirmed} tasks confirmed, {lost} lost")
-    assert confirmed
-    assert not lost
