@@ -123,8 +123,7 @@ class Run:
                     name, f"{name} exited during start-up\n{self._log(name, exited=True)}"
                 )
         return all(
-            # A standby scheduler of 0.6.0 writes no file.
-            _pid_in(self.ready_files[name]) == state.pid or state.up_for(self.timeout)
+            _pid_in(self.ready_files[name]) == state.pid
             if name in self.ready_files
             else state.up_for(self.installed[name].start_seconds)
             for name, state in states.items()

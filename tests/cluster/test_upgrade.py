@@ -22,6 +22,9 @@ from labcluster import LAB, MEASUREMENTS, LabCluster, needs_docker
 from clusterkit.runtime import __version__
 
 pytestmark = [pytest.mark.long, pytest.mark.alone, pytest.mark.release]
+#: The latest release (CONTRIBUTING.md). Earlier commits have the same version, but were not released.
+PREVIOUS_VERSION = "1.0.0rc1"
+PREVIOUS_COMMIT = "86e4d13a"
 #: Only the clone that created a lab may remove it, so the leftovers of another run must have another name.
 NAME = f"{LAB}-{os.getpid()}"
 #: Paused from before the upgrade until after it, so that its tasks must be run by the new version.
@@ -68,15 +71,6 @@ RESULTS = {
 }
 
 
-def previous_release() -> tuple[str, str]:
-    """Return the commit and the version of the latest release other than this checkout's version."""
-    log = checkout.succeed(
-        ROOT, "git log --format='%h %s' -E --grep='^Release [0-9]+[.][0-9]+[.][0-9]+(rc[0-9]+)?$'"
-    )
-    releases = [(line.split()[0], line.split()[-1]) for line in log.splitlines()]
-    return next(release for release in releases if release[1] != __version__)
-
-
 @pytest.fixture
 def clone(tmp_path: Path) -> Iterator[Path]:
     """A clone of the previous release, with a lab of three blank hosts."""
@@ -85,7 +79,7 @@ def clone(tmp_path: Path) -> Iterator[Path]:
     checkout.clone(folder)
     checkout.succeed(folder, "git tag tested")
     try:
-        checkout.succeed(folder, f"git checkout --quiet {previous_release()[0]}")
+        checkout.succeed(folder, f"git checkout --quiet {PREVIOUS_COMMIT}")
         checkout.succeed(folder, f"./clusterkit lab up --hosts 3 --lab {NAME}")
         yield folder
     finally:
@@ -104,7 +98,6 @@ def test_upgrade_rollback_and_release_lose_no_task(clone: Path, tmp_path: Path) 
         lab = LabCluster(NAME, clone / "deploy" / "clusters" / NAME)
         return {lab.on(host, VERSION).strip() for host in ("h1", "h2", "h3")}
 
-    previous = previous_release()[1]
     kit("cluster up")
     library = shutil.copytree(clone / "deploy" / "clusterkit", tmp_path / "old" / "clusterkit")
     old = ENVIRONMENT | {"PYTHONPATH": str(library.parent)}
@@ -117,14 +110,12 @@ def test_upgrade_rollback_and_release_lose_no_task(clone: Path, tmp_path: Path) 
         try:
             assert load.stdout
             assert load.stdout.readline() == "ready\n"
-            settings = clone / "deploy" / "clusters" / NAME / "group_vars" / "all.yml"
-            settings.write_text(settings.read_text().replace("app_source: .\n", "app_source: tasks\n"))
             checkout.succeed(clone, "git checkout --quiet tested && ./clusterkit schema")
             kit("cluster preflight")
             kit("cluster up")
             assert versions() == {__version__}
             kit("cluster rollback")
-            assert versions() == {previous}
+            assert versions() == {PREVIOUS_VERSION}
             kit("cluster release")
             assert versions() == {__version__}
             assert old_producer(STATE, sent["waiting"]) == "PENDING"
@@ -142,6 +133,6 @@ def test_upgrade_rollback_and_release_lose_no_task(clone: Path, tmp_path: Path) 
     kit(f"queue dump celery.delayed {tmp_path / 'delayed'}")
     assert sent["tomorrow"] in (tmp_path / "delayed").read_text()
     MEASUREMENTS.append(
-        f"upgrade from {previous}, rollback and release: {ledger['confirmed']} tasks confirmed,"
+        f"upgrade from {PREVIOUS_VERSION}, rollback and release: {ledger['confirmed']} tasks confirmed,"
         f" 0 lost; calls waited {ledger['waits']} s"
     )

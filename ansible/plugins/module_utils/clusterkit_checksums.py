@@ -31,7 +31,7 @@ def line(path: Path | str, content: str) -> str:
 
 
 def started_edited(record: Path) -> bool:
-    """Return whether `record` names a file. A service that an older version of the kit started has none."""
+    """Return whether `record` names a file. A service that has never started has no record."""
     try:
         return record.stat().st_size > 0
     except FileNotFoundError:

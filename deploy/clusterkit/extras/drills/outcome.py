@@ -137,7 +137,7 @@ def read(directory: Path) -> Run:
     path = directory if directory.suffix == ".json" else directory / RESULT
     try:
         values = json.loads(path.read_text(encoding="utf-8"))
-        del values["passed" if "passed" in values else "well"]  # as 0.6.0 named it
+        del values["passed"]
         return TypeAdapter(Run).validate_python(values)
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise BadInputError(

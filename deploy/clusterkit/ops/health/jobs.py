@@ -197,7 +197,4 @@ class _Jobs:
         job = monitoring.job_name(self._cluster) if name == "prometheus" else name
         reply = self._get(host, "/prometheus/api/v1/query?query=up").raise_for_status().json()
         states = {series["metric"]["job"]: series["value"][1] for series in reply["data"]["result"]}
-        if job not in states:  # 0.6.0 did not scrape Alertmanager
-            up = problems.up(self._cluster)
-            return f"Prometheus has not scraped the job {job} (after an upgrade, run `{up}`)"
-        return "" if states[job] == "1" else f"Prometheus cannot scrape the job {job}"
+        return "" if states.get(job) == "1" else f"Prometheus cannot scrape the job {job}"

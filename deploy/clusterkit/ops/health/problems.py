@@ -186,7 +186,7 @@ def of_incompatible(cluster: Cluster, nodes: tuple[NodeStatus, ...]) -> list[Fin
 def of_exports(cluster: Cluster, digests: Mapping[str, str]) -> list[Finding]:
     """Return a remark for each external node or scheduler whose export differs from the inventory.
 
-    ``digests`` maps each replica, and `scheduler`, to its `NodeFile.digest`. Version 0.6.0 reports "".
+    ``digests`` maps each replica, and `scheduler`, to its `NodeFile.digest`, or to "" if that is unknown.
     """
     remarks = []
     for name in cluster.exported:

@@ -11,7 +11,6 @@ from clusterkit.ops.config.topology import DELAY_EXCHANGE, EXCHANGE
 from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.ops.health.problems import restart, restart_broker, up
 from clusterkit.ops.inventory import loader
-from clusterkit.ops.remote.definitions import shortcuts
 from clusterkit.ops.remote.replies import listening
 from clusterkit.runtime._config.capabilities import fitted
 from clusterkit.runtime._queues import health
@@ -104,9 +103,6 @@ def _missing(
     ]
     missing += [f"queue {queue['name']}" for queue in wanted["queues"] if queue["name"] not in queues]
     bindings = {_binding_key(binding) for binding in declared["bindings"]}
-    # Until `up` has upgraded a 0.6 cluster, kombu's chain of exchanges reaches the same delay queues.
-    for binding in declared["bindings"]:
-        bindings.update(map(_binding_key, shortcuts(binding, wanted)))
     missing += [
         f"binding {binding['source']} -> {binding['destination']}"
         for binding in wanted["bindings"]

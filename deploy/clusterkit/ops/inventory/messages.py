@@ -37,8 +37,6 @@ _SECTIONS: dict[str, type[BaseModel]] = {
 #: Removed keys, without list indexes, and what replaces each.
 _REMOVED: dict[KeyPath, str] = {
     ("keep_db_connections",): "delete it, and use PgBouncer (docs/howto/django.md#make-connections-cheap)",
-    ("autoscale",): "use external nodes, which your platform scales (docs/howto/external-workers.md)",
-    ("worker_nodes", "may_declare_queues"): "delete it once all replicas run an export of 0.6.0 or later",
 }
 _KINDS: dict[str, str] = {
     "int": "an integer",

@@ -29,7 +29,7 @@ KEYS: Final[dict[str, tuple[str, ...]]] = {
 _RESTORABLE: Final = ("vhosts", "exchanges", "queues", "bindings")
 #: Names of objects that RabbitMQ and Celery workers create automatically.
 _AUTOMATIC: Final = re.compile(r"|amq\..*|celeryev.*|.*celery\.pidbox")
-#: The source, destination and key of the binding with which kombu, like clusterkit 0.6, sends a delayed
+#: The source, destination and key of the binding with which a stock worker sends a delayed
 #: message down its chain of exchanges. The cluster's own bindings from that source are shortcuts.
 _DELAY_CHAIN: Final = ("celery_delayed_27", "celery_delayed_26", "0.#")
 
@@ -49,7 +49,7 @@ def additions(found: Definitions, own: Definitions) -> tuple[Definitions, list[s
         for item in found.get(section, []):
             if identity(section, item) in managed or _is_automatic(item):
                 continue
-            if section == "bindings" and _shortcuts_in_vhost(item, own):
+            if section == "bindings" and _shortcuts(item, own):
                 continue
             if section in _RESTORABLE or (section == "policies" and item["name"] in queues):
                 restorable.setdefault(section, []).append(item)
@@ -73,19 +73,16 @@ def identity(section: str, item: dict[str, Any]) -> str:
     return json.dumps([item.get(key) for key in KEYS[section]], sort_keys=True)
 
 
-def shortcuts(binding: dict[str, Any], wanted: Definitions) -> list[dict[str, Any]]:
+def _shortcuts(binding: dict[str, Any], wanted: Definitions) -> list[dict[str, Any]]:
     """Return the ``wanted`` bindings that together route the same messages as ``binding``, at less cost."""
     if (binding["source"], binding["destination"], binding["routing_key"]) != _DELAY_CHAIN:
         return []
     return [
         other
         for other in wanted.get("bindings", [])
-        if other["source"] == binding["source"] and other["routing_key"].startswith(("0.0.", "0.1."))
+        if (other["vhost"], other["source"]) == (binding["vhost"], binding["source"])
+        and other["routing_key"].startswith(("0.0.", "0.1."))
     ]
-
-
-def _shortcuts_in_vhost(binding: dict[str, Any], wanted: Definitions) -> list[dict[str, Any]]:
-    return [other for other in shortcuts(binding, wanted) if other["vhost"] == binding["vhost"]]
 
 
 def obsolete_bindings(actual: Definitions, wanted: Definitions) -> list[dict[str, Any]]:
@@ -96,7 +93,7 @@ def obsolete_bindings(actual: Definitions, wanted: Definitions) -> list[dict[str
     present = {identity("bindings", binding) for binding in actual["bindings"]}
     obsolete = _second_bindings(actual, wanted)
     for binding in actual["bindings"]:
-        replacements = {identity("bindings", shortcut) for shortcut in _shortcuts_in_vhost(binding, wanted)}
+        replacements = {identity("bindings", shortcut) for shortcut in _shortcuts(binding, wanted)}
         if replacements and replacements <= present:
             obsolete.append(binding)
     return obsolete

@@ -76,7 +76,7 @@ def _notes(reports: Mapping[str, Report], rows: list[dict[str, Any]]) -> Iterato
     if not reports:
         yield "No worker node has reported in the last minute."
     if silent := sorted(name for name, report in reports.items() if report.costs is None):
-        yield f"Not included, because of an older release or degraded mode: {list_names(silent)}."
+        yield f"Not included, because of degraded mode: {list_names(silent)}."
     if rows:
         yield "Stopped nodes are left out. Killed and running tasks add no time or memory."
     counted = (item for report in reports.values() for item in report.tasks.items())

@@ -53,7 +53,7 @@ def read(app: Celery, store: Any, prefix: str = "") -> Json:
     for node, pool in sorted(pools.items()):
         reply = _of_solo(store, node) if pool == "solo" else replies.get(node, {})
         if "tasks" not in reply:
-            why = "runs a release with an older clusterkit" if reply else _SILENT + _BLOCKED.get(pool, "")
+            why = "cannot list its tasks" if reply else _SILENT + _BLOCKED.get(pool, "")
             unknown.append(f"worker node {node} {why}")
         total += reply.get("total", 0)
         tasks += [{**task, "node": node, "pool": pool} for task in reply.get("tasks", ())]

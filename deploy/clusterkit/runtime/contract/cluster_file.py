@@ -32,7 +32,7 @@ SCALER: Final = "scaler-"
 #: In bytes: the `max_message_size` of clusterkit's own brokers. It also limits a result, which may be the
 #: next task's argument.
 MAX_MESSAGE_SIZE: Final = 16 * 2**20
-#: The version of the file's format. clusterkit 0.4 and earlier wrote none.
+#: The version of the file's format.
 FORMAT: Final = 1
 
 

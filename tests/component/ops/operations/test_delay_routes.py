@@ -1,4 +1,4 @@
-"""Each way to declare a topology replaces kombu's route to the delay queues, which 0.6.0 had too."""
+"""Each way to declare a topology replaces kombu's route to the delay queues, which stock workers add."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A cluster that clusterkit 0.5 or earlier deployed is refused before any change."""
+"""A cluster that a clusterkit older than 1.0.0rc1 deployed is refused before any change."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ import pytest
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.state import lock
 from clusterkit.ops.state.records import releases
-from clusterkit.ops.state.sharing import shared
+from clusterkit.ops.state.sharing import shared, snapshot
 from clusterkit.ops.state.sharing.old_cluster import OldClusterError
 from tests.unit.ops.conftest import Inventory
 
 ROOT = Path(__file__).parents[4]
-OLD_FILE = '{"cluster": "test", "role": "operator", "result_url": "redis://127.0.0.1:1/0"}'
+OLD_FILE = '{"format": 1, "cluster": "test", "role": "operator", "result_url": "redis://127.0.0.1:1/0"}'
 
 
 @pytest.mark.parametrize("command", ["up", "status"])
@@ -35,15 +35,17 @@ def test_commands_refuse_old_files_and_change_nothing(command: str, tmp_path: Pa
         check=False,
     )
     assert done.returncode == 4, done.stderr
-    assert "was deployed by clusterkit 0.5 or earlier" in " ".join(done.stderr.split())
-    assert "clusterkit 0.6.0 first" in " ".join(done.stderr.split())
+    assert "was deployed by a clusterkit older than 1.0.0rc1" in " ".join(done.stderr.split())
+    assert "1.0.0rc1 first, which is commit 86e4d13a" in " ".join(done.stderr.split())
     assert [path.name for path in state.iterdir()] == ["operator.json"]
 
 
 def test_refuses_old_state_on_the_hosts(inventory: Inventory, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = inventory.load()
-    monkeypatch.setattr(shared, "__version__", "0.5.0")
-    with lock.cluster_lock(cluster):
+    monkeypatch.setattr(shared, "__version__", "0.6.0")
+    with monkeypatch.context() as old, lock.cluster_lock(cluster):
+        old.setattr(snapshot, "FILES", (*snapshot.FILES, "scaled-hosts.yml"))  # only 0.x has this file
+        (cluster.state_dir / "scaled-hosts.yml").touch()
         releases.Record.load(cluster).deployed("r1", "up", ".", {})
     with pytest.raises(OldClusterError):
         shared.pull(cluster)
@@ -51,12 +53,23 @@ def test_refuses_old_state_on_the_hosts(inventory: Inventory, monkeypatch: pytes
         pass
 
 
+def test_accepts_the_state_of_the_first_release_candidate(
+    inventory: Inventory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = inventory.load()
+    monkeypatch.setattr(shared, "__version__", "1.0.0rc1")
+    with lock.cluster_lock(cluster):
+        releases.Record.load(cluster).deployed("r1", "up", ".", {})
+    with lock.cluster_lock(cluster):
+        assert [entry.id for entry in releases.Record.load(cluster).entries] == ["r1"]
+
+
 def test_accepts_the_hosts_once_the_old_version_has_destroyed_the_cluster(
     inventory: Inventory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = inventory.load()
     with monkeypatch.context() as old:
-        old.setattr(shared, "__version__", "0.5.0")
+        old.setattr(shared, "__version__", "0.6.0")
         with lock.cluster_lock(cluster):
             releases.Record.load(cluster).deployed("r1", "up", ".", {})
             shared.push(cluster)

@@ -362,25 +362,6 @@ def test_ignores_a_host_with_unsafe_state(
         assert drained(ben) == ["h2"]
 
 
-@pytest.mark.parametrize(
-    "name", ["scaled-hosts.yml", "autoscale.unfinished", "autoscale.failed", "broker-upgrade.json"]
-)
-def test_refuses_a_cluster_only_while_a_removed_command_has_work_left(
-    ann: Inventory, ben: Inventory, state_hosts: StateHosts, name: str
-) -> None:
-    drain(ann, "h2")
-    for path in filter(Path.exists, (state_hosts.state(host) / "state.json" for host in ann.load().hosts)):
-        state = json.loads(path.read_text())
-        state["files"][name] = ["", 0]
-        path.write_text(json.dumps(state))
-    if name == "autoscale.failed":
-        drain(ben, "h3")
-        assert drained(ann) == ["h2", "h3"]
-    else:
-        with pytest.raises(PreflightError, match=f"has {name}, from a command that has been removed"):
-            drain(ben, "h3")
-
-
 def test_shares_derived_queues(ann: Inventory, ben: Inventory) -> None:
     ben.write("celery_app: tasks.app:app\nservice_backend: systemd\n")
     with changing(ann) as cluster:

@@ -138,7 +138,7 @@ def test_asks_for_the_permissions_and_queues_that_the_code_uses(inventory: Inven
     ],
 )
 def test_refuses_an_id_that_is_unknown_or_unacceptable(inventory: Inventory, name: str, message: str) -> None:
-    inventory.write(f"celery_app: shop\naccepted_findings:\n  - no-producer\n  - {name}\n")
+    inventory.write(f"celery_app: shop\naccepted_findings:\n  - early-ack\n  - {name}\n")
     (problem,) = inventory.problems
     assert problem.startswith(f"group_vars/all.yml:4: accepted_findings[1]: {message}")
 

@@ -412,12 +412,10 @@ def test_reports_only_a_consumer_timeout_that_is_too_short(timeout: int, problem
     assert len(collect(declared=declared).problems) == problems
 
 
-def test_accepts_kombus_route_to_the_delay_queues() -> None:
+def test_reports_a_missing_route_to_the_delay_queues() -> None:
     others = [binding for binding in DECLARED["bindings"] if not binding["routing_key"].startswith("0.")]
     (problem,) = collect(declared={**DECLARED, "bindings": others}).problems
     assert "binding celery_delayed_27 -> celery_delayed_26" in problem
-    ends = {"source": "celery_delayed_27", "destination": "celery_delayed_26", "destination_type": "exchange"}
-    assert not collect(declared={**DECLARED, "bindings": [*others, ends | {"routing_key": "0.#"}]}).problems
 
 
 def test_reports_missing_queues_exchanges_bindings_and_policies() -> None:

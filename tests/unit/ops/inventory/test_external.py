@@ -157,12 +157,6 @@ def test_node_has_its_own_login_and_certificate(inventory: Inventory) -> None:
     assert own.client_certificate not in {"", hosted.client_certificate}
 
 
-def test_says_what_to_do_about_the_removed_key(inventory: Inventory) -> None:
-    inventory.nodes(HOSTED, f"{WEB}, may_declare_queues: false")
-    [problem] = inventory.problems
-    assert "may_declare_queues: has been removed: delete it" in problem
-
-
 @pytest.mark.parametrize("scope", [secrets.Scope.named("new"), secrets.Scope()])
 def test_node_may_declare_no_task_queue(inventory: Inventory, scope: secrets.Scope) -> None:
     cluster = mixed(inventory)

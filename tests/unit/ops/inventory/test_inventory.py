@@ -361,10 +361,10 @@ def invalid_date_message() -> str:
 
 MISTAKES = {
     "a removed key": (
-        {"x": "autoscale: {max_hosts: 5}"},
+        {"x": "keep_db_connections: true"},
         (
-            "7: autoscale: has been removed: use external nodes, which your platform scales"
-            " (docs/howto/external-workers.md)"
+            "7: keep_db_connections: has been removed: delete it, and use PgBouncer"
+            " (docs/howto/django.md#make-connections-cheap)"
         ),
     ),
     "a misspelt key at the top": (

@@ -17,7 +17,7 @@ from clusterkit.ops.operations.release.canary import MIN_LOOKS, Watch
 from clusterkit.ops.operations.release.canary_runs import Releases, Replies
 from clusterkit.ops.remote.handover import Pair
 from clusterkit.ops.state.records.releases import new_entry
-from clusterkit.runtime.contract.counters import BAD_OUTCOMES, OTHER, Counters, Report
+from clusterkit.runtime.contract.counters import BAD_OUTCOMES, Counters, Report
 from clusterkit.runtime.contract.replies import HURRY_COMMAND
 
 RELEASES = Releases("new", "old", ["pay", "mail"])
@@ -131,19 +131,6 @@ def test_does_not_pass_a_task_that_fails_only_on_the_new_release_for_some_argume
         nodes.run(NEW, "mail", outcome)
     assert nodes.switch("h1")[0] == ""
     assert nodes.watch.summary().endswith("too few runs to rule out a regression in mail")
-
-
-@pytest.mark.parametrize(("on_old", "verdict"), [("", "stopped"), ("failed", "not enough evidence")])
-def test_judges_a_task_that_a_node_of_the_previous_kit_counts_as_other(
-    nodes: Nodes, on_old: str, verdict: str
-) -> None:
-    def run() -> None:
-        nodes.run(OLD, OTHER, on_old)
-        nodes.run(NEW, "mail", "failed")
-
-    nodes.each_second = run
-    nodes.switch("h1")
-    assert nodes.watch.verdict == verdict
 
 
 def test_keeps_watching_a_rare_task_that_has_only_failed(nodes: Nodes) -> None:
@@ -293,7 +280,6 @@ def test_does_not_wait_for_an_old_node_that_was_stopped_first(nodes: Nodes) -> N
         ("cpu", {OLD: None}, "does not answer"),
         ("cpu", {OLD: None, NEW: None}, "does not answer"),
         ("cpu", {OLD: {"error": "x"}}, "does not count"),
-        ("cpu", {OLD: {"pid": 1, "recent": 10, "tasks": {}}}, "does not count"),  # as before 0.6.0
         ("", {}, "replaces no"),
     ],
 )

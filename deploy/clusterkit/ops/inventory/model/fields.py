@@ -77,21 +77,9 @@ def overlap(name: str, others: Iterable[str]) -> str:
     return ""
 
 
-#: The ids of deleted rules, which an inventory of 0.6.0 may accept.
-_FORMER_FINDINGS = {
-    "changed-defaults",
-    "default-time-limit",
-    "no-producer",
-    "redis-broker",
-    "stock-differences",
-}
-
-
 def _finding(value: str) -> str:
     from clusterkit.runtime._checks import rules  # noqa: PLC0415 - most commands do not need them
 
-    if value in _FORMER_FINDINGS:
-        return value
     known = {rule.id: rule for rule in rules.every()}
     if value not in known:
         acceptable = sorted(name for name, rule in known.items() if rule.acceptable)

@@ -68,7 +68,7 @@ def start_export(
         ) from error
     built = release.runtime_wheel(cluster.root)
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    for old in folder.glob("*clusterkit_runtime-*.whl"):  # up to 0.3, the name lacked "celery_"
+    for old in folder.glob("celery_clusterkit_runtime-*.whl"):
         old.unlink()
     return ClusterFile.load(path), Path(shutil.copy(built, folder))
 

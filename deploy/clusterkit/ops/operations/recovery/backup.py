@@ -78,7 +78,7 @@ class Backup:
     shared: Files = field(default_factory=dict, repr=False)
     """The file that the inventory's `extends` names, if any. It belongs beside the inventory directory."""
     release: ReleaseEntry | None = None
-    """The release that ran. clusterkit 0.5.0 recorded neither this nor the following fields."""
+    """The release that ran, if one was recorded."""
     paused: tuple[Pause, ...] = ()
     drained: tuple[DrainMark, ...] = ()
     statics: tuple[str, ...] = ()

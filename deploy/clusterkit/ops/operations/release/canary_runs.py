@@ -136,9 +136,6 @@ class Comparison:
         ours, theirs = self._new_runs(sides.new, new), _between(sides.old, old)
         for task in {*ours, *theirs, *sides.timings}:
             new_runs, old_runs = ours.get(task, Runs()), theirs.get(task, Runs())
-            if OTHER in theirs and task not in old["tasks"]:
-                # A node of 0.6.0 counts only 100 names. Any bad run of the others may be this task's.
-                old_runs = Runs({outcome: theirs[OTHER][outcome] for outcome in BAD_OUTCOMES})
             if any(old_runs[outcome] for outcome in BAD_OUTCOMES):
                 sides.flawed.add(task)
             if task not in sides.timings:

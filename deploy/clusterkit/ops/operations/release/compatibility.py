@@ -30,7 +30,7 @@ _OUTCOME: Final = (
 
 @dataclass(frozen=True)
 class Interface:
-    """The task names and the signatures of a release. Up to 0.5.0, releases recorded no signatures."""
+    """The task names and the signatures of a release. ``signatures`` is None if none were recorded."""
 
     tasks: Collection[str]
     signatures: Signatures | None = None

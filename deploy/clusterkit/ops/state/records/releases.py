@@ -41,7 +41,7 @@ class ReleaseEntry:
     Attributes:
         source: The location of the code that the release was built from.
         tasks: The queue of each task, by task name.
-        signatures: The parameters of the tasks, or None if the release is too old to report them.
+        signatures: The parameters of the tasks, or None if none were recorded.
         findings: The `Report.marks` of the compatibility report, or None if none was recorded.
         pinned: Whether `cluster up` keeps this release instead of rebuilding the app. True after a rollback,
             or if ``source`` is not the inventory's `app_source`.

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Self
 
 from pydantic import ConfigDict, Field, model_validator
 
-from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory.loader import SCALE_FILE
 from clusterkit.ops.inventory.model.app_settings import APP_SETTINGS_FILE
 from clusterkit.ops.inventory.omitted import ROUTING_FILE, Routing
@@ -34,13 +33,6 @@ FILES: Final = (
     *(_RELEASES, ROUTING_FILE, SCALE_FILE, "drained.json", "variables.json", BASELINE, "sealed"),
     *("takeover.json", "deployed.json", APP_SETTINGS_FILE, "own-vhost"),
 )
-#: Files of 0.6.0's removed commands -> what to do with 0.6.0 first. Empty if the file can be dropped.
-_REMOVED: Final = {
-    "scaled-hosts.yml": "run `host autoscale --remove` for each host that it added",
-    "autoscale.unfinished": "run `host autoscale` once more, which destroys its leftover machines",
-    "broker-upgrade.json": "run `broker upgrade` to finish the upgrade; clients may be blocked until then",
-    "autoscale.failed": "",
-}
 #: In the state directory: the last snapshot that was read or written, without its files.
 STAMP: Final = "snapshot.json"
 _NAME: Final = re.compile(r"[A-Za-z0-9][\w.-]*")
@@ -72,7 +64,8 @@ class Snapshot(Model):
     def _check_files(self) -> Self:
         for name, (text, _) in self.files.items():
             try:
-                valid = name in _REMOVED or (name in FILES and _is_safe(name, text))
+                # `apply` ignores other files, and `old_cluster` has the better error for their versions.
+                valid = _is_safe(name, text) if name in FILES else self.kit.startswith("0.")
             except (ValueError, LookupError, TypeError, AttributeError):
                 valid = False
             if not valid:
@@ -124,17 +117,7 @@ def apply(cluster: Cluster, snapshot: Snapshot) -> None:
 
     Local files are overwritten or deleted. If this machine has never synchronized with the hosts, its files
     are first backed up to `.cluster/<name>/unshared/`.
-
-    Raises:
-        PreflightError: the snapshot has work that only a removed command can finish.
     """
-    for name in snapshot.files.keys() & _REMOVED.keys():
-        if _REMOVED[name]:
-            raise PreflightError(
-                f"the state of cluster {cluster.name!r} has {name}, from a command that has been removed",
-                next_step=f"with clusterkit 0.6.0, {_REMOVED[name]}",
-            )
-        del snapshot.files[name]
     present, is_cache = collect(cluster), bool(stamp(cluster))
     for name, path in paths(cluster).items():
         if present.get(name) == snapshot.files.get(name):

@@ -15,7 +15,7 @@ from celery.worker import state
 
 from clusterkit.runtime._compat.internals import snapshot
 from clusterkit.runtime._config import profiles
-from clusterkit.runtime.contract.counters import BOUNDS, OTHER, Histogram
+from clusterkit.runtime.contract.counters import BOUNDS, Histogram
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.contract.store_keys import RUN_TIMES
 
@@ -61,7 +61,7 @@ class Watch:
         own = [
             seconds for name, seconds in longest.items() if not name.startswith(("celery.", "clusterkit."))
         ]
-        typical = longest.get(OTHER, median_high(own) if own else math.inf)  # 0.6.0 has stored `OTHER`
+        typical = median_high(own) if own else math.inf
         usual = max(longest.get(name, typical) for name in names)
         allowed = [getattr(request.task, "clusterkit_stalled_after", None) or 0 for request in requests]
         allowed.append(_LONG_TASKS if profiles.current() is profiles.PROFILES["long-tasks"] else 0)
