@@ -44,8 +44,13 @@ _HEADER: Final = """\
 # A line has an entry, then its properties. `[]` is a list's item, and `*` a key that is data.
 # A JSON field may be null or absent, and has no type here if the code does not show one.
 """
-#: Only clusterkit creates these objects.
-_INTERNAL: Final = {"Submission.__init__", "TaskQueue.__init__"}
+#: Only clusterkit uses these members.
+_INTERNAL: Final = {
+    "Submission.__init__",
+    "TaskQueue.__init__",
+    "CallFuture.cancel_requested",
+    "CallFuture.revoke",
+}
 _PROVISIONAL: Final = re.compile(
     r"stalled_after"
     r"|^(command|json) app |^key apps\b|--with-apps|\.apps\b"
@@ -190,7 +195,8 @@ def _definition(name: str, node: ast.stmt) -> Entries:
         for attribute in ast.walk(node):
             match attribute:
                 case ast.Attribute(ast.Name("self"), own, ast.Store()) if not own.startswith("_"):
-                    yield f"{name}.{own}", []
+                    if f"{node.name}.{own}" not in _INTERNAL:
+                        yield f"{name}.{own}", []
     elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
         yield from _parameters(name, node.args)
 

@@ -110,9 +110,14 @@ def ignored(folder: Path) -> frozenset[Path]:
     return frozenset(folder / name for name in listed.split("\0") if name.strip("./"))
 
 
+def dotenv_paths(folder: Path) -> list[Path]:
+    """Return the paths named `.env` in ``folder`` and in its direct subfolders."""
+    return [*folder.glob(".env"), *folder.glob("*/.env")]
+
+
 def left_out(folder: Path) -> list[str]:
     """Return the paths in ``folder`` that the app's wheel omits: git-ignored paths and `.env` files."""
-    paths = {*ignored(folder), *folder.glob(".env"), *folder.glob("*/.env")}
+    paths = {*ignored(folder), *dotenv_paths(folder)}
     return sorted(
         f"{path.relative_to(folder)}{'/' if path.is_dir() else ''}"
         for path in paths

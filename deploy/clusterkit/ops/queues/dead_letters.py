@@ -114,13 +114,15 @@ def describe_since(cluster: Cluster, since: datetime, *, as_warnings: bool = Fal
 
 
 def _count_since(cluster: Cluster, source: Source, since: datetime) -> Counter[str]:
-    # Before consuming, because the messages of an abandoned read would be requeued out of order.
+    selection = Selection(source=source, since=since)
     with connected(cluster) as connection:
+        # Before consuming, because the messages of an abandoned read would be requeued out of order.
         total = check_queue(connection, source.queue)
-    if total > _QUICKLY_READ:
-        raise ClusterkitError(f"the queue has {total:,} messages")
-    messages = read(cluster, Selection(source=source, since=since), lambda _: None)
-    return Counter(readable(dead.task) for _, dead in messages)
+        if total > _QUICKLY_READ:
+            raise ClusterkitError(f"the queue has {total:,} messages")
+        with sole_reader(cluster, connection, source.queue) as reader:
+            matching = filter(selection.matches, _parsed(cluster, reader, selection))
+            return Counter(readable(dead.task) for dead in matching)
 
 
 def count(cluster: Cluster) -> int:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.ops.build import release
+from clusterkit.ops.build import plain_folder, release
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import app_report, app_settings, routes
@@ -113,8 +113,8 @@ def dotenv_only(cluster: Cluster) -> list[str]:
     """Return the names of the variables that the app's `.env` files set, and that the inventory does not."""
     if cluster.app.kind in {"git", "index", "wheel"}:
         return []
-    folder, names = Path(cluster.app.location), set[str]()
-    for path in (folder / ".env", *folder.glob("*/.env")):
+    names = set[str]()
+    for path in plain_folder.dotenv_paths(Path(cluster.app.location)):
         with contextlib.suppress(PermissionError):
             if path.is_file():  # not a virtual environment, or a password manager's pipe
                 names.update(_ASSIGNMENT.findall(path.read_text(errors="replace")))
