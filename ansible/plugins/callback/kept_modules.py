@@ -4,14 +4,15 @@ Ansible zips each module with its libraries in every run, and the host compiles 
 takes half of a task's CPU time on the host. This plugin keeps the archives, and adds code that unpacks them
 into a persistent directory on the host, where Python caches the bytecode as usual.
 
-The plugin relies on internals of ansible-core 2.19 and 2.21. If Ansible stores the archives elsewhere,
-nothing is cached. If its `_CachedModule` class changes, Ansible warns and continues without the plugin.
+The plugin relies on internals of ansible-core 2.19 and 2.21. If they have changed, it raises an error;
+Ansible then warns and continues without the cache.
 """
 
 from __future__ import annotations
 
 import base64
 import hashlib
+import inspect
 import io
 import os
 import shutil
@@ -87,9 +88,10 @@ def self_unpacking(package: bytes, folder: str) -> bytes:
         zipfile.ZipFile(io.BytesIO(package)) as before,
         zipfile.ZipFile(made, "w", zipfile.ZIP_DEFLATED) as now,
     ):
+        first = before.getinfo(_FIRST)  # raises KeyError if Ansible has changed the layout
         for info in before.infolist():
             content = before.read(info)
-            if info.filename == _FIRST:
+            if info is first:
                 content += lines
             now.writestr(info, content)
     return made.getvalue()
@@ -104,6 +106,12 @@ class CallbackModule(CallbackBase):
 
     def v2_playbook_on_start(self, _playbook: Any) -> None:
         """Replace Ansible's per-run cache of zipped modules with a symlink to a persistent directory."""
+        if (
+            list(inspect.signature(_CachedModule.dump).parameters) != ["self", "path"]
+            or "zip_data" not in inspect.signature(_CachedModule).parameters
+            or b"ansiballz_cache" not in Path(inspect.getfile(_CachedModule)).read_bytes()
+        ):
+            raise RuntimeError("this Ansible stores its modules in another way, so they are not cached")
         name, remote = sources_digest(), os.environ.get(_VARIABLE, "")
         own = Path(constants.config.get_config_value("ANSIBLE_HOME"), "modules")
         folder = own / f"{name}-{'hosts' if remote else 'here'}"

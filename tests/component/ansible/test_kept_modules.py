@@ -84,3 +84,22 @@ def test_module_runs_when_the_cache_cannot_be_created(playbook: Path) -> None:
     file = playbook.parent / "file"
     file.touch()
     run(playbook, CLUSTERKIT_KEPT_MODULES=str(file / "below"))
+
+
+CHANGED_ANSIBLE = """
+from ansible.executor.module_common import _CachedModule
+from ansible.plugins.callback import CallbackBase
+
+dump = _CachedModule.dump
+_CachedModule.dump = lambda self, path, mode=None: dump(self, path)
+
+class CallbackModule(CallbackBase):
+    CALLBACK_TYPE = "aggregate"
+"""
+
+
+def test_warns_and_caches_nothing_if_ansible_has_changed(playbook: Path) -> None:
+    (playbook.parent / "callback_plugins").mkdir()
+    (playbook.parent / "callback_plugins" / "changed.py").write_text(CHANGED_ANSIBLE)
+    assert "so they are not cached" in " ".join(run(playbook).split())
+    assert not (playbook.parent / "home" / "modules").exists()

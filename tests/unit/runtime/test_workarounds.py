@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import re
 from dataclasses import replace
 from pathlib import Path
@@ -47,6 +48,30 @@ def test_patch_cites_a_report_or_a_script_or_says_why_not(patch: registry.Patch)
 def test_unmet_requirement_is_reported(requirement: str) -> None:
     with pytest.raises(ClusterkitError, match=re.escape(requirement)):
         replace(registry.PATCHES[0], requires=(requirement,)).check()
+
+
+def assigned_library_names(path: Path) -> set[str]:
+    """Return the attributes of imported libraries that the module ``path`` assigns, as `owner.name`."""
+    imported = set()
+    assigned = []
+    for node in ast.walk(ast.parse(path.read_bytes())):
+        if isinstance(node, ast.Import | ast.ImportFrom) and "clusterkit" not in ast.unparse(node):
+            imported |= {(alias.asname or alias.name).partition(".")[0] for alias in node.names}
+        elif isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
+            assigned.append(ast.unparse(node))
+    names = [name.split(".") for name in assigned if "(" not in name]
+    return {".".join(parts[-2:]) for parts in names if parts[0] in imported}
+
+
+def test_the_page_lists_the_patches_outside_the_registry() -> None:
+    registered = {
+        RUNTIME / "_compat" / f"{patch.function.partition(':')[0].replace('.', '/')}.py"
+        for patch in registry.PATCHES
+    }
+    modules = {*RUNTIME.parent.rglob("*.py"), *(ROOT / "ansible").rglob("*.py")} - registered
+    names = {name for path in modules for name in assigned_library_names(path)} - {"sys.argv"}
+    assert "Router.route" in names
+    assert [name for name in sorted(names) if f"`{name}`" not in patchtable.OTHERS] == []
 
 
 def test_extensions_page_names_modules_and_tests_that_exist(test_names: set[str]) -> None:

@@ -23,7 +23,7 @@ _PACKAGE: Final = "cluster_celery"
 _CLIENT_FILE: Final = "client.pem"
 #: The loader and the modules that it imports.
 _COPIED: Final = (
-    *("_compat/app/loader", "_compat/app/bindings"),
+    *("_compat/app/loader", "_compat/app/bindings", "_compat/app/targets"),
     *("contract/custom_properties", "contract/inspection", "contract/priority_order"),
     *("_compat/app/refusals", "contract/app_queues"),
     *("contract/parameters", "contract/stored_results", "contract/workflow"),

@@ -14,6 +14,7 @@ import selectors
 import socket
 import threading
 import time
+import warnings
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any, Final
 
@@ -211,7 +212,11 @@ def needs_ssh(cluster: Cluster, addresses: list[Address]) -> bool:
 
 
 def _network(cluster: Cluster) -> _Network:
-    socket.socket.connect, socket.getaddrinfo = _connect, _resolve  # type: ignore[method-assign,assignment]
+    if socket.socket.connect in (_socket.socket.connect, _connect):
+        socket.socket.connect = _connect  # type: ignore[method-assign,assignment]
+        socket.getaddrinfo = _resolve
+    else:
+        warnings.warn("another library has replaced socket.connect, so no SSH tunnel is used", stacklevel=1)
     network = _networks.setdefault(cluster.state_dir, _Network(cluster))
     network.update(cluster)
     return network

@@ -7,11 +7,11 @@ To add a patch, write a function in this package that applies it, and add an ent
 from __future__ import annotations
 
 import enum
-import inspect
 from dataclasses import dataclass
 from pkgutil import resolve_name
 from typing import Final
 
+from clusterkit.runtime._compat.app.targets import is_met
 from clusterkit.runtime._compat.versions import DEGRADED, NEEDS_BACKPORTS
 from clusterkit.runtime.errors import ClusterkitError
 
@@ -62,7 +62,7 @@ class Patch:
     def check(self) -> None:
         """Raise `ClusterkitError` if the installed libraries lack anything in ``requires``."""
         for requirement in self.requires:
-            if not _is_met(requirement):
+            if not is_met(requirement):
                 raise ClusterkitError(
                     f"an installed library is incompatible with clusterkit: it has no {requirement},"
                     f" which clusterkit's patch {self.function} needs",
@@ -350,18 +350,3 @@ def apply(role: Role) -> None:
             patch.check()
             resolve_name(f"{__package__}.{patch.function}")()
             _applied.add(patch)
-
-
-def _is_met(requirement: str) -> bool:
-    name, _, parameters = requirement.removesuffix(")").partition("(")
-    try:
-        target = resolve_name(name)
-    except (ImportError, AttributeError):
-        return False
-    if not parameters or str(target.__module__).startswith(__package__):  # a test applied it directly
-        return True
-    expected = parameters.split(", ")
-    actual = inspect.signature(target).parameters
-    # Instrumentation (Sentry, OpenTelemetry) may have wrapped the function with *args.
-    is_wrapped = any(parameter.kind is parameter.VAR_POSITIONAL for parameter in actual.values())
-    return is_wrapped or list(actual)[: len(expected)] == expected

@@ -134,3 +134,30 @@ def test_custom_options_are_sent_in_a_header(tmp_path: Path) -> None:
     (line,) = stockcelery.run(CUSTOM_OPTIONS, tmp_path)
     assert f"'application_headers': {headers}" in line
     assert "'user_id'" not in line
+
+
+CHANGED_LIBRARY = """
+from celery import Celery
+from celery.app import base, routes
+
+{change}
+try:
+    Celery().loader
+except RuntimeError as error:
+    print(error)
+"""
+
+
+@pytest.mark.parametrize(
+    ("change", "target"),
+    [
+        ("routes.Router.route = lambda self, name, options: None", "celery.app.routes:Router.route"),
+        ("del base.calculate_routing_key", "celery.app.base:calculate_routing_key"),
+    ],
+)
+def test_the_loader_refuses_a_library_whose_target_has_changed(
+    tmp_path: Path, change: str, target: str
+) -> None:
+    export(Producer(name="web"), cluster_file(), tmp_path)
+    (error,) = stockcelery.run(CHANGED_LIBRARY.format(change=change), tmp_path)
+    assert f"needs {target}(" in error

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from typing import TYPE_CHECKING
 
 import pytest
@@ -34,3 +35,15 @@ def test_only_the_first_login_to_a_dead_host_outlasts_the_clients_timeout(
     finally:
         if process := network.tunnels()["h1"]._process:
             process.communicate()
+
+
+def test_warns_instead_of_replacing_the_hook_of_another_library(
+    inventory: Inventory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def connect(*_: object) -> None: ...
+
+    cluster = inventory.load()
+    monkeypatch.setattr(socket.socket, "connect", connect)
+    with pytest.warns(UserWarning, match="no SSH tunnel"):
+        reachability._network(cluster)
+    assert socket.socket.connect is connect

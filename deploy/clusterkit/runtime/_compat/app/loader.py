@@ -14,7 +14,7 @@ import time
 from typing import Any
 
 from amqp import Channel
-from celery import signals
+from celery import VERSION, signals
 from celery.app import amqp, base, control, routes
 from celery.app.utils import Settings
 from celery.loaders.app import AppLoader
@@ -35,6 +35,26 @@ from clusterkit.runtime.contract import (
 
 from .bindings import DESTINATION, Bindings, UnroutableError
 from .refusals import patch_access_refused
+from .targets import is_met
+
+#: What `Loader` replaces (docs/celery-workarounds.md).
+TARGETS = [
+    "amqp:Channel.queue_declare(self, queue, passive)",
+    "amqp.channel:error_for_code(code, text)",
+    "celery.app.amqp:AMQP.Queues(self, queues)",
+    "celery.app.amqp:AMQP._create_task_sender(self)",
+    "celery.app.control:Control.broadcast(self, command, arguments, destination, connection)",
+    "celery.app.routes:Router.route(self, options, name, args, kwargs, task_type)",
+    "kombu.transport.pyamqp:Channel.prepare_message(self, body, priority, content_type, content_encoding)",
+]
+if VERSION >= (5, 5):
+    TARGETS.append("celery.app.base:calculate_routing_key(countdown, routing_key)")
+for _target in TARGETS:
+    if not is_met(_target):
+        raise RuntimeError(
+            f"the cluster's Celery loader needs {_target}, which the installed library does not have;"
+            " install Celery 5.4 to 5.7, or export this producer again with a newer clusterkit"
+        )
 
 #: The number of the broker's delay queues. kombu has this constant only from 5.5 on.
 _DELAY_BITS = 28

@@ -7,6 +7,7 @@ the proxy's content security policy. Tornado's templates escape every value.
 from __future__ import annotations
 
 import gc
+import logging
 import re
 import sys
 from pathlib import Path
@@ -26,6 +27,8 @@ from clusterkit.runtime.services.flower.task import TaskPage
 
 if TYPE_CHECKING:
     from clusterkit.runtime.services.flower.page import Page
+
+logger = logging.getLogger(__name__)
 
 _PAGES: Final[tuple[type[Page], ...]] = (
     QueuesPage,
@@ -88,7 +91,9 @@ def install(
     paths = [*Path(settings["template_path"]).glob("*.html"), *here.glob("templates/*.html")]
     templates = {path.name: path.read_text(encoding="utf-8") for path in paths}
     for name, pattern, replacement in _EDITS:
-        templates[name] = re.sub(pattern, replacement, templates[name], count=1)
+        templates[name], matches = re.subn(pattern, replacement, templates[name], count=1)
+        if not matches:
+            logger.warning("skipped an edit of Flower's %s: it has no %r; install Flower 2.2", name, pattern)
     settings["template_loader"] = template.DictLoader(templates)
     options = {"site": Site(retry_file, broker_api, broker_ca) if retry_file else None, "admin": admin}
     flower.urls.handlers[:] = [
