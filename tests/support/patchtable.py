@@ -60,8 +60,8 @@ if another library has replaced it. |
 | --- | --- | --- |
 | `_CachedModule.dump`, and the folder `ansiballz_cache` | [Keep the modules' archives]\
 (decisions/0022-module-cache.md) between runs. | Skipped with a warning. |
-| Ansible's `__init__.py` in each archive | Added code unpacks the archive on the host, so that Python caches \
-its bytecode. It runs as the module's user, usually root. | The task fails. |
+| Ansible's `__init__.py` in each archive | Added code unpacks the archive on the host, so that Python \
+caches its bytecode. It runs as the module's user, usually root. | The task fails. |
 | `PlaybookCLI.ask_passwords` | A subclass loads common plugins before Ansible forks. | Skipped with a \
 warning. |
 | The callback `v2_playbook_on_play_start` | Call `sys.exit` after an unreachable host in a play with \
