@@ -9,7 +9,8 @@ x-hardened: &hardened
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   read_only: true
-  tmpfs: ["/tmp:mode=1777,size=256m"]
+  # Up to half of the memory. Some libraries unpack or compile programs there.
+  tmpfs: ["/tmp:mode=1777,exec"]
   pull_policy: never
 
 services:

@@ -1,4 +1,4 @@
-"""Tasks for testing a cluster: echo, sleep, fail, crash and allocate memory."""
+"""Tasks for testing a cluster: echo, sleep, fail, crash, allocate memory and describe the process."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from pydantic import AfterValidator, Field, JsonValue
 
 from tasks.app import app
 from tasks.checks import checked
+from tasks.process import describe
 
 MAX_ECHO_BYTES = 64 * 1024
 MAX_SECONDS = 3600
@@ -37,6 +38,12 @@ ShortJson = Annotated[JsonValue, AfterValidator(_short)]
 def echo(value: ShortJson = None) -> JsonValue:
     """Return ``value`` unchanged. It can be any JSON value of at most 64 KiB."""
     return value
+
+
+@app.task
+def process() -> dict[str, str]:
+    """Return what a task's process inherits and is denied, such as its umask, limits and writable folders."""
+    return describe()
 
 
 @app.task

@@ -10,8 +10,10 @@ import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import labapp
+import plainprocess
 import pytest
 import vaults
 from celery import Celery
@@ -107,6 +109,37 @@ def test_worker_node_can_write_only_to_its_writable_directories(cluster: LabClus
     as_the_node = f"nsenter --mount --target {cluster.on(WORKERS[0], find).strip()}"
     cluster.on(WORKERS[0], f"{as_the_node} runuser -u clusterkit-worker touch /srv/reports/one")
     cluster.on(WORKERS[0], f"{as_the_node} touch /srv/another", code=1)
+
+
+def test_a_tasks_process_differs_from_a_plain_workers_only_as_listed(
+    cluster: LabCluster, app: Celery
+) -> None:
+    facts = app.send_task(plainprocess.TASK, queue="cpu").get(timeout=WAIT_TIMEOUT)
+    for name in (*labapp.SETTINGS["environment"], *labapp.SETTINGS["secrets"]):
+        del facts[f"variable {name}"]
+    script = plainprocess.script(f"{cluster.model.home}/releases/current/venv")
+    prepare = f"useradd --create-home plain && cat >/home/plain/run <<'END'\n{script}\nEND"
+    with cluster.changed("h1", prepare, "userdel --force --remove plain"):
+        cluster.on("h1", "systemd-run --wait --uid=plain sh -c 'sh /home/plain/run >/home/plain/printed'")
+        plainprocess.assert_differences_are_listed(
+            "systemd", facts, cluster.on("h1", "cat /home/plain/printed")
+        )
+
+
+@pytest.mark.gate
+def test_another_user_reads_what_a_task_wrote_but_no_secret(cluster: LabCluster, app: Celery) -> None:
+    path = "/srv/reports/march/total"
+    host = app.send_task("write", [path, "a report"], queue="cpu").get(timeout=WAIT_TIMEOUT)
+    password = urlsplit(
+        json.loads(cluster.on(host, "cat /opt/clusterkit/worker/cluster.json"))["broker_url"].split(";")[0]
+    ).password
+    search = (
+        f"grep -rlsF --exclude-dir=releases -e 'a report' -e -of-the-lab -e 'PRIVATE KEY' -e '{password}'"
+        " -e CLUSTERKIT_ENVIRONMENT= /srv /opt/clusterkit /etc/clusterkit /etc/systemd/system /run/clusterkit"
+        " /tmp /var/tmp /dev/shm /proc/[0-9]*/environ"
+    )
+    assert "/opt/clusterkit/worker/cluster.json" in cluster.on(host, search, code=None), "root finds secrets"
+    assert cluster.on(host, f"runuser -u nobody -- {search}", code=None).split() == [path]
 
 
 def test_systemd_keeps_a_node_running_after_an_out_of_memory_kill(cluster: LabCluster) -> None:

@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 from typing import Any
 
+import plainprocess
 import pytest
 from harness import ENVIRONMENT, ROOT, WAIT_TIMEOUT, eventually
 from maketargets import MAKE
@@ -144,6 +145,15 @@ def test_secret_files_are_accessible_only_to_their_owner(compose: Any) -> None:
 def test_a_worker_node_has_its_secret_file(compose: Any) -> None:
     script = "cat /proc/[0-9]*/environ | tr '\\0' '\\n' | sed -n 's/^KEY=//p' | sort -u | xargs cat"
     assert docker("exec", compose.container("worker-io")["Id"], "sh", "-c", script).strip() == "a key"
+
+
+def test_a_tasks_process_differs_from_a_plain_workers_only_as_listed(compose: Any) -> None:
+    facts = json.loads(compose.client("submit.py", plainprocess.TASK, "--wait"))
+    del facts["variable KEY"]  # the inventory's secret
+    image = compose.container("worker-default")["Image"]
+    script = plainprocess.script("/opt/clusterkit/releases/*/venv")
+    plain = docker("run", "--rm", "--entrypoint=sh", image, "-c", script)
+    plainprocess.assert_differences_are_listed("Compose", facts, plain)
 
 
 def test_containers_are_confined_and_reachable_on_loopback_only(compose: Any) -> None:

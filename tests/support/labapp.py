@@ -71,6 +71,14 @@ def load_model(**_):
     except OSError as error:
         raise SystemExit(f"cannot load the model: {{error}}")
 """
+_WRITE: Final = """\
+@app.task(name="write")
+def write(path, text):
+    os.makedirs(os.path.dirname(path), exist_ok=True)
+    with open(path, "w") as file:
+        file.write(text)
+    return os.uname().nodename
+"""
 _PYPROJECT: Final = """\
 [build-system]
 requires = ["setuptools>=80"]
@@ -119,6 +127,6 @@ def create(lab: LabCluster) -> None:
 
 def new_version(lab: LabCluster, version: str, *more: str) -> None:
     """Rewrite the app with a new ``version``, and append the lines ``more``."""
-    load.new_version(lab.root / source(lab), version, _MODEL, *more)
+    load.new_version(lab.root / source(lab), version, _MODEL, _WRITE, *more)
     file = lab.root / source(lab) / "ledger" / "app.py"
     file.write_text(file.read_text().replace('app = Celery("ledger")', "from tasks.app import app"))

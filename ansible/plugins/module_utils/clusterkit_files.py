@@ -112,7 +112,11 @@ class FileSet:
             self.changed.append(str(path))
             if self._module.check_mode:
                 return
-            path.mkdir(parents=True, mode=0o700)
+            umask = os.umask(0o022)  # on a hardened host, the owner could not enter the new parents
+            try:
+                path.mkdir(parents=True, mode=0o700)
+            finally:
+                os.umask(umask)
         elif wanted.get("keep"):
             return
         self._attributes(path, wanted, os.O_DIRECTORY)

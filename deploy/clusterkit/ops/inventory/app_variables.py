@@ -13,9 +13,11 @@ from clusterkit.runtime._config import url_variables
 
 #: Keys that define the app's environment variables, at the top level and in each worker node.
 APP_VARIABLES: Final = ("environment", "secrets")
+#: The `PATH` of a service, before the app's programs are put in front.
+SYSTEM_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 #: Set by clusterkit, or able to make a service load code from outside its release.
-_RESERVED_VARIABLES = re.compile(r"CLUSTERKIT_.*|PATH|PYTHONPATH|PYTHONHOME|NOTIFY_SOCKET")
+_RESERVED_VARIABLES = re.compile(r"CLUSTERKIT_.*|PYTHONPATH|PYTHONHOME|NOTIFY_SOCKET")
 _NO_SOURCE: Final = (
     "must name the source of the secret, not its value. Use"
     " {file: secrets.yml}, {variable: NAME} or {command: pass show NAME}"
@@ -51,6 +53,23 @@ def _placeholder(value: str) -> str:
     if re.search(r"\$\{?CLUSTERKIT_\w*URL", value) and value not in url_variables.KEYS:
         raise ValueError(f"would not be replaced: the whole value must be {' or '.join(url_variables.KEYS)}")
     return value
+
+
+def _expand_path(variables: dict[str, str]) -> dict[str, str]:
+    if "PATH" not in variables:
+        return variables
+    folders = [SYSTEM_PATH if part in {"$PATH", "${PATH}"} else part for part in variables["PATH"].split(":")]
+    for folder in folders:
+        if not folder.startswith("/") or "$" in folder:
+            raise ValueError(f"PATH contains {folder!r}: use absolute paths and $PATH, as in /opt/bin:$PATH")
+    return variables | {"PATH": ":".join(folders)}
+
+
+def _umask(value: Any) -> Any:
+    # A task must be able to use its own files, hence the first digit.
+    if isinstance(value, str) and re.fullmatch(r"0?0[0-7]{2}", value):
+        return value
+    raise ValueError('must be three octal digits in quotes, starting with 0, such as "027"')
 
 
 def _text(value: Any) -> Any:
@@ -109,7 +128,10 @@ VariableName = Annotated[str, AfterValidator(_variable_name)]
 VariableValue = Annotated[
     str, BeforeValidator(_text), AfterValidator(variable_value), AfterValidator(_placeholder)
 ]
-Environment = Annotated[dict[VariableName, VariableValue], BeforeValidator(none_as_empty)]
+Environment = Annotated[
+    dict[VariableName, VariableValue], BeforeValidator(none_as_empty), AfterValidator(_expand_path)
+]
+Umask = Annotated[str, BeforeValidator(_umask)]
 Secret = Annotated[SecretSource, BeforeValidator(_secret_source)]
 SecretSources = Annotated[
     dict[VariableName, Annotated[AppSecret, BeforeValidator(_secret_source)]],

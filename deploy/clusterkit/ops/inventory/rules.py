@@ -339,7 +339,7 @@ _NOT_EXTERNAL: Final = {
 #: Keys that need a host that runs the app.
 _OF_RELEASES: Final = (
     *("app_source", "dependency_groups", "exclude_packages", "dependency_overrides", "python"),
-    *("system_packages", "writable", "working_directory", "canary", "stop_timeout"),
+    *("system_packages", "writable", "umask", "working_directory", "canary", "stop_timeout"),
 )
 
 

@@ -1,4 +1,4 @@
-"""Prepares a process for the app: the cluster's URLs, its working directory, and the `app_setup` function.
+"""Prepares a process for the app: its environment, its working directory, and the `app_setup` function.
 
 A release records the last two, so a rollback restores them.
 """
@@ -9,13 +9,17 @@ import importlib.metadata
 import inspect
 import json
 import os
+import sys
 import sysconfig
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.runtime._config import url_variables
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
 from clusterkit.runtime.errors import BadInputError
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
 
 #: A package without code that the build adds to a release, and its file with the release's `app_setup`.
 SETTINGS_PACKAGE: Final = "clusterkit_release"
@@ -33,6 +37,8 @@ IGNORED_REQUIREMENTS: Final = "ignored-requirements"
 STATE_VARIABLE: Final = "CLUSTERKIT_STATE_FOLDER"
 #: Set by `clusterkit dev`: the folder that stands in for `APP_FOLDER`.
 SOURCE_VARIABLE: Final = "CLUSTERKIT_DEV_SOURCE"
+#: The inventory's `umask`. Service managers start every process with 077, which suits only the servers.
+UMASK_VARIABLE: Final = "CLUSTERKIT_UMASK"
 #: The result of the `app_setup` function, once it has run.
 _returned: Final[list[Any]] = []
 
@@ -64,12 +70,23 @@ def working_directory(*, for_hook: bool = False) -> Path | None:
     return installed(PROJECT_FOLDER) if for_hook and (installed(PROJECT_FOLDER) / MANAGE).exists() else None
 
 
+def activate(variables: Mapping[str, str]) -> dict[str, str]:
+    """Apply the umask in ``variables``, and return the variables that activate this virtual environment."""
+    if umask := variables.get(UMASK_VARIABLE):
+        os.umask(int(umask, 8))
+    if sys.prefix == sys.base_prefix:  # an external node's image may have no virtual environment
+        return {}
+    folders = [sysconfig.get_path("scripts"), *os.get_exec_path(variables)]
+    return {"PATH": os.pathsep.join(dict.fromkeys(folders)), "VIRTUAL_ENV": sys.prefix}
+
+
 def set_up() -> None:
-    """Resolve `url_variables`, change to the app's folder, and call the release's `app_setup`, if any.
+    """Activate the release, resolve `url_variables`, change to the app's folder, and call any `app_setup`.
 
     Raises:
         BadInputError: the function does not exist, or is `async`.
     """
+    os.environ.update(activate(os.environ))
     if url_variables.KEYS.keys() & os.environ.values():
         path = os.environ.get(CONFIG_VARIABLE)
         file = ClusterFile.load(path).to_json() if path else url_variables.NO_CLUSTER

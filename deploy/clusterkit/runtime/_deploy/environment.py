@@ -71,6 +71,7 @@ def with_files(variables: Mapping[str, str]) -> dict[str, str]:
     os.close(exited)
     os.close(lock)
     for name, value in files.items():
+        Path(folder, name).touch(0o600)
         Path(folder, name).write_bytes(base64.b64decode(value[1:]))
         Path(folder, name).chmod(0o400)
     return {**variables, **{name: str(Path(folder, name)) for name in files}}

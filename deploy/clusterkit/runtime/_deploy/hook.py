@@ -83,6 +83,7 @@ def run(order: HookOrder) -> list[CommandResult]:
     results: list[CommandResult] = []
     with tempfile.TemporaryDirectory() as folder, _locked():
         cluster_file = Path(folder) / "cluster.json"
+        cluster_file.touch(0o600)
         cluster_file.write_text(order.cluster_file, encoding="utf-8")
         # Unbuffered, or a Python program that is killed on timeout would lose its output.
         variables = {"PYTHONUNBUFFERED": "1", **with_files(order.variables)}
@@ -93,9 +94,9 @@ def run(order: HookOrder) -> list[CommandResult]:
             variables[app_setup.STATE_VARIABLE] = str(Path.cwd())
         Path(folder, "sitecustomize.py").write_text(_SITECUSTOMIZE.format(prefix=sys.prefix), "utf-8")
         variables["PYTHONPATH"] = os.pathsep.join(filter(None, [folder, variables.get("PYTHONPATH")]))
+        variables |= app_setup.activate(os.environ | variables)
         # Always UTF-8; os.environ would use the locale's encoding.
         environment = os.environb | {name.encode(): value.encode() for name, value in variables.items()}
-        environment[b"PATH"] = os.fsencode(Path(sys.executable).parent) + b":" + environment[b"PATH"]
         for command in order.commands:
             code, output = run_command(command, environment, order.time_limit, directory)
             results.append(CommandResult(command, code, redacted(output, secrets)[-_MAX_OUTPUT:]))

@@ -52,6 +52,10 @@ def run(options: list[str]) -> NoReturn:
     role, node = _prepare()
     if node:
         options = [*node.options, *(_worker_options(node, options) if role == "worker" else ()), *options]
+    else:
+        # supervisord leaves a pipe open there, on which a task's subprocess would wait forever.
+        with Path(os.devnull).open("rb") as empty:
+            os.dup2(empty.fileno(), 0)
     # Some apps look for `celery` in sys.argv[0].
     script = Path(sys.argv[0]).with_name("celery")
     celery = [str(script)] if script.is_file() else ["-P", "-m", "celery"]

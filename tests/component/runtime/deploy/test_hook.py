@@ -145,6 +145,14 @@ def test_redacts_secrets_from_the_output(tmp_path: Path, secret: str, command: s
         assert not part or part not in result.output
 
 
+def test_a_hook_has_the_umask_and_the_path_of_tasks_and_a_private_cluster_file(tmp_path: Path) -> None:
+    variables = {"CLUSTERKIT_UMASK": "002", "PATH": "/opt/tools:/usr/bin"}
+    (result,) = run(
+        'umask; echo "$PATH"; stat -c %a "$CLUSTERKIT_CONFIG"', directory=tmp_path, variables=variables
+    )
+    assert result.output.splitlines() == ["0002", f"{sys.prefix}/bin:/opt/tools:/usr/bin", "600"]
+
+
 def test_kills_the_process_group_of_a_command_that_times_out(tmp_path: Path) -> None:
     commands = "echo started; sleep 1000 & echo $! > pid; mv pid child; wait", "echo more"
     for limit in (1, 60):  # on a busy machine, the first limit can end the shell before it has a child

@@ -641,9 +641,14 @@ NO_SOURCE = (
             ),
         ),
         (
-            "environment: {PATH: x}",
-            "environment.PATH: PATH is reserved by clusterkit: choose another name",
+            "environment: {PYTHONPATH: x}",
+            "environment.PYTHONPATH: PYTHONPATH is reserved by clusterkit: choose another name",
         ),
+        (
+            "environment: {PATH: $HOME/bin}",
+            "environment: PATH contains '$HOME/bin': use absolute paths and $PATH, as in /opt/bin:$PATH",
+        ),
+        ("umask: 22", 'umask: must be three octal digits in quotes, starting with 0, such as "027"'),
         (
             "secrets: {CLUSTERKIT_X: {variable: X}}",
             "secrets.CLUSTERKIT_X: CLUSTERKIT_X is reserved by clusterkit: choose another name",

@@ -79,6 +79,7 @@ class App:
                 "CLUSTERKIT_APP": self.cluster.celery_app,
                 "CLUSTERKIT_RELEASE": self.release,
                 CONFIG_VARIABLE: file["path"],
+                app_setup.UMASK_VARIABLE: self.cluster.umask,
                 **variables,
             },
             # On a shared host, the service stops before the servers do.
@@ -87,6 +88,8 @@ class App:
             "fingerprint": fingerprint(file["content"]),
             "reads": [file["path"]],
         }
+        if self.cluster.systemd:  # the service's user has no home, where many programs keep their caches
+            service["environment"]["HOME"] = service["working_directory"]
         if packed := environment.packed(self.environment.of(name)):
             service["command"] = f"{self.programs}/python -I -m {environment.COMMAND} {service['command']}"
             service["secret_environment"] = {environment.VARIABLE: packed}

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from clusterkit.ops.config.roles.app import RUN
 from clusterkit.ops.config.roles.app import node_file as common_file
 from clusterkit.ops.config.roles.shapes import service_set
+from clusterkit.ops.inventory.app_variables import SYSTEM_PATH
 from clusterkit.ops.inventory.model.workers import RESIZED_POOLS, Sizes
 from clusterkit.runtime._checks.review import kibibytes
 from clusterkit.runtime._config import profiles
@@ -31,7 +32,7 @@ _SLOT: Final = "{slot}"
 _WATCHDOG: Final = 40
 _ASYNCIO_POOL: Final = "clusterkit.runtime._worker.execute.asyncio_pool:TaskPool"
 #: A hook gets none of the operator's environment.
-_HOOK_VARIABLES: Final = ("PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG=C.UTF-8")
+_HOOK_VARIABLES: Final = (f"PATH={SYSTEM_PATH}", "LANG=C.UTF-8")
 
 
 def entries(app: App, cores: Mapping[str, int]) -> dict[str, dict[str, Any]]:
@@ -49,9 +50,8 @@ def _entry(app: App, host: str, cores: int) -> dict[str, Any]:
     directories: list[Directory] = [
         {"path": f"{cluster.home}/{name}"} for name in ("worker", "worker/state", "worker/sizes")
     ]
-    # These may already exist and be shared.
     writable = dict.fromkeys(path for node in nodes for path in cluster.writable_by(node))
-    directories += [{"path": path, "keep": True} for path in writable]
+    directories += [_writable(cluster, path) for path in writable]
     sizes = [_size_file(cluster, node, cores) for node in nodes if node.pool in RESIZED_POOLS]
     return {
         "service_set": service_set(
@@ -64,6 +64,11 @@ def _entry(app: App, host: str, cores: int) -> dict[str, Any]:
         ),
         "queues": {node.name: list(node.queues) for node in nodes},
     }
+
+
+def _writable(cluster: Cluster, path: str) -> Directory:
+    """Return a directory as a task would create it. One that exists may be shared, and stays as it is."""
+    return {"path": path, "mode": f"{0o777 & ~int(cluster.umask, 8):04o}", "keep": True}
 
 
 def _on_host(app: App, node: WorkerNode, host: str, cores: int) -> Service:
@@ -177,10 +182,12 @@ def hook(cluster: Cluster, release: str, request: str) -> dict[str, Any]:
     directories: list[dict[str, Any]] = [
         *({"path": f"{home}/{name}", "owner": owner} for name in ("worker", "worker/state")),
         # The first hook runs before the worker role has created these.
-        *({"path": path, "owner": owner, "keep": True} for path in cluster.writable),
+        *({**_writable(cluster, path), "owner": owner} for path in cluster.writable),
     ]
     command = ["runuser", "-u", owner, "--"] if owner else []
     command += ["env", "-i", *_HOOK_VARIABLES, f"CLUSTERKIT_HOME={home}"]
+    if cluster.systemd:
+        command.append(f"HOME={home}/worker/state")
     command += [f"{home}/releases/{release}/venv/bin/python", "-I", "-m", "clusterkit.runtime._deploy.hook"]
     return {
         "user": owner,

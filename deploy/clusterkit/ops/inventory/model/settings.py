@@ -11,6 +11,7 @@ from clusterkit.ops.inventory.app_variables import (
     APP_VARIABLES,
     Environment,
     SecretSources,
+    Umask,
 )
 from clusterkit.ops.inventory.hooks import Hooks
 from clusterkit.ops.inventory.model.alerts import Alerts
@@ -93,7 +94,7 @@ class Settings(Model):
     """Environment variables for the app, as `NAME: value`. They are set for worker nodes, the scheduler and
     the import check of a new release. Values must be strings; Jinja syntax in them is not expanded.
     The values `$CLUSTERKIT_BROKER_URL` and `$CLUSTERKIT_RESULT_URL` become the cluster's URLs, also in a
-    producer's `celery.env`."""
+    producer's `celery.env`. `PATH: /opt/bin:$PATH` extends the search path; the app's programs stay first."""
 
     secrets: SecretSources = Field(default={})
     """Secret environment variables for the app, as `NAME: source`, such as `TOKEN: {file: secrets.yml}`."""
@@ -106,6 +107,10 @@ class Settings(Model):
     """Directories that all worker nodes may write to, such as `/srv/reports`. Missing directories are
     created; existing ones keep their owner and mode. With systemd, most other paths are read-only; each
     node has a private, writable `/tmp` and `/var/tmp`."""
+
+    umask: Umask = "022"
+    """The umask of tasks, hooks and the scheduler, in quotes. It also sets the mode of new `writable`
+    directories. With the default, other users, such as a web server, can read what a task writes there."""
 
     working_directory: Literal["app", "state"] = "app"
     """Where tasks and hooks run. `app`: in the app's folder, if it has one; with systemd or Compose, that

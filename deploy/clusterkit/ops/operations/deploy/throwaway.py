@@ -18,6 +18,7 @@ from clusterkit.ops.build import servers
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config import topology
 from clusterkit.ops.config.roles import rabbitmq, valkey
+from clusterkit.ops.inventory.app_variables import SYSTEM_PATH
 from clusterkit.ops.inventory.model.cluster import GROUPS, Host
 from clusterkit.ops.inventory.model.ports import PORT_OFFSETS, Ports
 from clusterkit.runtime._config.capabilities import fitted
@@ -49,7 +50,7 @@ class Process:
         self._log = cluster.home / f"{service['name']}.log"
         variables = {name: os.environ[name] for name in ("HOME", "USER", "LOGNAME") if name in os.environ}
         variables |= {
-            "PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
+            "PATH": SYSTEM_PATH,
             "LANG": "C.UTF-8",
             "CLUSTERKIT_HOME": str(cluster.home),
         }

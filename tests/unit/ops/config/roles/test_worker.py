@@ -58,7 +58,7 @@ def test_node_writable_directories_apply_to_its_service() -> None:
     assert service_of()["writable"] == []
     found = set_of(writable=("/srv/reports",))
     assert found["services"][0]["writable"] == ["/srv/reports"]
-    assert {"path": "/srv/reports", "keep": True} in found["directories"]
+    assert {"path": "/srv/reports", "mode": "0755", "keep": True} in found["directories"]
 
 
 @pytest.mark.parametrize(
@@ -143,4 +143,6 @@ def test_wraps_celery_command_only_when_the_app_has_environment_variables() -> N
 def test_creates_the_writable_directories_before_a_hook() -> None:
     cluster = CLUSTER.model_copy(update={"writable": ("/srv/reports",)})
     hook = worker.hook(cluster, "abc", "")
-    assert {"path": "/srv/reports", "owner": hook["user"], "keep": True} in hook["file_set"]["directories"]
+    assert {"path": "/srv/reports", "owner": hook["user"], "mode": "0755", "keep": True} in hook["file_set"][
+        "directories"
+    ]
