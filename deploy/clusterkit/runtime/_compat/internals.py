@@ -186,8 +186,3 @@ def set_socket_timeout(connection: Any, seconds: float) -> None:
 def callback_context(handle: object) -> Any:
     """Return the context variables of an `asyncio.Handle`, which has no accessor before Python 3.12."""
     return getattr(handle, "_context", {})
-
-
-def is_autocommit(connection: object) -> bool:
-    """Return whether a SQLAlchemy connection commits each statement. True on 1.3, which cannot tell."""
-    return bool(getattr(connection, "_is_autocommit_isolation", lambda: True)())
