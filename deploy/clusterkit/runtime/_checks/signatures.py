@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+from clusterkit.runtime import __version__
 from clusterkit.runtime._checks.review import required_tasks
 from clusterkit.runtime.contract import calls
 from clusterkit.runtime.contract.calls import Call
@@ -105,6 +106,7 @@ def of(app: Celery, names: Iterable[str], entries: Mapping[str, Mapping[str, Any
     """Return the parameters of the tasks ``names``, and the calls of the schedule's ``entries``."""
     described = {name: of_task(app.tasks[name]) for name in required_tasks(names)}
     return {
+        "runtime": __version__,
         "parameters": {name: text for name, (text, _) in described.items()},
         "wrapped": [name for name, (_, is_wrapped) in described.items() if is_wrapped],
         "schedule": {

@@ -5,7 +5,7 @@ A release answers with its own version of clusterkit, so after a rollback a newe
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Literal, TypedDict
+from typing import TYPE_CHECKING, Any, Literal, NotRequired, TypedDict
 
 if TYPE_CHECKING:
     from clusterkit.runtime.contract.calls import Call
@@ -35,6 +35,7 @@ class Signatures(TypedDict):
     parameters: dict[str, str]  # task name -> as in Python, without annotations or defaults: "(a, *, b=...)"
     wrapped: list[str]  # the tasks whose decorator or class can change the arguments of a call
     schedule: dict[str, Call]  # by beat entry
+    runtime: NotRequired[str]  # the version of clusterkit in the release; 1.0.0rc1 did not record it
 
 
 class Source(TypedDict, total=False):

@@ -360,6 +360,13 @@ def invalid_date_message() -> str:
 
 
 MISTAKES = {
+    "kept connections": (
+        {"x": "keep_db_connections: true"},
+        (
+            "7: keep_db_connections: has been removed: delete it, and use PgBouncer"
+            " (docs/howto/django.md#make-connections-cheap)"
+        ),
+    ),
     "a removed key": (
         {"x": "keep_db_connections: true"},
         (
