@@ -40,7 +40,7 @@ def store(live: LiveCluster) -> Iterator[Any]:
 )
 def test_refuses_only_the_upgrade(live: LiveCluster, store: Any, new: Interface, record: str) -> None:
     store.set(KEY, record)
-    with pytest.raises(ReleaseError, match=r"(?s)nothing was changed: .* order:7$") as refusal:
+    with pytest.raises(ReleaseError, match=r"(?s)nothing was changed: .* order:7\n") as refusal:
         check(live.model, [RC1], new, accept=False)
     assert "docs/howto/long-tasks.md" in refusal.value.next_step
     assert "order:7" in check(live.model, [RC1], new, accept=True)[0]
