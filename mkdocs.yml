@@ -65,6 +65,7 @@ nav:
       - howto/app-settings.md
       - howto/routing.md
   - Write tasks:
+      - howto/pools.md
       - howto/async.md
       - howto/schedule.md
       - howto/keys.md

@@ -41,9 +41,9 @@ def test_watchdog_restarts_a_hung_node_and_logs_its_stack(
         f"{node}: main process stopped; systemd restarted it, all tasks done after {took:.0f} s"
     )
     logged = cluster.on(host, f"journalctl --namespace=+clusterkit --output=cat --unit {name}")
-    assert "Watchdog timeout" in logged
+    assert "has been unresponsive for" in logged
     assert "most recent call first" in logged
-    cluster.healthy()
+    assert f"the watchdog killed worker node {node}" in str(cluster.healthy()["remarks"])
 
 
 def test_stop_does_not_wait_for_an_unresponsive_node(cluster: LabCluster) -> None:

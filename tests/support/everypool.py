@@ -40,6 +40,7 @@ SETTINGS: Final[dict[str, Any]] = {
             "pool": pool,
             "concurrency": 1 if pool == "solo" else 2,
             **({"soft_time_limit": 300} if name == "default" else {}),
+            **({} if pool == "solo" else {"watchdog_timeout": 40}),  # tests outlast it
             # The profile's limit would raise the broker's `consumer_timeout`, which needs a restart.
             **({"time_limit": 3_600} if name == "solo" else {}),
             **({"max_memory_per_child": MEMORY} if pool == "prefork" else {}),

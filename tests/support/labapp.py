@@ -25,7 +25,7 @@ SETTINGS: Final[dict[str, Any]] = {
     "worker_nodes": [
         {"name": "cpu", "pool": "prefork", "queues": ["cpu", "default"], "concurrency": 3},
         {"name": "io", "pool": "gevent", "queues": ["io"], "concurrency": 20, "hosts": [*GPU_HOSTS]}
-        | {"devices": [GPU], "stop_first": True},
+        | {"devices": [GPU], "stop_first": True, "watchdog_timeout": 40},
         {
             "name": "box",
             "queues": ["box"],

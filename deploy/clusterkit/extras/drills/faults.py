@@ -145,7 +145,7 @@ class Fault(Enum):
     WORKER_HOST_OFF = Spec(
         "worker-host-off",
         "a worker host loses power and leaves half-open connections",
-        "its messages are redelivered after two missed heartbeats (60 s), or when the host is back",
+        "its messages are redelivered after 1.5 times `watchdog_timeout` at most, or when the host is back",
         fault_actions.worker_host_off,
         lasts=20,
         obstacle=lambda cluster: _on_lab(cluster) or _worker_hosts(cluster),

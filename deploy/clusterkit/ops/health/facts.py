@@ -27,7 +27,7 @@ from clusterkit.runtime._publish import connecting
 from clusterkit.runtime._setup import configure, join, set_publish_deadline
 from clusterkit.runtime._store import timetable
 from clusterkit.runtime._store.connection import store_client
-from clusterkit.runtime.contract import counters, pauses
+from clusterkit.runtime.contract import counters, hangs, pauses
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.contract.replies import ActiveTask, Replies, Stats
@@ -130,6 +130,7 @@ class Facts:
     """Worker node -> its latest report, unless it has stopped."""
     clocks: dict[str, int] = field(default_factory=dict)
     """Worker node -> the seconds by which its clock is ahead of this machine's, if it reports that."""
+    recent_hangs: tuple[hangs.Hang, ...] = ()
     failed_jobs: tuple[Finding, ...] = ()
     """The services that run, but do not do their job."""
     rotations: tuple[Finding, ...] = ()
@@ -398,6 +399,7 @@ def _query_store(cluster: Cluster, store: Any, *, doctor: bool) -> Response:
             "store_checks": store_checks.check(
                 cluster, store, existing.recorded(cluster).store_replicas
             ).checks,
+            "recent_hangs": hangs.read(store),
             "failed_runs": timetable.failures(store),
             "paused": pauses.read(store, cluster.queues),
             "reports": {node: report for node, report in counters.read(store).items() if not report.final},

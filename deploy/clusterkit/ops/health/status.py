@@ -8,7 +8,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 from clusterkit.ops.config import urls
-from clusterkit.ops.health import problems, queue_problems, schedule_problems
+from clusterkit.ops.health import hang_problems, problems, queue_problems, schedule_problems
 from clusterkit.ops.health.facts import query_workers
 from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.ops.health.models import NO_REPLICA, STRAY, UNRESPONSIVE, NodeStatus
@@ -122,7 +122,8 @@ def judge(facts: Facts) -> Status:
     findings = [
         *problems.of_unreachable(cluster, hosts.services, facts.errors),
         *(() if "brokers" in facts.unknown else problems.of_brokers(cluster, facts.brokers, hosts.services)),
-        *(problems.of_node(cluster, node) for node in statuses if node.problem),
+        *(_of_node(facts, node) for node in statuses if node.problem),
+        *hang_problems.check(cluster, facts.recent_hangs),
         *problems.of_safeguards(cluster, statuses),
         *problems.of_incompatible(cluster, statuses),
         *problems.of_pauses(cluster, statuses, paused),
@@ -178,6 +179,11 @@ def judge(facts: Facts) -> Status:
         tuple(paused.values()),
         None if "queues" in facts.unknown else sum(delayed),
     )
+
+
+def _of_node(facts: Facts, node: NodeStatus) -> Finding:
+    blocked = None if node.answers else hang_problems.of_silent_node(node.name, facts.recent_hangs)
+    return blocked or problems.of_node(facts.cluster, node)
 
 
 def nodes(cluster: Cluster, app: Celery) -> tuple[NodeStatus, ...]:

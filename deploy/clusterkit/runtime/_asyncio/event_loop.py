@@ -112,6 +112,12 @@ class EventLoop:
         since = self._blocked_since
         return 0.0 if since is None else time.monotonic() - since
 
+    def blocking_tasks(self) -> list[str]:
+        """Return a list with the name of the task whose code the loop is running, or [] if there is none."""
+        callback, _ = self._sample()
+        owner = _owner_of(callback) if callback else ""
+        return [owner.partition("[")[0]] if owner else []
+
     def call_soon(self, function: Callable[[], Any]) -> None:
         """Call ``function`` on the loop, in order. A burst of calls wakes the loop only once."""
         self._calls.append(function)

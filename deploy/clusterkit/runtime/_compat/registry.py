@@ -88,6 +88,16 @@ PATCHES: Final = (
         evidence=("findings/py-amqp-takes-a-lost-peer-for-a-slow-one.sh", WITHHELD),
     ),
     Patch(
+        "amqp.heartbeats:patch_negotiation",
+        fixes="A client cannot use a longer heartbeat timeout than the broker proposes, so the broker would"
+        " disconnect a busy node before its `watchdog_timeout`.",
+        versions="py-amqp 5.4",
+        roles=Role.CONSUMER,
+        requires=("amqp:Connection._on_tune(self, channel_max, frame_max, server_heartbeat)",),
+        test="test_the_heartbeat_timeout_follows_the_watchdog_timeout",
+        evidence=(NOT_A_BUG,),
+    ),
+    Patch(
         "amqp.ssl_errors:patch_ssl_error_queue",
         fixes="After one TLS connection breaks, the thread's other TLS connections fail with the same error.",
         versions="CPython 3.13.5 and 3.14.8 with OpenSSL 3.5 and 3.6",

@@ -63,7 +63,7 @@ _NO_LOSS: Final = {
     # kombu #2237. The inventory keeps node names unique.
     "control_queue_exclusive": Override(False, "a half-open connection would lock a worker out of its queue"),
     "control_queue_durable": Override(True, "control queues are quorum queues"),
-    "broker_heartbeat": Override(30, "the broker requeues the tasks of a dead worker within a minute"),
+    "broker_heartbeat": Override(30, "detects a dead peer; a worker node uses half its `watchdog_timeout`"),
     "broker_transport_options": Override(
         {"confirm_publish": True, "socket_settings": SOCKET_SETTINGS},
         "a publish returns only when RabbitMQ has the message on disk",

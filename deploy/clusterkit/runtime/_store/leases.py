@@ -24,6 +24,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from clusterkit.runtime._config.task_keys import digest
+from clusterkit.runtime._util.watchdog import watchdog
 from clusterkit.runtime.contract.store_keys import LEASES
 
 if TYPE_CHECKING:
@@ -31,8 +32,8 @@ if TYPE_CHECKING:
 
     from clusterkit.runtime._config.task_keys import Rules
 
-#: Seconds until a lease expires. The watchdog restarts a main process that has hung for 40 s.
-LIFETIME: Final = 45.0
+#: Seconds until a lease expires: longer than the main process may hang before the watchdog restarts it.
+LIFETIME: Final = max(watchdog.seconds, 40.0) + 5
 
 _COMMON: Final = """
 local STATE, LEASES, LINE, DUE, RESULT = unpack(KEYS)

@@ -26,7 +26,7 @@ BATCH: Final = 1_000
 RUNS, ABORT = "runs:", "abort:"
 #: Prefix for an entry that is kept longer. Its score is that much later.
 _LONG: Final = "long:"
-#: Seconds in which a node reports that it runs a revoked task. The watchdog kills a slower main process.
+#: Seconds in which a node reports that it runs a revoked task, unless a task blocks its main process.
 _REPORT_WINDOW: Final = 60.0
 
 

@@ -1,9 +1,12 @@
 """Kills a worker's main process if it hangs, so that the service manager restarts it.
 
-The worker sends sd_notify(3) keep-alives every few seconds, also while it waits for the broker, the result
-store, or running tasks at shutdown. Under systemd, systemd's watchdog receives the keep-alives. Under
-supervisor or Compose, a small monitor process receives them. The monitor runs this file, so import only the
-standard library here. Monitoring starts once tasks can arrive, so a slow start-up does not count as a hang.
+The worker sends keep-alives to a small monitor process every few seconds, also while it waits for the broker,
+the result store, or running tasks at shutdown. Monitoring starts once tasks can arrive, so a slow start-up
+does not count as a hang. If the worker dies, for whatever reason, the monitor kills its tasks' subprocesses.
+The monitor runs this file, so import only the standard library here.
+
+systemd gets the keep-alives too (sd_notify(3)). They extend its stop timeout, and its own watchdog ends a
+node whose monitor is frozen as well.
 """
 
 from __future__ import annotations
@@ -20,9 +23,10 @@ import time
 # Importing `typing` and `subprocess` here would add 1.5 MiB to each monitor.
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from typing import Final
 
-#: The watchdog timeout in seconds. If it is unset, the watchdog is off.
+#: The watchdog timeout in seconds, or 0 for no limit. If it is unset, no monitor runs.
 VARIABLE: Final = "CLUSTERKIT_WATCHDOG"
 #: The longest time that a worker's shutdown may take, in seconds.
 STOP_VARIABLE: Final = "CLUSTERKIT_STOP_TIMEOUT"
@@ -33,7 +37,14 @@ INTERVAL: Final = 5.0
 _POLL_INTERVAL: Final = 1.0
 #: Seconds between SIGABRT and SIGKILL: enough to dump the stacks on a busy machine.
 _DUMP_TIME: Final = 10.0
+#: Seconds that recording a kill may take, and by which systemd's watchdog is later than the monitor.
+_RECORD_TIME: Final = 15.0
+_SYSTEMD_DELAY: Final = 30.0
 _MICROSECONDS: Final = 1_000_000
+#: The messages to the monitor. Task names follow `_TASKS`, one per line.
+_ALIVE: Final = "WATCHDOG=1"
+_TASKS: Final = "TASKS"
+_FINISHED: Final = "FINISHED"
 
 
 class Watchdog:
@@ -41,15 +52,25 @@ class Watchdog:
 
     def __init__(self) -> None:
         self.seconds = float(os.environ.get(VARIABLE) or 0)
+        #: The AMQP heartbeat timeout. RabbitMQ closes a connection after two to three of them without data.
+        self.heartbeat = round(self.seconds / 2)
+        self._is_enabled = VARIABLE in os.environ
+        #: Returns the names of the tasks that run in this process.
+        self.list_tasks: Callable[[], set[str]] = set
+        self._tasks: set[str] = set()
+        self._node = ""
         self._process = 0
-        self._socket: socket.socket | None = None
+        self._has_given_up = False
+        self._monitor: socket.socket | None = None
+        self._systemd: socket.socket | None = None
         self._stop_by: float | None = None
         self._sent_at = 0.0
 
-    def arm(self) -> None:
-        """Turn on hang detection for this process. Further calls have no effect."""
-        if not self.seconds or self._process == os.getpid():
+    def arm(self, node: str = "") -> None:
+        """Turn on hang detection for this process, the Celery node ``node``. Further calls have no effect."""
+        if not self._is_enabled or self._process == os.getpid():
             return
+        self._node = node
         self._process = os.getpid()
         # Pool processes must not hold the socket open: the monitor exits when it closes.
         os.register_at_fork(after_in_child=self._close)
@@ -61,15 +82,40 @@ class Watchdog:
 
     def beat(self) -> None:
         """Send a keep-alive, unless one was already sent in the last `INTERVAL / 2` seconds."""
-        now = time.monotonic()
-        if self._process != os.getpid() or now - self._sent_at < INTERVAL / 2:
+        if self._process != os.getpid() or time.monotonic() - self._sent_at < INTERVAL / 2:
             return
+        if not self._send_keepalive(may_be_stopping=False) and not self._has_given_up:
+            self._start()  # the monitor was killed, or could not start
+
+    def beat_while_blocked(self) -> None:
+        """Send a keep-alive from another thread, while a task keeps the main thread from handling signals."""
+        self._send_keepalive(may_be_stopping=True)
+
+    def _send_keepalive(self, *, may_be_stopping: bool) -> bool:
+        self._sent_at = time.monotonic()
         _report(timeout=self.seconds)
-        state = ["WATCHDOG=1"]
-        if self._stop_by is not None and now < self._stop_by:
+        state = [_ALIVE]
+        if may_be_stopping if self._stop_by is None else self._sent_at < self._stop_by:
             # The stop timeout of the unit is short; each keep-alive extends it.
             state.append(f"EXTEND_TIMEOUT_USEC={self.seconds * _MICROSECONDS:.0f}")
-        self._notify("\n".join(state))
+        if self._systemd and not _send(self._systemd, *state):
+            return False
+        self._send_tasks(self.list_tasks())
+        return _send(self._monitor, _ALIVE)
+
+    def task_starts(self, name: str) -> None:
+        """Tell the monitor that the task ``name`` starts in this process, before it can take the GIL."""
+        if name not in self._tasks:
+            self._send_tasks(self._tasks | {name})
+
+    def _send_tasks(self, names: set[str]) -> None:
+        if names != self._tasks:
+            self._tasks = names
+            _send(self._monitor, _TASKS, *names)
+
+    def finished(self) -> None:
+        """Tell the monitor that all tasks have finished, so that it spares what they have left running."""
+        _send(self._monitor, _FINISHED)
 
     def stopping(self) -> None:
         """Make each later keep-alive also extend systemd's stop timeout, so that running tasks can finish."""
@@ -88,42 +134,45 @@ class Watchdog:
         except OSError as error:  # the next keep-alive tries again
             safeguards.report(_NAME, f"cannot start or reach its monitor: {error}")
         else:
-            safeguards.report(_NAME, "" if self.seconds else "its monitor process exited at start-up")
+            safeguards.report(_NAME, "")
 
     def _open(self) -> None:
-        address = os.environ.get(_SYSTEMD)
-        if address:
-            self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-            self._socket.connect(address.replace("@", "\0", 1) if address.startswith("@") else address)
-        else:
-            import subprocess  # noqa: PLC0415 - only the worker needs it
+        import subprocess  # noqa: PLC0415 - only the worker needs it
 
-            self._socket, monitor_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-            with monitor_end:
-                command = [sys.executable, "-I", "-S", __file__, str(os.getpid()), str(self.seconds)]
-                done = subprocess.run(
-                    command, stdin=monitor_end.fileno(), stdout=subprocess.DEVNULL, check=False
-                )
-            if done.returncode:  # it has logged the error
-                self.seconds = self._process = 0
-                _report(timeout=float("inf"))
-                return
-        self._socket.settimeout(0)
-        self._sent_at = time.monotonic()
-        self._socket.send(f"WATCHDOG_USEC={self.seconds * _MICROSECONDS:.0f}".encode())
+        from clusterkit.runtime._util import subprocesses  # noqa: PLC0415 - only the worker can import it
 
-    def _notify(self, state: str) -> None:
         self._sent_at = time.monotonic()
-        with contextlib.suppress(OSError):
-            if self._socket:
-                with contextlib.suppress(BlockingIOError):  # the buffer is full of unread keep-alives
-                    self._socket.send(state.encode())
-                return
-        self._start()  # the monitor was killed, or could not start
+        self._tasks = set()
+        if self.seconds and (address := os.environ.get(_SYSTEMD)):
+            self._systemd = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+            self._systemd.connect(address.replace("@", "\0", 1) if address.startswith("@") else address)
+            self._systemd.settimeout(0)
+            _send(self._systemd, f"WATCHDOG_USEC={(self.seconds + _SYSTEMD_DELAY) * _MICROSECONDS:.0f}")
+        self._monitor, monitor_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._monitor.settimeout(0)
+        arguments = [str(os.getpid()), str(self.seconds), str(subprocesses.NODE), self._node]
+        command = [sys.executable, "-I", "-S", __file__, *arguments]
+        with monitor_end:
+            done = subprocess.run(command, stdin=monitor_end.fileno(), stdout=subprocess.DEVNULL, check=False)
+        if done.returncode:  # it has logged the error, and would do so at each attempt
+            self._has_given_up = True
+            raise ChildProcessError("the process exited at start-up")
 
     def _close(self) -> None:
-        if self._socket:
-            self._socket.close()
+        for receiver in (self._monitor, self._systemd):
+            if receiver:
+                receiver.close()
+
+
+def _send(receiver: socket.socket | None, *lines: str) -> bool:
+    """Send ``lines`` as one message. Return whether ``receiver`` is still there."""
+    if receiver is None:
+        return False
+    try:
+        receiver.send("\n".join(lines).encode())
+    except OSError as error:
+        return isinstance(error, BlockingIOError)  # the buffer is full of unread keep-alives
+    return True
 
 
 def _report(state: str = "", timeout: float = 0) -> None:
@@ -164,10 +213,16 @@ class Process:
     def kill(self) -> None:
         """Send SIGABRT for a stack dump, then SIGKILL if the process still runs after 10 s."""
         self._send(signal.SIGABRT)
-        give_up_at = time.monotonic() + _DUMP_TIME
-        while self.is_running() and time.monotonic() < give_up_at:
-            time.sleep(_POLL_INTERVAL / 20)
+        self._send(signal.SIGCONT)  # a stopped process would not handle it
+        self.wait(_DUMP_TIME)
         self._send(signal.SIGKILL)
+
+    def wait(self, seconds: float) -> bool:
+        """Wait up to ``seconds`` for the process to exit. Return whether it has."""
+        give_up_at = time.monotonic() + seconds
+        while self.is_running() and time.monotonic() < give_up_at:
+            time.sleep(_POLL_INTERVAL / 1_000)  # the broker redelivers its tasks at once
+        return not self.is_running()
 
     def _send(self, number: int) -> None:
         with contextlib.suppress(ProcessLookupError):
@@ -175,32 +230,64 @@ class Process:
                 os.kill(self._pid, number)
 
 
-def watch(process: Process, seconds: float, keepalives: socket.socket) -> str:
-    """Wait until ``process`` exits (return "") or sends no keep-alive for ``seconds`` (return a message).
+class Monitor:
+    """Receives the ``messages`` of a worker's main ``process``."""
 
-    Time in which the monitor itself is suspended (a sleeping laptop, a frozen container) does not count
-    towards ``seconds``.
-    """
-    idle = 0.0
-    while True:
-        ready, _, _ = select.select([keepalives], [], [], _POLL_INTERVAL)
-        if not process.is_running() or (ready and not _receive(keepalives)):
+    def __init__(self, process: Process, messages: socket.socket) -> None:
+        self._process = process
+        self._messages = messages
+        #: The names of the tasks that have run in the process since its last keep-alive.
+        self.tasks: list[str] = []
+        self.has_finished = False
+
+    def wait_for_hang(self, seconds: float) -> bool:
+        """Return True after ``seconds`` (0: never) without a keep-alive, or False if the process disconnects.
+
+        Time in which the monitor itself is suspended (a sleeping laptop, a frozen container) does not count.
+        """
+        idle = 0.0
+        while not seconds or idle < seconds:
+            if not select.select([self._messages], [], [], _POLL_INTERVAL)[0]:
+                if not self._process.is_running():
+                    return False
+                idle += _POLL_INTERVAL
+                continue
+            kind, *lines = self._receive().split("\n")
+            if kind == _ALIVE:
+                idle = 0.0
+            elif kind == _TASKS:
+                self.tasks = lines
+            elif kind == _FINISHED:
+                self.has_finished = True
+            else:
+                return False
+        return True
+
+    def _receive(self) -> str:
+        try:
+            return self._messages.recv(4096).decode(errors="replace")
+        except OSError:
             return ""
-        idle = 0.0 if ready else idle + _POLL_INTERVAL
-        if idle >= seconds:
-            return f"has been unresponsive for {idle:.0f} s"
 
 
-def _receive(keepalives: socket.socket) -> bool:
-    try:
-        return bool(keepalives.recv(4096))
-    except OSError:
-        return False
+def _record_kill(node: str, seconds: float, tasks: list[str]) -> None:
+    import subprocess  # noqa: PLC0415 - it costs memory
+
+    command = [sys.executable, "-P", "-m", "clusterkit.runtime._worker.node.kill_record"]
+    with contextlib.suppress(OSError, subprocess.TimeoutExpired):
+        subprocess.run([*command, node, str(seconds), *tasks], timeout=_RECORD_TIME, check=False)
 
 
 def main(arguments: list[str]) -> None:
-    """Kill the parent process if its keep-alives on stdin stop. ``arguments`` is [parent's pid, timeout]."""
-    pid, seconds = int(arguments[0]), float(arguments[1])
+    """Kill the parent process if its keep-alives on stdin stop, and its tasks' subprocesses if it dies.
+
+    ``arguments`` has the parent's pid, the timeout in seconds, its `subprocesses.NODE` and its node name.
+    """
+    sys.path.append(os.path.dirname(__file__))  # noqa: PTH120 - pathlib costs memory
+    subprocesses = __import__("subprocesses")  # not through the package, whose import costs memory
+    pid = int(arguments[0])
+    seconds = float(arguments[1])
+    mark, node = arguments[2:]
     process = Process(pid)
     leads_group = os.getpgid(pid) == pid == os.getpgrp()
     if os.fork():
@@ -208,13 +295,21 @@ def main(arguments: list[str]) -> None:
     # Stop signals are meant for the worker; the monitor exits after it.
     for caught in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):
         signal.signal(caught, signal.SIG_IGN)
-    reason = watch(process, seconds, socket.socket(fileno=os.dup(0)))
-    if reason:
-        sys.stderr.write(f"watchdog: the main process {pid} {reason}; killing it so that it is restarted\n")
+    monitor = Monitor(process, socket.socket(fileno=os.dup(0)))
+    hangs = monitor.wait_for_hang(seconds)
+    if hangs:
+        sys.stderr.write(
+            f"watchdog: the main process {pid} has been unresponsive for {seconds:.0f} s;"
+            " killing it so that it is restarted\n"
+        )
         sys.stderr.flush()
+        if node:  # first: systemd and Docker end the monitor together with the worker
+            _record_kill(node, seconds, monitor.tasks)
         process.kill()
-        if leads_group:  # kill the pool too: the broker is already redelivering its tasks
-            os.killpg(pid, signal.SIGKILL)
+    if not monitor.has_finished and process.wait(_DUMP_TIME):
+        subprocesses.kill_all(int(mark))
+    if hangs and leads_group:  # kill the pool too: the broker is already redelivering its tasks
+        os.killpg(pid, signal.SIGKILL)
 
 
 if __name__ == "__main__":

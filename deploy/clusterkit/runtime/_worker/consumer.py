@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import sys
 import time
 from collections import deque
 from typing import TYPE_CHECKING, Any, ClassVar
@@ -36,7 +37,7 @@ from clusterkit.runtime._config.app_choices import KEPT
 from clusterkit.runtime._config.celery_settings import weakened
 from clusterkit.runtime._profiling import pool_probes
 from clusterkit.runtime._store import backend, rejections
-from clusterkit.runtime._util import probes, safeguards
+from clusterkit.runtime._util import probes, safeguards, subprocesses
 from clusterkit.runtime._util.watchdog import INTERVAL as WATCHDOG_INTERVAL
 from clusterkit.runtime._util.watchdog import watchdog
 from clusterkit.runtime._worker import wrappers
@@ -51,6 +52,7 @@ from clusterkit.runtime._worker.execute.slots import Slots
 from clusterkit.runtime._worker.lifecycle import Lifecycle, Request
 from clusterkit.runtime._worker.node import costs, resize
 from clusterkit.runtime._worker.node.adaptive_prefetch import AdaptivePrefetch
+from clusterkit.runtime._worker.node.blocked_loop import LoopWatch
 from clusterkit.runtime._worker.node.connectivity import Connectivity
 from clusterkit.runtime._worker.node.drain import Drain
 from clusterkit.runtime._worker.node.notifier_launcher import Notifier
@@ -117,12 +119,17 @@ class Consumer(Lifecycle):
     on_task_request: Callable[[Any], None]
     _failed_starts = 0
     _has_started = False
+    _loop_watch: LoopWatch | None = None
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         registry.apply(registry.Role.WORKER | registry.Role.CONSUMER)
         self.initial_prefetch_count: int = min(self.initial_prefetch_count, resize.MAX_PREFETCH)
         self._adapt_to_pool()
+        if subprocesses.is_supported():
+            subprocesses.set_mark()
+        elif sys.platform == "linux":
+            safeguards.report("the tracking of subprocesses", "RLIMIT_LOCKS (`ulimit -Hx`) must be unlimited")
         stops.prepare()
         signals.worker_shutting_down.connect(stops.announce)  # a busy solo worker cannot call `stop`
         self._drain, self._too_late = None, []
@@ -171,6 +178,8 @@ class Consumer(Lifecycle):
         if isinstance(self.pool, solo.TaskPool):
             # No heartbeat is sent while a task runs, so the broker would redeliver a long task.
             self.amqheartbeat = 0
+        elif watchdog.heartbeat:
+            self.amqheartbeat = watchdog.heartbeat
         if self.hub:
             self.app.events.dispatcher_cls = BufferedDispatcher
         elif self.pool.is_green:
@@ -295,6 +304,9 @@ class Consumer(Lifecycle):
 
     def loop_args(self) -> tuple[Any, ...]:
         """Return the arguments for Celery's event loop, which is about to consume on a new connection."""
+        if watchdog.seconds and not self.pool.uses_semaphore:
+            self._loop_watch = self._loop_watch or LoopWatch(self)
+            self._loop_watch.on_connected()
         self.pauses.before_consuming()
         self._loop_connection = self.connection.connection
         return tuple(super().loop_args())
@@ -316,8 +328,7 @@ class Consumer(Lifecycle):
         probes.status.report(probes.READY)
         self._notifier.start()
         self.reporter.report()
-        if not isinstance(self.pool, solo.TaskPool):  # its loop is blocked while a task runs
-            watchdog.arm()
+        watchdog.arm(self.hostname)
 
     def perform_pending_operations(self) -> None:
         """Run Celery's deferred calls, such as acks. On gevent and eventlet, also check the connection.
@@ -451,5 +462,7 @@ class Consumer(Lifecycle):
         if self._drain:
             self._drain.stop()
         self.keys.close()
+        if state.should_terminate is None:  # a cold shutdown has interrupted tasks
+            watchdog.finished()
         self.reporter.report(final=True)
         super().shutdown()

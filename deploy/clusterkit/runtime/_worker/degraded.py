@@ -129,7 +129,7 @@ class SupervisionStep(bootsteps.StartStopStep):
         return {"clusterkit_degraded": versions.degradation(), "pool": pool}
 
     def _tick(self, consumer: Consumer) -> None:
-        watchdog.arm()
+        watchdog.arm(consumer.hostname)
         watchdog.beat()
         self._notifier.start()
         # A deployment accepts a node with a backlog only if the node reports that it starts tasks.

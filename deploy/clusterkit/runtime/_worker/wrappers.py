@@ -20,10 +20,12 @@ from celery.utils.log import get_logger
 from kombu.utils.encoding import safe_repr
 from redis.exceptions import RedisError
 
+from clusterkit.runtime._compat.internals import is_process_terminating
 from clusterkit.runtime._compat.worker import tracer
 from clusterkit.runtime._config import task_keys
 from clusterkit.runtime._profiling import stacks
-from clusterkit.runtime._util import server_waits
+from clusterkit.runtime._util import server_waits, subprocesses
+from clusterkit.runtime._util.watchdog import watchdog
 from clusterkit.runtime._worker.admit import unique
 from clusterkit.runtime._worker.execute import revokes
 from clusterkit.runtime._worker.node import costs
@@ -52,6 +54,7 @@ def install(app: Celery, hostname: str, *, in_pool_process: bool) -> None:
     function with the same parameters, or the next function itself if it does not concern the task.
     """
     around_tracer = (
+        _end_subprocesses if in_pool_process else _notify_watchdog,
         _contain_errors,
         _skip_revoked,
         _skip_duplicates,
@@ -88,6 +91,34 @@ def _nest(wrappers: Sequence[Callable[..., Any]], task: Any, inner: Callable[...
     for wrapper in reversed(wrappers):
         inner = wrapper(task, inner)
     return inner
+
+
+def _end_subprocesses(_task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
+    """Kill the task's subprocesses if its pool process is terminated. After a crash, the pool does that."""
+    tracker = subprocesses.Tracker.latest
+    if not (tracker and subprocesses.is_supported()):
+        return run
+
+    def trace(uuid: str, args: Any, kwargs: Any, request: Any = None) -> Any:
+        tracker.begin(uuid)
+        try:
+            return run(uuid, args, kwargs, request)
+        finally:
+            if is_process_terminating():  # the task is requeued before this process exits
+                tracker.kill()
+            tracker.end()
+
+    return trace
+
+
+def _notify_watchdog(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:
+    """Give the watchdog the name of a task that runs in the main process, and so could freeze it."""
+
+    def trace(uuid: str, args: Any, kwargs: Any, request: Any = None) -> Any:
+        watchdog.task_starts(task.name)
+        return run(uuid, args, kwargs, request)
+
+    return trace
 
 
 def _contain_errors(task: Any, run: Callable[..., Any]) -> Callable[..., Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import socket
@@ -11,6 +12,7 @@ import textwrap
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import psutil
@@ -158,7 +160,7 @@ def test_suspended_process_is_killed_with_its_pool(
     assert process.stdout
     child = int(process.stdout.readline())
     process.communicate(timeout=300)
-    assert process.returncode == -signal.SIGKILL
+    assert process.returncode == -signal.SIGABRT
     gone, _ = psutil.wait_procs([psutil.Process(child)] if psutil.pid_exists(child) else [], timeout=60)
     assert gone or not psutil.pid_exists(child)
 
@@ -173,6 +175,10 @@ def systemd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callabl
         monkeypatch.setenv("CLUSTERKIT_WATCHDOG", "40")
         monkeypatch.setenv("CLUSTERKIT_STOP_TIMEOUT", "3630")
         monkeypatch.setattr("faulthandler.enable", lambda **_: None)
+        # A real monitor would kill pytest. The copy keeps the monitor's end of the socket open.
+        monkeypatch.setattr(
+            subprocess, "run", lambda *_, stdin, **__: SimpleNamespace(returncode=0, copy=os.dup(stdin))
+        )
 
         def notifications() -> list[str]:
             lines: list[str] = []
@@ -194,7 +200,7 @@ def test_systemd_gets_the_timeout_and_periodic_keepalives(
     assert systemd() == [], "nothing is watched before the node can serve"
     watchdog.arm()
     watchdog.arm()
-    assert systemd() == ["WATCHDOG_USEC=40000000"]
+    assert systemd() == ["WATCHDOG_USEC=70000000"]
     watchdog.beat()
     assert systemd() == [], "it has just spoken"
     watchdog._sent_at -= module.INTERVAL
@@ -211,6 +217,31 @@ def test_stopping_node_extends_the_timeout_up_to_its_limit(systemd: Any) -> None
     watchdog._sent_at = 0
     watchdog.beat()
     assert systemd() == ["WATCHDOG=1"], "the timeout has passed: systemd kills the process"
+
+
+def test_a_blocked_node_extends_the_stop_timeout_before_it_sees_the_signal(systemd: Any) -> None:
+    watchdog = Watchdog()
+    watchdog.arm()
+    watchdog.beat_while_blocked()
+    assert systemd()[1:] == ["WATCHDOG=1", "EXTEND_TIMEOUT_USEC=40000000"]
+
+
+@pytest.mark.parametrize("has_finished", [False, True])
+def test_subprocesses_outlive_only_a_node_that_has_finished_its_tasks(run: Run, has_finished: bool) -> None:
+    program = f"""
+        import subprocess
+        from clusterkit.runtime._util import subprocesses
+        subprocesses.set_mark()
+        watchdog.arm()
+        subprocess.Popen(["cat"], stderr=subprocess.DEVNULL)
+        if {has_finished}:
+            watchdog.finished()
+        """
+    process: Any = run(program, "0")
+    process.stderr.read()  # until the monitor has exited
+    with contextlib.suppress(BrokenPipeError):
+        os.write(process.stdin.fileno(), b"alive\n")
+    assert bool(process.stdout.readline()) == has_finished
 
 
 def test_pool_process_sends_no_keepalives(systemd: Any) -> None:
@@ -231,7 +262,7 @@ def test_watchdog_is_off_without_the_variable(monkeypatch: pytest.MonkeyPatch) -
     watchdog = Watchdog()
     watchdog.arm()
     watchdog.beat()
-    assert watchdog._socket is None
+    assert watchdog._monitor is None
 
 
 def test_a_failed_start_is_reported_until_a_later_one_succeeds(
@@ -245,7 +276,7 @@ def test_a_failed_start_is_reported_until_a_later_one_succeeds(
     assert "No such file" in safeguards.failed["the watchdog"]
     watchdog._sent_at = -module.INTERVAL
     watchdog.beat()
-    assert (safeguards.failed, systemd()) == ({}, ["WATCHDOG_USEC=40000000"])
+    assert (safeguards.failed, systemd()) == ({}, ["WATCHDOG_USEC=70000000"])
 
 
 def test_a_process_that_reuses_the_pid_is_not_killed() -> None:

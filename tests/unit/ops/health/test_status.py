@@ -122,7 +122,7 @@ class Store(dict[str, str | None]):
     def pipeline(self, **_: Any) -> Pipeline:
         return Pipeline()
 
-    def zrange(self, *_: Any) -> list[Any]:
+    def zrange(self, *_: Any, **__: Any) -> list[Any]:
         return []
 
     def zrangebyscore(self, *_: Any, **__: Any) -> list[Any]:

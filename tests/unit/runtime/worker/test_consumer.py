@@ -48,7 +48,7 @@ def notified(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     calls: list[str] = []
     monkeypatch.setattr(consumer_module, "WATCHDOG_INTERVAL", INTERVAL)
     for name in ("arm", "beat", "stopping"):
-        monkeypatch.setattr(watchdog, name, lambda name=name: calls.append(name))
+        monkeypatch.setattr(watchdog, name, lambda *_, name=name: calls.append(name))
     return calls
 
 

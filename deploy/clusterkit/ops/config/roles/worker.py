@@ -27,9 +27,6 @@ if TYPE_CHECKING:
 _USER: Final = "clusterkit-worker"
 #: The module `services` replaces it with the suffix of the node's slot, such as `.b`.
 _SLOT: Final = "{slot}"
-#: Seconds that a node's main process may hang; with the restart, the node is back within a minute. RabbitMQ
-#: closes the connection after two missed heartbeats (60 s).
-_WATCHDOG: Final = 40
 _ASYNCIO_POOL: Final = "clusterkit.runtime._worker.execute.asyncio_pool:TaskPool"
 #: A hook gets none of the operator's environment.
 _HOOK_VARIABLES: Final = (f"PATH={SYSTEM_PATH}", "LANG=C.UTF-8")
@@ -123,7 +120,7 @@ def service(app: App, node: WorkerNode, host: str, pool_options: str, slot: str 
     return {
         **app.service(f"worker-{node.name}", command, app.cluster_file("worker"), variables),
         "stop_timeout": cluster.stop_timeout_of(node),
-        "watchdog": _WATCHDOG if watchdog.VARIABLE in variables else 0,
+        "watchdog": int(variables.get(watchdog.VARIABLE, 0)),
         "start_seconds": 3,
         "priority": 300,
         "handover": True,
@@ -149,10 +146,10 @@ def _variables(cluster: Cluster, node: WorkerNode) -> dict[str, str]:
         variables[profiles.NO_EVENTS_VARIABLE] = "1"
     if any(cluster.queues[queue].delivery_limit < profiles.MIN_DELIVERY_LIMIT for queue in node.queues):
         variables[profiles.FIXED_VARIABLE] = "1"
-    # The solo pool's main process runs the tasks, and stock Celery sends no keep-alives.
-    if node.pool != "solo" and not cluster.stock:
-        variables[watchdog.VARIABLE] = str(_WATCHDOG)
-        variables[watchdog.STOP_VARIABLE] = str(cluster.stop_timeout_of(node))
+    if not cluster.stock:  # stock Celery sends no keep-alives
+        variables[watchdog.VARIABLE] = str(node.hang_timeout)
+        if node.hang_timeout:
+            variables[watchdog.STOP_VARIABLE] = str(cluster.stop_timeout_of(node))
     return variables
 
 

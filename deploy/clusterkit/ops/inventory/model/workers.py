@@ -113,6 +113,10 @@ AUTO_CONCURRENCY: Final[dict[Pool, AutoConcurrency]] = {
 #: `make bench BENCH=drain` loses 10 to 30 %.
 DEFAULT_TASKS_PER_CHILD: Final = 10_000
 
+#: Default `watchdog_timeout`. Where tasks share the main process, one may hold the GIL as long as on stock
+#: Celery: two of RabbitMQ's default heartbeat timeouts. The solo pool has no heartbeats, and so no limit.
+_WATCHDOG_TIMEOUTS: Final = dict.fromkeys(POOLS, 120) | {"prefork": 40, "solo": 0}
+
 #: The device nodes that CUDA opens besides the GPU's own. NVIDIA's container runtime passes the same three.
 _NVIDIA_CONTROL: Final = ("/dev/nvidiactl", "/dev/nvidia-uvm", "/dev/nvidia-uvm-tools")
 
@@ -169,6 +173,11 @@ class WorkerNode(Model):
     """Seconds after which `SoftTimeLimitExceeded` is raised in a task, so that it can clean up. Must be less
     than `time_limit`. Only prefork enforces it for every task; other pools cancel `async def` tasks."""
 
+    watchdog_timeout: int | None = Field(default=None, ge=20, le=3_600)
+    """Seconds for which the node's main process may be frozen, as by C code that holds the GIL, before it is
+    restarted. The tasks of a lost host are redelivered after 1 to 1.5 times as long, except with solo.
+    Default: 40 for prefork, no limit for solo, and 120 for the other pools."""
+
     task_events: bool = True
     """Send task events, which Flower and `clusterkit worker tune` need. Turning them off speeds up short
     tasks; Flower still lists the node, and metrics still count every task."""
@@ -223,6 +232,11 @@ class WorkerNode(Model):
         if self.gpus and self.pool == "prefork":
             return AutoConcurrency(per_core=0, plus=self.gpus)
         return AUTO_CONCURRENCY[self.pool]
+
+    @property
+    def hang_timeout(self) -> int:
+        """The `watchdog_timeout` in seconds, or the pool's default. 0 means no limit."""
+        return self.watchdog_timeout or _WATCHDOG_TIMEOUTS[self.pool]
 
     @property
     def gpus(self) -> int:

@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from kombu import Connection
 
 _Consumer: Any = versions.base_class(celery.worker.consumer.Consumer, backport_worker.Consumer)
+#: Seconds for reading data that has already arrived.
+_LAST_READ = 0.1
 
 
 class BaseConsumer(_Consumer):
@@ -139,8 +141,11 @@ def limit_reply_wait(connection: Connection, seconds: float, on_timeout: Callabl
         if timeout is not None or amqp.sock.gettimeout() != default:  # Celery shortens it before closing
             read(timeout)
             return
-        try:
+        with contextlib.suppress(TimeoutError):
             read(seconds)
+            return
+        try:
+            read(_LAST_READ)  # the reply may have arrived while a task was blocking this process
         except TimeoutError:
             hang_up(amqp.sock)  # this may be a greenlet other than the one that reads the connection
             on_timeout()

@@ -23,6 +23,7 @@ from celery.utils.log import get_logger
 from clusterkit.runtime._compat import versions
 from clusterkit.runtime._compat.backports import backport_worker
 from clusterkit.runtime._profiling import pool_probes
+from clusterkit.runtime._util import subprocesses
 from clusterkit.runtime._util.memory import resident
 
 if TYPE_CHECKING:
@@ -78,6 +79,8 @@ class Pool(_Pool):
         self.max_tasks, self._max_kib = maxtasksperchild, max_memory_per_child
         self.replaced: Counter[str] = Counter(tasks=0, memory=0, died=0)
         self._done: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
+        #: Process id -> the tracker of its task's subprocesses.
+        self.trackers: dict[int, subprocesses.Tracker] = {}
         limits.tasks, limits.memory = maxtasksperchild or math.inf, max_memory_per_child
         super().__init__(*args, **options)
 
@@ -126,7 +129,10 @@ class Pool(_Pool):
             _retire(self, process)
 
     def _create_worker_process(self, i: int) -> Any:
-        return pool_probes.fork(functools.partial(super()._create_worker_process, i))
+        tracker = subprocesses.Tracker()
+        process = pool_probes.fork(functools.partial(super()._create_worker_process, i))
+        self.trackers[process.pid] = tracker
+        return process
 
     def _event_process_exit(self, hub: Any, proc: Any) -> None:
         # A process closes its pipes just before it exits. If it is still alive, Celery 5.7 waits another 5 s.
@@ -142,6 +148,8 @@ class Pool(_Pool):
             exited = set(before) - set(self._pool)
             for process in exited:
                 pool_probes.probes.pop(process.pid, None)
+                if tracker := self.trackers.pop(process.pid, None):
+                    tracker.kill()
             if self._state == RUN:
                 self.replaced["died"] += sum(not process._controlled_termination for process in exited)
 

@@ -227,8 +227,12 @@ class Keys(Policy):
                 return
             if now >= self._renew_at or self._down_since is not None:
                 self._renew_at = now + _RENEW_INTERVAL
-                renew = [lease for run in self._runs.values() for lease in run.leases]
+                renew = self.held()
             self._update(renew)
+
+    def held(self) -> list[Lease]:
+        """Return the leases that this node holds. Takes no lock, so a blocked greenlet cannot delay it."""
+        return [lease for run in self._runs.copy().values() for lease in run.leases]
 
     def close(self) -> None:
         """Release the tasks' concurrency locks when the worker shuts down.

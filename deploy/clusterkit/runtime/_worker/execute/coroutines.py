@@ -48,7 +48,7 @@ logger = get_logger(__name__)
 
 #: Seconds that a coroutine gets to clean up after its hard time limit, or after it was terminated.
 GRACE: Final = 5.0
-#: Seconds of a blocked loop after which a hard time limit terminates the process; as for the watchdog.
+#: Seconds of a blocked loop after which a hard time limit terminates the process.
 HUNG_AFTER: Final = 40.0
 _HARD_LIMIT: Final = "hard time limit exceeded"
 _TERMINATED: Final = "terminated"

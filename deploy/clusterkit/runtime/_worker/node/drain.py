@@ -99,6 +99,9 @@ class Drain:
         try:
             for request in running:
                 request.acknowledged = True
+            if consumer.pool.uses_semaphore:
+                for pid, tracker in prefork.inner(consumer.pool).trackers.copy().items():
+                    tracker.kill(spare=pid)
             for request in running:
                 logger.warning("stop timeout: task %s[%s] is requeued", request.name, request.id)
                 request.record_history("REQUEUED", "the node's stop timeout expired")

@@ -1,6 +1,6 @@
 """Pings the broker, and reconnects if it is unresponsive.
 
-AMQP heartbeats detect a hung broker only after 40 to 60 s, and a worker with the ``solo`` pool has none.
+AMQP heartbeats detect a hung broker only after 40 s or more, and a worker with the ``solo`` pool has none.
 """
 
 from __future__ import annotations

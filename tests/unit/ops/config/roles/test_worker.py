@@ -98,9 +98,17 @@ def test_low_delivery_limit_fixes_the_prefetch() -> None:
 def test_nodes_that_send_no_keep_alives_have_no_watchdog() -> None:
     assert service_of()["watchdog"] == int(service_of()["environment"][watchdog.VARIABLE]) > 0
     stock = CLUSTER.model_copy(update={"celery_settings": "stock"})
-    for service in (service_of(pool="solo"), service_of(cluster=stock)):
-        assert service["watchdog"] == 0
-        assert watchdog.VARIABLE not in service["environment"]
+    service = service_of(cluster=stock)
+    assert service["watchdog"] == 0
+    assert watchdog.VARIABLE not in service["environment"]
+
+
+@pytest.mark.parametrize(
+    ("pool", "default"), [("prefork", 40), ("gevent", 120), ("threads", 120), ("solo", 0)]
+)
+def test_the_watchdog_timeout_follows_the_pool_unless_it_is_set(pool: str, default: int) -> None:
+    assert service_of(pool=pool)["environment"][watchdog.VARIABLE] == str(default)
+    assert service_of(pool=pool, watchdog_timeout=300)["watchdog"] == 300
 
 
 def test_disabling_task_events_sets_an_environment_variable() -> None:
