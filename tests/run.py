@@ -82,6 +82,7 @@ def _provide(target: str, named: list[str]) -> None:
         or whole_long
         or "tests/integration" in paths
         or "tests/component" in paths
+        or "test_slow_alerts" in paths  # it runs Prometheus on this machine
     ):
         _provide_packages()
 
