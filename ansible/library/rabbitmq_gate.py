@@ -38,6 +38,7 @@ from ansible.module_utils.clusterkit_rabbitmq_queues import (
 )
 
 if TYPE_CHECKING:
+    import subprocess
     from collections.abc import Callable, Mapping, Sequence
 
     from ansible.module_utils.clusterkit_rabbitmq import Api
@@ -60,6 +61,7 @@ _MIN_REDUNDANT_MEMBERS = 3
 # Some lag is normal under load, and a member catches up on thousands of entries in under a second.
 _MAX_LAG = 1000
 # Queries all queues at once. RabbitMQ's own command handles one queue per call and takes a second each time.
+# A queue whose status is an error is listed with one member that is down, on the node `UNKNOWN`.
 _MEMBERS_BEHIND = """
 Get = fun(Keys, Member) ->
     hd([Value || Key <- Keys, Value <- [proplists:get_value(Key, Member)], is_integer(Value)] ++ [none]) end,
@@ -70,14 +72,15 @@ Lag = fun(Member, Committed) ->
 lists:append([
     begin
         {resource, VHost, queue, Name} = amqqueue:get_name(Queue),
-        Members = case rabbit_quorum_queue:status(VHost, Name) of {error, _} -> []; Found -> Found end,
+        Members = case rabbit_quorum_queue:status(VHost, Name) of
+            [_ | _] = Found -> Found;
+            _ -> [[{<<"Node Name">>, unknown}]] end,
         Committed = lists:max([0 | [Index || Member <- Members,
                                     Index <- [Get([<<"Commit Index">>], Member)], is_integer(Index)]]),
         [{Name, proplists:get_value(<<"Node Name">>, Member), Lag(Member, Committed)}
          || Member <- Members, Lag(Member, Committed) > IN_STEP]
     end || Queue <- rabbit_amqqueue:list_by_type(rabbit_quorum_queue)]).
 """.replace("IN_STEP", str(_MAX_LAG))
-_MEMBER = re.compile(r"""\{<<"([^"]*)">>,\s*'?([^',]+)'?,\s*(down|\d+)\}""")
 # The Raft state of every member, from the table on which RabbitMQ bases its check for critical queues.
 _MEMBER_STATES = """
 Tables = rabbit_misc:append_rpc_all_nodes(
@@ -93,7 +96,8 @@ _RAFT_STATES = """
     {resource, VHost, queue, Name} <- [amqqueue:get_name(Queue)],
     Member <- rabbit_quorum_queue:status(VHost, Name)].
 """
-_STATE = re.compile(r"""\{<<"([^"]*)">>,\s*'?([^',]+)'?,\s*(\w+)\}""")
+# An item in the result of those three queries: the queue, the node, and the lag or the state.
+_MEMBER = re.compile(r"""\{<<"([^"]*)"(?:/utf8)?>>,\s*'?([^',]+)'?,\s*(\w+)\}""")
 # Removes the registration of this node's member of the queue `_1` in the virtual host `_2`:
 # see `Capabilities.keeps_deleted_members`.
 _UNREGISTER = """
@@ -160,13 +164,21 @@ def _problems_of_others(options: Mapping[str, Any]) -> list[str]:
             return [f"{name} is down or has lost its metadata too (stop and start the whole cluster)"]
     if query(others[0], "check_alarms", command="rabbitmq-diagnostics").returncode:
         return ["a disk or memory alarm is in effect"]
-    states = _STATE.findall(query(others[0], "eval", _RAFT_STATES).stdout)
+    states = _parse_members(query(others[0], "eval", _RAFT_STATES))
     if not states:
         return [f"{others[0]} did not list the queue members"]
     stuck = [f"{queue} on {name}" for queue, name, state in states if name != node and state in BROKEN]
     if stuck:
         return [f"queues have members that are down: {abbreviate(stuck)}"]
     return lagging_members(options, exclude=node, via=others[0])
+
+
+def _parse_members(done: subprocess.CompletedProcess[str]) -> list[tuple[str, str, str]] | None:
+    """Return the `_MEMBER` items that a query printed, or None if it failed or printed anything else."""
+    remainder = _MEMBER.sub("", done.stdout).strip()
+    if done.returncode or not re.fullmatch(r"\[[\s,]*]", remainder):
+        return None
+    return _MEMBER.findall(done.stdout)
 
 
 def _wait_until_safe(
@@ -208,7 +220,7 @@ def _down_members(options: Mapping[str, Any], api: Api, only: str = "") -> dict[
     # RabbitMQ 3.10's API does not name the stuck member. If this fails, `quorum_problems` still objects.
     if unknown := down.pop(UNKNOWN, None):
         done = run_cli(options, "rabbitmqctl", *_CLI_OPTIONS, "eval", _MEMBER_STATES)
-        for queue, node, state in _STATE.findall(done.stdout):
+        for queue, node, state in _parse_members(done) or ():
             if queue in unknown and state in BROKEN:
                 down.setdefault(node, []).append(queue)
     return down
@@ -228,7 +240,10 @@ def quorum_problems(options: Mapping[str, Any], api: Api) -> list[str]:
     if not own:
         return _describe_down(options, down) or critical(api)
     # RabbitMQ also reports queues whose member here is down, although the restart takes nothing from them.
-    at_risk = sorted(set(critical_queues(api.query)).difference(own))
+    named = critical_queues(api.query)
+    if not named:  # the check has passed, or has failed without a list of queues
+        return critical(api)
+    at_risk = sorted(set(named).difference(own))
     if at_risk:
         return [f"queues would lose their quorum: {abbreviate(at_risk)}", *_describe_down(options, down)]
     return []
@@ -249,9 +264,13 @@ def lagging_members(options: Mapping[str, Any], exclude: str = "", via: str = ""
         return []
     at = ("--node", via) if via else ()
     done = run_cli(options, "rabbitmqctl", *at, *_CLI_OPTIONS, "eval", _MEMBERS_BEHIND)
-    if done.returncode:
-        return [f"cannot query the queue members: {(done.stdout + done.stderr).strip()}"]
-    members = [member for member in _MEMBER.findall(done.stdout) if member[1] != exclude]
+    listed = _parse_members(done)
+    if listed is None:
+        output = (done.stdout + done.stderr).strip()
+        return [f"cannot query the queue members: rabbitmqctl printed {output or 'nothing'}"]
+    if unreadable := [queue for queue, node, _ in listed if node == UNKNOWN]:
+        return [f"RabbitMQ cannot report the members of these queues: {abbreviate(unreadable)}"]
+    members = [member for member in listed if member[1] != exclude]
     if not members:
         return []
     names = [

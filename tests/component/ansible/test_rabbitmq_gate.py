@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from brokerapi import ALL, H1, H2, H3, H4, Broker, quorum, write_grow
+from livecluster import LiveCluster
 
 Call = Callable[..., dict[str, Any]]
 
@@ -64,6 +65,47 @@ def test_reports_unresponsive_or_lagging_members_with_advice(run_gate: Call, tmp
     assert f"cpu on {H3} does not respond, io on {H2} is 2000 entries behind" in message
     assert "replace h3" in message
     assert f"{H1} restarted, but after 1 s queues" in run_gate("synced")["msg"]
+
+
+@pytest.mark.parametrize(
+    "output",
+    ["", "{badrpc,timeout}", f"[{{<<1,2>>,'{H2}',down}}]", f"[{{<<\"cpu\">>,'{H1}',down}},{{...}}|...]"],
+    ids=["nothing", "an error", "an unprintable name", "a shortened list"],
+)
+def test_output_that_cannot_be_parsed_is_not_safe(run_gate: Call, tmp_path: Path, output: str) -> None:
+    write_eval(tmp_path, output)
+    for state in ("restartable", "synced"):
+        assert f"rabbitmqctl printed {output or 'nothing'}" in run_gate(state, timeout=0)["msg"]
+
+
+def test_a_queue_whose_status_is_an_error_is_not_safe(
+    run_gate: Call, live: LiveCluster, tmp_path: Path
+) -> None:
+    """A real broker runs the query. The second time, it asks for each queue in a missing virtual host."""
+    command = tmp_path / "rabbitmqctl"
+    command.touch(0o755)
+    # Other tests create and delete queues on this broker.
+    own = f's/list_by_type(rabbit_quorum_queue)/list(<<"{live.name}">>)/'
+
+    def run_with(edits: str) -> dict[str, Any]:
+        query = f"$(echo \"$5\" | sed '{edits}')"
+        command.write_text(f'#!/bin/sh\nexec {live.home}/bin/rabbitmqctl $1 $2 $3 $4 "{query}"\n')
+        return run_gate("restartable", timeout=0)
+
+    result = run_with(own)
+    assert not result["failed"], result
+    result = run_with(f'{own}; s/status(VHost/status(<<"missing">>/')
+    assert "RabbitMQ cannot report the members of these queues" in result["msg"]
+
+
+def test_a_failed_quorum_check_is_not_safe_although_own_members_are_down(
+    run_gate: Call, broker: Broker, tmp_path: Path
+) -> None:
+    write_eval(tmp_path, "[]")
+    broker.queues[1]["online"] = [H2, H3]
+    assert not run_gate("restartable")["failed"]
+    broker.failing["node-is-quorum-critical"] = "timeout"
+    assert "503 timeout" in run_gate("restartable", timeout=0)["msg"]
 
 
 def test_adds_missing_queue_members_before_restart(run_gate: Call, broker: Broker, tmp_path: Path) -> None:
@@ -154,7 +196,8 @@ def test_a_stuck_member_is_located_without_the_raft_status_api(
     run_gate: Call, broker: Broker, tmp_path: Path, member: str, refusal: str
 ) -> None:
     broker.critical.append("q1")
-    write_eval(tmp_path, f'[{{<<"q1">>,{member}}},\n {{<<"q1">>,\'{H3}\',leader}}]')
+    states = f'[{{<<"q1">>,{member}}},\n {{<<"q1">>,\'{H3}\',leader}}]'
+    write_eval(tmp_path, states, states if refusal else "[]")
     result = run_gate("restartable")
     assert result["failed"] is bool(refusal)
     assert refusal in result.get("msg", "")

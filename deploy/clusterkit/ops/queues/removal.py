@@ -156,8 +156,13 @@ def _wait_until_empty(cluster: Cluster, broker: Broker, queue: str) -> None:
     """Wait until ``queue`` is empty, because deleting a quorum queue discards its messages."""
     deadline = time.monotonic() + shovel.STATS_TIMEOUT
     time.sleep(STATS_DELAY)
-    while (current := broker.queues()[queue]).messages:
+    while (current := broker.queues()[queue]).messages or not current.counted:
         if time.monotonic() > deadline:
+            if not current.counted:
+                raise ClusterUnreachableError(
+                    f"queue {queue} was not deleted, because the broker does not report its message count",
+                    next_step=f"check {cluster.command('cluster status')}, then repeat this command",
+                )
             left = current.ready + current.unacknowledged
             raise BadInputError(
                 f"queue {queue} was not deleted, because it is not empty: it still has {left} messages,"
