@@ -47,7 +47,7 @@ test test-component test-integration test-hosts test-release:
 test-long: .venv/.ready-dev ## Run all tests that CI leaves out, or a part such as SHARD=2/8 [TESTS= SHARD=].
 	$(call only,TESTS SHARD)@.venv/bin/python tests/run.py $@
 
-mutants: .venv/.ready-dev ## Mutate the code that settles messages, and list what the tests miss [MUTANTS=].
+mutants: .venv/.ready-dev ## Mutate the code that settles messages or gives a verdict, and list what the tests miss [MUTANTS=].
 	$(call only,MUTANTS)@PYTHONPATH=tests/support .venv/bin/python tests/mutants.py $(call quoted,MUTANTS)
 
 newest: .venv/.ready-dev ## Run tests with the newest release of each dependency; report updates and failures [TESTS= UPSTREAM=no].

@@ -1,6 +1,7 @@
-"""`make mutants`: run mutmut on the functions that acknowledge, requeue, republish, remove or skip a message.
+"""`make mutants`: run mutmut on the functions that settle a message, and on those that give a verdict.
 
-The arguments are patterns of mutants' names, such as `*Keeper*`. tests/README.md explains the survivors.
+The arguments are names of `GROUPS`, and patterns of mutants' names, such as `*Keeper*`.
+tests/README.md explains the survivors.
 mutmut works on a copy of the code, in which comments exclude everything else.
 """
 
@@ -22,6 +23,7 @@ import tempfile
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 import livecluster
 import ports
@@ -30,7 +32,7 @@ import sharedbroker
 from harness import BIN, ROOT
 
 MUTMUT = "mutmut==3.10.0"
-#: Module -> the names of its functions and methods to mutate.
+#: Module -> its functions and methods that acknowledge, requeue, republish, remove or skip a message.
 TARGETS = {
     "runtime/_worker/settle/republish": "copy_of _through_app publish move _acknowledge _requeue to_queue",
     "runtime/_worker/settle/failed_tasks": "_keeping release is_requeued resend _acknowledge _give_up _store",
@@ -65,13 +67,60 @@ TESTS = [
     "tests/component/runtime/worker/test_keys.py::test_a_duplicate_is_skipped_only_after_a_success",
     "tests/unit/runtime/worker/test_error_boundary.py::test_an_error_in_the_main_process_rejects_only_its_own_message",
 ]
+
+
+class Group(NamedTuple):
+    """Functions to mutate, by module, and their tests. A module without a folder is in `ansible/library`."""
+
+    targets: dict[str, str]
+    tests: list[str]
+
+
+GROUPS = {
+    "delivery": Group(TARGETS, TESTS),
+    "healthy": Group(
+        {
+            "ops/health/checks": "verify",
+            "ops/health/probes": "gather skip_busy_nodes finish is_busy",
+            "ops/health/jobs": "faults _replica",
+            "ops/health/status": "_serving",
+            "runtime/_queues/health": "of_broker replicas_in_sync of_queues of_stalls",
+            "runtime/_util/quorum_members": "members_down",
+        },
+        [
+            "tests/unit/ops/health/test_probes.py",
+            "tests/unit/ops/health/test_jobs.py",
+            "tests/unit/ops/health/test_status.py",
+            "tests/unit/runtime/worker/test_standstill.py",
+        ],
+    ),
+    "restart": Group(
+        {
+            "rabbitmq_gate": "await_restartable _problems_of_others _parse_members cluster_problems"
+            " quorum_problems critical lagging_members check_removable",
+            "valkey_cluster": "_require_replicas",
+        },
+        ["tests/component/ansible/test_rabbitmq_gate.py", "tests/unit/ansible/test_valkey_cluster.py"],
+    ),
+    "delete": Group(
+        {
+            "ops/queues/removal": "_wait_until_empty _check_unused",
+            "ops/queues/shovel": "run",
+            "runtime/outbox/relay": "_delete_confirmed confirmed refused",
+            "runtime/_store/replication": "try_together",
+        },
+        [
+            "tests/unit/delivery/test_emptying.py",
+            "tests/unit/runtime/outbox/test_relay.py",
+            "tests/unit/runtime/store/test_try_write.py",
+        ],
+    ),
+}
 SETTINGS = {
     "source_paths": ["src"],
-    "only_mutate": [f"src/clusterkit/{module}.py" for module in TARGETS],
     "do_not_mutate_patterns": ["# excluded$"],
     # Nearly all of these mutants change a text, or raise a TypeError at once.
     "disable_mutation_types": ["string", "argument.removal"],
-    "pytest_add_cli_args_test_selection": TESTS,
     "pytest_add_cli_args": ["--tb=line"],
     "timeout_constant": 60.0,
     "use_git_change_detection": False,
@@ -120,7 +169,7 @@ def _prepared(source: str, names: set[str]) -> str:
     members = [node for top in tree.body for node in (top.body if isinstance(top, ast.ClassDef) else [top])]
     functions = [member for member in members if isinstance(member, ast.FunctionDef | ast.AsyncFunctionDef)]
     if missing := names - {function.name for function in functions}:
-        sys.exit(f"no functions named {missing}: update TARGETS in tests/mutants.py")
+        sys.exit(f"no functions named {missing}: update GROUPS in tests/mutants.py")
     for function in functions:
         skipped: list[ast.stmt] = [function]
         if function.name in names:
@@ -140,18 +189,39 @@ def _prepared(source: str, names: set[str]) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _copy(work: Path) -> None:
+def _source(module: str) -> str:
+    """Return the path of a module in the copy."""
+    return f"src/clusterkit/{module}.py" if "/" in module else f"src/{module}.py"
+
+
+def _merged(names: list[str]) -> Group:
+    """Return the union of these groups."""
+    merged = Group({}, [])
+    for name in names:
+        merged.tests.extend(GROUPS[name].tests)
+        for module, functions in GROUPS[name].targets.items():
+            merged.targets[module] = f"{merged.targets.get(module, '')} {functions}"
+    return merged
+
+
+def _copy(work: Path, group: Group) -> None:
     ignore = shutil.ignore_patterns("__pycache__", ".*")
     shutil.copytree(ROOT / "deploy/clusterkit", work / "src/clusterkit", ignore=ignore)
     shutil.copytree(ROOT / "tests", work / "tests", ignore=ignore)
-    (work / "tests/unit/conftest.py").write_text(
-        (ROOT / "tests/unit/conftest.py").read_text()
-        + "from tests.mutants import live, pytest_itemcollected, pytest_runtest_logreport\n"
-    )
-    for module, names in TARGETS.items():
-        file = work / f"src/clusterkit/{module}.py"
+    shutil.copytree(ROOT / "ansible/library", work / "src", ignore=ignore, dirs_exist_ok=True)
+    roles = work / "tests/support/roles.py"
+    roles.write_text(roles.read_text().replace('ANSIBLE / "library"', 'ANSIBLE.parent / "src"'))
+    for folder in ("unit", "component"):
+        with (work / "tests" / folder / "conftest.py").open("a") as conftest:
+            conftest.write("from tests.mutants import live, pytest_itemcollected, pytest_runtest_logreport\n")
+    for module, names in group.targets.items():
+        file = work / _source(module)
         file.write_text(_prepared(file.read_text(), set(names.split())))
-    settings = "".join(f"{name} = {json.dumps(value)}\n" for name, value in SETTINGS.items())
+    options = SETTINGS | {
+        "only_mutate": [_source(module) for module in group.targets],
+        "pytest_add_cli_args_test_selection": group.tests,
+    }
+    settings = "".join(f"{name} = {json.dumps(value)}\n" for name, value in options.items())
     (work / "pyproject.toml").write_text(
         f"{(ROOT / 'pyproject.toml').read_text()}\n[tool.mutmut]\n{settings}"
     )
@@ -160,11 +230,11 @@ def _copy(work: Path) -> None:
         (work / "mutants" / name).symlink_to(ROOT / name)
 
 
-def _report(work: Path) -> None:
+def _report(work: Path, group: Group) -> None:
     """Print the change of each mutant that no test has failed for, and the totals."""
     totals = Counter[str]()
-    for module in TARGETS:
-        file = work / f"mutants/src/clusterkit/{module}.py"
+    for module in group.targets:
+        file = work / "mutants" / _source(module)
         found = {
             node.name: node
             for node in ast.walk(ast.parse(file.read_text()))
@@ -188,7 +258,9 @@ def _report(work: Path) -> None:
     print(", ".join(f"{number} {outcome}" for outcome, number in totals.most_common()))
 
 
-def main(patterns: list[str]) -> None:
+def main(arguments: list[str]) -> None:
+    group = _merged([name for name in GROUPS if name in arguments] or list(GROUPS))
+    patterns = [argument for argument in arguments if argument not in GROUPS]
     with tempfile.TemporaryDirectory(prefix="clusterkit-mutants-") as folder, contextlib.ExitStack() as stack:
         work, tools = Path(folder), ROOT / ".cluster" / f".{MUTMUT}"
         if not tools.exists():
@@ -196,7 +268,7 @@ def main(patterns: list[str]) -> None:
             subprocess.run(
                 [BIN / "pip", "install", "--quiet", "--no-compile", "--target", tools, *pins], check=True
             )
-        _copy(work)
+        _copy(work, group)
         KILLS.unlink(missing_ok=True)
         stack.enter_context(sharedbroker.for_this_run())
         for _ in range(PROCESSES):
@@ -204,7 +276,7 @@ def main(patterns: list[str]) -> None:
         environment = os.environ | {"PYTHONPATH": str(tools), _CLUSTERS: folder}
         command = [sys.executable, str(tools / "bin/mutmut"), "run", f"--max-children={PROCESSES}", *patterns]
         subprocess.run(command, cwd=work, env=environment, check=True)
-        _report(work)
+        _report(work, group)
 
 
 if __name__ == "__main__":
