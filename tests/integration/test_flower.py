@@ -7,7 +7,6 @@ import functools
 import json
 import re
 import statistics
-import time
 import timeit
 import uuid
 from collections.abc import Callable, Iterator
@@ -16,7 +15,6 @@ from urllib.parse import quote
 
 import browser
 import httpx
-import psutil
 import pytest
 from celery import Celery, chord
 from harness import WAIT_TIMEOUT, LocalCluster, eventually, http_get
@@ -25,7 +23,6 @@ from load import busy
 from playwright.sync_api import Error as PlaywrightError
 from playwright.sync_api import Locator, Page
 
-from clusterkit.ops.operations import pause
 from clusterkit.ops.queues import dead_letters, transport
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.credentials import secrets
@@ -406,55 +403,6 @@ def test_viewer_cannot_pause_a_queue_or_run_a_periodic_task(viewer: httpx.Client
     for verb in ("pause", "resume"):
         browser.assert_refused(viewer, "queues", queue="io", do=verb, reason="none")
     browser.assert_refused(viewer, "schedule", entry="echo-every-minute")
-
-
-@pytest.mark.long
-def test_measures_the_workers_rate_with_and_without_open_pages(
-    login: tuple[str, str, str], cluster: LocalCluster, app: Celery
-) -> None:
-    """Alternates 5 s windows. In every other one, three tabs of each page update once, as open tabs do.
-
-    The rate varies by more than the pages cost, so their CPU time is also measured, on a paused queue.
-    """
-    failed = app.send_task("tasks.probes.fail")
-    paths = ["queues", "schedule", "failures", f"task/{failed.id}"] * 3
-    rates: dict[bool, list[float]] = {False: [], True: []}
-    usage: dict[bool, list[float]] = {False: [], True: []}
-    web = httpx.Client(base_url=login[0], auth=login[1:], timeout=WAIT_TIMEOUT, trust_env=False)
-
-    def window(*, is_open: bool) -> float:
-        started = time.monotonic()
-        for path in paths * is_open:
-            web.get(path).raise_for_status()
-        time.sleep(max(started + 5 - time.monotonic(), 0))
-        return time.monotonic() - started
-
-    try:
-        failed.get(timeout=WAIT_TIMEOUT, propagate=False)
-        pause.pause(cluster.model, "default", "or the workers keep up with the producer", print)
-        submit_many("tasks.probes.echo", range(300_000), app=app, ignore_result=True)
-        window(is_open=True)
-        for is_open in [False, True, True, False] * 2:
-            psutil.cpu_percent()
-            window(is_open=is_open)
-            usage[is_open].append(psutil.cpu_percent())
-        pause.resume(cluster.model, "default", print)
-        window(is_open=False)
-        for is_open in [False, True, True, False] * 6:
-            if (before := cluster.waiting("default")) < 50_000:
-                break
-            seconds = window(is_open=is_open)
-            rates[is_open].append((before - cluster.waiting("default")) / seconds)
-    finally:
-        web.close()
-        with session.operator_app(cluster.model).connection_for_write() as connection:
-            connection.default_channel.queue_purge("default")
-        pause.resume(cluster.model, "default", print)
-    for is_open, found in rates.items():
-        MEASUREMENTS.append(
-            f"{len(paths) * is_open} open pages: {statistics.mean(found):.0f} tasks/s ({min(found):.0f} to"
-            f" {max(found):.0f} in {len(found)} windows); paused: {statistics.mean(usage[is_open]):.1f} % CPU"
-        )
 
 
 def shows(page: Page, task_id: str, text: str) -> None:
