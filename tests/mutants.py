@@ -84,7 +84,8 @@ GROUPS = {
             "ops/health/probes": "gather skip_busy_nodes finish is_busy",
             "ops/health/jobs": "faults _replica",
             "ops/health/status": "_serving",
-            "runtime/_queues/health": "of_broker replicas_in_sync of_queues of_stalls",
+            "runtime/_queues/health": "of_broker replicas_in_sync of_queues of_stalls of_retries"
+            " missing_replicas",
             "runtime/_util/quorum_members": "members_down",
         },
         [
@@ -92,6 +93,7 @@ GROUPS = {
             "tests/unit/ops/health/test_jobs.py",
             "tests/unit/ops/health/test_status.py",
             "tests/unit/runtime/worker/test_standstill.py",
+            "tests/unit/runtime/worker/test_retrying.py",
         ],
     ),
     "restart": Group(

@@ -237,6 +237,21 @@ def test_a_queue_member_that_is_down_blocks_other_restarts_until_it_is_repaired(
 
 
 @pytest.mark.long
+def test_a_queue_with_one_replica_is_reported_and_up_restores_both_others(cluster: LabCluster) -> None:
+    broker = cluster.broker()
+    command = f"{cluster.model.home}/bin/rabbitmq-queues --vhost {broker.vhost}"
+    nodes = sorted(node.name for node in broker.nodes())
+    for node in nodes[1:]:
+        cluster.on("h1", f"{command} delete_member cpu {node}")
+    cluster.wait_for_problems(*(f"{node} has no replica of queue cpu" for node in nodes[1:]))
+    assert f'replicas_down{{broker="{nodes[1]}"}} 1' in cluster.make("cluster-metrics", "TEXT=1").stdout
+    cluster.up()
+    members = cluster.on("h1", f"{command} --quiet quorum_status cpu")
+    assert (members.count("leader"), members.count("follower")) == (1, 2), members
+    cluster.healthy()
+
+
+@pytest.mark.long
 def test_the_status_shows_nodes_and_queues_while_one_broker_is_frozen(cluster: LabCluster) -> None:
     host = "h1"
     cluster.on(host, "systemctl kill --signal=STOP clusterkit-rabbitmq")

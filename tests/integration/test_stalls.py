@@ -49,6 +49,20 @@ def wait_for_report(cluster: LocalCluster, site: Site, text: str, metric: str, l
         eventually(check, what=f"{what} reports it", cluster=cluster, every=3)
 
 
+def test_warns_of_a_task_that_only_retries(
+    cluster: LocalCluster, workers: Workers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(health, "_RETRYING_AFTER", 0, raising=False)
+    app = operator_app(cluster.model)
+    node = workers.launch("keysapp", "--concurrency", "1")
+    for result in [app.send_task(WORK, ["", 0, "keep retrying"], queue="io") for _ in range(6)]:
+        result.get(timeout=WAIT_TIMEOUT, propagate=False)
+    text = f"task {WORK} in queue io only retries on 1 worker node: 12 retries and no success"
+    eventually(lambda: text in str(cluster.status()["remarks"]), what=text, cluster=cluster, every=3)
+    workers.stop(node)
+    workers.join(node)
+
+
 def test_reports_a_failing_periodic_task_and_then_new_nodes_whose_new_task_hangs(
     cluster: LocalCluster, workers: Workers, site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:

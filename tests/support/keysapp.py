@@ -35,6 +35,8 @@ def work(task: Any, key: str, seconds: float = 0, action: str = "") -> float:
         raise ValueError(key)
     if action == "retry" and not task.request.retries:
         raise task.retry(countdown=0)
+    if action == "keep retrying":
+        raise task.retry(countdown=1, max_retries=2)
     return start
 
 

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
 # Timeout of a RabbitMQ CLI call in seconds. Growing a queue copies all its messages.
 _TIMEOUT = 600
+# Seconds after which a member that is still missing is added again. The API's metrics lag by 5 s.
+_GROW_INTERVAL = 15
 # Maximum number of queues listed in a message.
 _MAX_LISTED = 3
 
@@ -111,12 +113,11 @@ def add_missing_members(
         BrokerError: A member is still missing or unresponsive at the deadline.
     """
     nodes = sorted(options["members"])
-    lacking = Queues(api).lacking(nodes)
-    if not check_mode:
-        for node in lacking:
-            _grow(options, node, deadline)
-        _await_members(options, api, nodes, deadline, online=online)
-    return [f"quorum queues have a member on {node}" for node in lacking]
+    if check_mode:
+        added = Queues(api).lacking(nodes)
+    else:
+        added = _converge_members(options, api, nodes, deadline, online=online)
+    return [f"quorum queues have a member on {node}" for node in added]
 
 
 def _grow(options: Mapping[str, Any], node: str, deadline: float) -> None:
@@ -139,21 +140,30 @@ def _grow(options: Mapping[str, Any], node: str, deadline: float) -> None:
         raise BrokerError("\n".join([problem, *left]))
 
 
-def _await_members(
+def _converge_members(
     options: Mapping[str, Any], api: Api, nodes: Sequence[str], deadline: float, *, online: bool
-) -> None:
-    """Wait until each quorum queue has a member on all `nodes`. With `online`, members must respond."""
+) -> list[str]:
+    """Add members until each quorum queue has one on all `nodes`, and return the nodes that got members.
+
+    With `online`, members must respond.
+    """
     without: list[tuple[str, str]] = []
+    grow_again_at: dict[str, float] = {}
 
     def problems() -> list[str]:
         without.clear()  # if the query fails, no member is known to be missing
+        for node in Queues(api).lacking(nodes):
+            if time.monotonic() >= grow_again_at.get(node, 0):
+                _grow(options, node, deadline)
+                grow_again_at[node] = time.monotonic() + _GROW_INTERVAL
         queues = Queues(api)
         offline = queues.offline() if online else []
         without.extend([("some", node) for node in queues.lacking(nodes)] or offline)
         return [f"{queue} on {node}" for queue, node in without]
 
-    # The API's metrics can be several seconds old.
+    # The API's metrics can be several seconds old, so its first answer may not show every missing member.
     left = wait_until(problems, deadline - time.monotonic())
     if left:
         advice = f" Next: {repair_advice(options, without[0][1])}" if without else ""
         raise BrokerError(f"quorum queues have missing or unresponsive members: {abbreviate(left)}.{advice}")
+    return sorted(grow_again_at)

@@ -38,6 +38,24 @@ def test_adds_queue_members_on_new_node(settle: Call, broker: Broker, tmp_path: 
     assert f"some on {H3}" in message
 
 
+def test_adds_a_missing_member_that_the_first_listing_still_showed(
+    settle: Call, broker: Broker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    grown = write_grow(tmp_path, broker)
+    answer = broker.answer
+
+    def with_stale_members(path: str) -> Any:
+        members = [H1, H2]  # the member on h2 is already gone too
+        if grown.exists():
+            members = [H1, *(node for node in ALL if node in grown.read_text())]
+        broker.queues[0] = quorum("q0", members)
+        return answer(path)
+
+    monkeypatch.setattr(broker, "answer", with_stale_members)
+    result = settle(timeout=20)
+    assert result.get("changes") == [f"quorum queues have a member on {node}" for node in (H2, H3)], result
+
+
 def test_retries_temporarily_rejected_grow(settle: Call, broker: Broker, tmp_path: Path) -> None:
     broker.queues[0] |= {"members": [H1, H2], "online": [H1, H2]}
     grown = write_grow(tmp_path, broker, refuses="non_stable_members", times=1)

@@ -15,7 +15,7 @@ from clusterkit.ops.remote.replies import listening
 from clusterkit.runtime._config.capabilities import fitted
 from clusterkit.runtime._queues import health
 from clusterkit.runtime._util.plurals import counted
-from clusterkit.runtime._util.quorum_members import UNKNOWN
+from clusterkit.runtime._util.quorum_members import REDUNDANT, UNKNOWN
 from clusterkit.runtime.contract import app_queues
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.node_name import logical
@@ -65,6 +65,9 @@ def check(facts: Facts, consumed: Collection[str]) -> Iterator[Finding]:
             " `clusterkit_stalled_after`"
         )
         yield Finding(problem.what, advice, Severity.REMARK if problem.is_remark else Severity.PROBLEM)
+    for problem in health.of_retries(facts.reports.values()):
+        advice = f"find the reason for the retries with `{cluster.command('cluster logs')}`"
+        yield Finding(problem.what, advice, Severity.REMARK)
     for name, held in facts.blocked.items():
         if name in queues and belongs_to_app(cluster, queues[name]):
             continue
@@ -74,6 +77,7 @@ def check(facts: Facts, consumed: Collection[str]) -> Iterator[Finding]:
             " if the dead-letter queue is full",
         )
     yield from (of_members(cluster, node, names) for node, names in facts.members_down.items())
+    yield from of_missing_replicas(facts)
     if facts.unchecked:
         yield Finding(f"the queues' replicas could not be checked: {facts.unchecked}", "try again")
     if DEAD_LETTERS in queues and (dead := queues[DEAD_LETTERS].ready):
@@ -207,6 +211,20 @@ def of_members(cluster: Cluster, node: str, queues: list[str]) -> Finding:
     if len(cluster.group("brokers")) == 1:  # a restart has no other replica to rebuild a corrupt one from
         repair += ", but save the messages first: docs/howto/brokers.md#a-single-broker"
     return Finding(health.of_replicas(node, queues), repair)
+
+
+def of_missing_replicas(facts: Facts) -> Iterator[Finding]:
+    """Report queues that lack a replica on one of the cluster's brokers. An existing broker needs three."""
+    cluster = facts.cluster
+    running = [node.name for node in facts.brokers if node.running]
+    wanted = len(cluster.group("brokers")) if cluster.own_broker else REDUNDANT
+    missing = health.missing_replicas(facts.queues.values(), cluster.queues, running, wanted)
+    for node, queues in missing.items():
+        if cluster.own_broker and cluster.on_hosts:
+            advice = f"run `{up(cluster)}`"
+        else:
+            advice = f"on a broker, run `rabbitmq-queues add_member --vhost VHOST QUEUE {node}`"
+        yield Finding(health.of_missing_replicas(node, queues), advice)
 
 
 def _obsolete(

@@ -8,15 +8,17 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from clusterkit.runtime._util.durations import duration
-from clusterkit.runtime._util.quorum_members import UNKNOWN
+from clusterkit.runtime._util.plurals import counted
+from clusterkit.runtime._util.quorum_members import REDUNDANT, UNKNOWN
 from clusterkit.runtime.contract.failure_record import FAILED, NEARLY_FULL, capacity
+from clusterkit.runtime.contract.queues import DELAY_PREFIX
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping
 
     from clusterkit.runtime._queues.statistics import Node, Queue
-    from clusterkit.runtime.contract.counters import Report, Standstill
+    from clusterkit.runtime.contract.counters import Report, Retrying, Standstill
 
 _MAX_NAMES: Final = 3
 #: A full node has stalled after this many seconds, and this many times the longest run of its tasks.
@@ -25,6 +27,9 @@ _STALLED_AFTER, _STALLED_FACTOR = 60, 3
 FAILED_RUNS: Final = 3
 #: Seconds of lag at which the result store counts a replica as down (`min-replicas-max-lag`).
 _MAX_LAG: Final = 10
+#: A task only retries if a node has seen this many retries and no success, in at least this many seconds.
+_RETRIES: Final = 10
+_RETRYING_AFTER: Final = 60
 
 
 class Problem(NamedTuple):
@@ -56,6 +61,28 @@ def of_replicas(node: str, queues: list[str]) -> str:
     """Describe an item of `quorum_members.members_down`."""
     whose = "all broker nodes run, but a" if node == UNKNOWN else f"broker node {node} runs, but its"
     return f"{whose} replica of queue {subject(queues)} down"
+
+
+def missing_replicas(
+    queues: Iterable[Queue], names: Collection[str], running: Collection[str], wanted: int = REDUNDANT
+) -> dict[str, list[str]]:
+    """Map each ``running`` broker node to the queues with fewer than ``wanted`` replicas, and none there.
+
+    This covers the queues that hold tasks: ``names``, the delay queues, and the queues for failures.
+    """
+    missing: dict[str, list[str]] = {}
+    for queue in queues:
+        holds_tasks = queue.name in {*names, DEAD_LETTERS, FAILED} or queue.name.startswith(DELAY_PREFIX)
+        if holds_tasks and 0 < len(queue.members) < wanted:
+            for node in running:
+                if node not in queue.members:
+                    missing.setdefault(node, []).append(queue.name)
+    return missing
+
+
+def of_missing_replicas(node: str, queues: list[str]) -> str:
+    """Describe an item of `missing_replicas`."""
+    return f"broker node {node} has no replica of queue {list_names(queues)}"
 
 
 def replicas_in_sync(info: Mapping[str, Any]) -> set[str]:
@@ -132,6 +159,26 @@ def of_stalls(
 
 def _limit(node: Standstill) -> float:
     return max(_STALLED_AFTER, _STALLED_FACTOR * (node["usual"] or 0), node["allowed"])
+
+
+def of_retries(reports: Collection[Report]) -> Iterator[Problem]:
+    """Yield each task that keeps retrying without a success.
+
+    It is a remark, because a task may use retries to wait for something.
+    """
+    by_task: dict[tuple[str, str], list[Retrying]] = {}
+    for report in reports:
+        for task, series in report.retrying.items():
+            if not report.final and series["retries"] >= _RETRIES and series["seconds"] >= _RETRYING_AFTER:
+                by_task.setdefault((series["queue"], task), []).append(series)
+    for (queue, task), nodes in sorted(by_task.items()):
+        retries = sum(series["retries"] for series in nodes)
+        seconds = max(series["seconds"] for series in nodes)
+        what = (
+            f"task {task} in queue {queue} only retries on {counted(len(nodes), 'worker node')}:"
+            f" {retries} retries and no success in {duration(seconds)}"
+        )
+        yield Problem("failing", queue, what, is_remark=True)
 
 
 def of_schedule(failures: Mapping[str, int]) -> Iterator[Problem]:

@@ -22,7 +22,7 @@ UNKNOWN: Final = "unknown"
 #: Raft states of a member that stores nothing. Others, such as `pre_vote`, may be another node's fault.
 BROKEN: Final = ("noproc", "await_condition")
 #: The fewest members with which a queue survives the loss of one.
-_REDUNDANT: Final = 3
+REDUNDANT: Final = 3
 
 
 def critical_queues(query: Query) -> list[str]:
@@ -72,12 +72,12 @@ def members_down(
     }
     members = {node for queue in quorum.values() for node in queue["members"]}
     if quorum and members.issubset(running):  # otherwise each request may wait for the missing node
-        critical = quorum.keys() & (critical_queues(query) if len(members) >= _REDUNDANT else ())
+        critical = quorum.keys() & (critical_queues(query) if len(members) >= REDUNDANT else ())
         for name in sorted({min(quorum), *critical} - {name for _, name in down}):
             states = query(f"queues/quorum/{quote(vhost, safe='')}/{quote(name, safe='')}/status")
             if isinstance(states, list):
                 down |= {(state["Node Name"], name) for state in states if state.get("Raft State") in BROKEN}
-            elif name in critical and len(quorum[name]["members"]) >= _REDUNDANT:
+            elif name in critical and len(quorum[name]["members"]) >= REDUNDANT:
                 down.add((UNKNOWN, name))
     found: dict[str, list[str]] = {}
     for node, name in sorted(down):

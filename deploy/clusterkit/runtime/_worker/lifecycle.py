@@ -426,6 +426,7 @@ class Request(KeptRequest):
             counters.failed_from(tag, named(self.delivery_info) or "")
         elif type == "task-retried":
             self._count("retried", fields.get("traceback"))
+            counters.retried_from(self.type, named(self.delivery_info) or "")
         if "traceback" in fields:  # Flower keeps these in memory
             fields |= {name: size_limits.shortened(str(fields[name])) for name in ("exception", "traceback")}
         if type in _STATES and (self.history_attempt or "exception" in fields or self._is_notable()):

@@ -67,6 +67,8 @@ LATEST_RUNS: Final = 100
 _MAX_SENDERS: Final = 10
 #: A reply must fit in a message, so only the `MAX_NAMES` latest task names list more runs than this.
 _FEW_RUNS: Final = 10
+#: Seconds without a retry that end a series of retries. Celery's default `retry_backoff_max` is 600.
+_RETRY_GAP: Final = 900
 
 
 def sender_of(headers: Mapping[str, Any]) -> str | None:
@@ -154,6 +156,14 @@ class Cost:
     """The bytes by which all runs raised their processes' peak size between runs; None if tasks share one."""
 
 
+class Retrying(TypedDict):
+    """The ``retries`` of one task name on a node since its last success there."""
+
+    queue: str  # of the latest retry
+    retries: int
+    seconds: int  # from the first of these retries to the latest
+
+
 class Counters:
     """A worker node's counters by task name. Thread-safe."""
 
@@ -170,6 +180,8 @@ class Counters:
         self._incompatible: dict[str, tuple[float, str]] = {}
         #: (AMQP consumer tag, routing key) -> the failures that the result store lacks so far.
         self._unstored: Counter[tuple[str, str]] = Counter()
+        #: Task name -> the queue, the number, and the first and last monotonic time of `Retrying`.
+        self._retrying: dict[str, tuple[str, int, float, float]] = {}
         self._lock = threading.Lock()
         #: Seconds for which tasks have blocked this process's asyncio event loop; None if it has no loop.
         self.blocked: float | None = None
@@ -199,6 +211,7 @@ class Counters:
         with self._lock:
             counts = self._tasks[task]
             counts.succeeded += 1
+            self._retrying.pop(task, None)
             counts.ran.add(seconds)
             self._latest[task].append(seconds)
 
@@ -212,6 +225,7 @@ class Counters:
             counts.started += number
             self._starts[task].extend([time.monotonic()] * min(number, _RECENT_STARTS))
             counts.succeeded += number
+            self._retrying.pop(task, None)
             counts.waited.merge(waited)
             counts.ran.merge(ran)
             self._latest[task].extend([ran.sum / max(number, 1)] * min(number, LATEST_RUNS))
@@ -223,6 +237,24 @@ class Counters:
             setattr(counts, outcome, getattr(counts, outcome) + 1)
             self.examples[task, outcome] = error
             self._latest[task].append(outcome)
+
+    def retried_from(self, task: str, queue: str) -> None:
+        """Add a retry of a message from ``queue`` to the task's series."""
+        now = time.monotonic()
+        with self._lock:
+            _, retries, first, _ = self._retrying.get(task, (queue, 0, now, now))
+            self._retrying[task] = (queue, retries + 1, first, now)
+
+    def retrying(self) -> dict[str, Retrying]:
+        """Return the series of retries by task name. Forget those without a retry for 15 minutes."""
+        current = {}
+        with self._lock:
+            for task, (queue, retries, first, last) in list(self._retrying.items()):
+                if time.monotonic() - last > _RETRY_GAP:
+                    del self._retrying[task]
+                else:
+                    current[task] = Retrying(queue=queue, retries=retries, seconds=round(last - first))
+        return current
 
     def failed_from(self, tag: str, routing_key: str) -> None:
         """Count a failure for the queue of the AMQP consumer ``tag``, or else that of ``routing_key``."""
@@ -421,6 +453,8 @@ class Report:
     """The node's `clock_ahead` in seconds."""
     costs: dict[str, Cost] | None = None
     """By task name; None if the node does not measure them."""
+    retrying: dict[str, Retrying] = field(default_factory=dict)
+    """By task name."""
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> Report:

@@ -171,7 +171,8 @@ METRICS: Final[dict[str, Metric]] = {
     "clusterkit_broker_replicas_down": Metric(
         "gauge",
         ("broker",),
-        "Number of quorum queue replicas on a running broker that are down or have stopped replicating."
+        "Number of quorum queue replicas on a running broker that are down or have stopped replicating,"
+        " or are missing from a queue that has fewer than three."
         " RabbitMQ 3.10 does not report where a replica has stopped replicating, so such replicas get the"
         ' label `broker="unknown"`.',
     ),
@@ -335,8 +336,10 @@ class Metrics:
         nodes, queues = self._broker.nodes(), self._broker.queues()
         running = [node["name"] for node in nodes if node.get("running")]
         down = quorum_members.members_down(queues, running, self._broker.query, self._broker.vhost)
+        missing = health.missing_replicas(map(Queue.from_api, queues), self._names, running)
         for name in sorted({*running, *down}):
-            yield "clusterkit_broker_replicas_down", (name,), (len(down.get(name, ())),)
+            affected = {*down.get(name, ()), *missing.get(name, ())}
+            yield "clusterkit_broker_replicas_down", (name,), (len(affected),)
         for node in nodes:
             yield "clusterkit_broker_up", (node["name"],), (int(node.get("running", False)),)
             for resource, alarm in (("memory", "mem_alarm"), ("disk", "disk_free_alarm")):

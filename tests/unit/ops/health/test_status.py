@@ -284,6 +284,19 @@ def test_reports_broker_node_down_or_missing() -> None:
     )
 
 
+@pytest.mark.parametrize("name", ["cpu", "celery_delayed_3", "celery.dead"])
+@pytest.mark.parametrize(("replicas", "brokers"), [(1, 3), (2, 3), (3, 3), (3, 5), (1, 1)])
+def test_a_queue_needs_a_replica_on_every_broker(name: str, replicas: int, brokers: int) -> None:
+    names = tuple(f"rabbit@h{number}" for number in range(brokers))
+    cluster = CLUSTER.model_copy(update={"members": {**CLUSTER.members, "brokers": ("localhost",) * brokers}})
+    queues = QUEUES | {name: replace(QUEUES[name], members=names[:replicas])}
+    nodes = tuple(replace(NODE, name=node) for node in names)
+    blockers = collect(queues=queues, nodes=nodes, cluster=cluster).blockers
+    assert [blocker.partition(":")[0] for blocker in blockers] == [
+        f"broker node {node} has no replica of queue {name}" for node in names[replicas:]
+    ]
+
+
 def test_warns_before_restarting_the_only_broker() -> None:
     step = queue_problems.of_members(CLUSTER, NODE.name, ["cpu"]).fix
     assert step.endswith("but save the messages first: docs/howto/brokers.md#a-single-broker")

@@ -35,7 +35,9 @@ _ENTRIES_PER_MESSAGE: Final = 3
 
 @rule(Severity.DANGER, "https://www.rabbitmq.com/docs/quorum-queues#availability")
 def replicas_down(facts: Facts) -> Iterator[Finding]:
-    """Report quorum queue replicas that are down on a running broker. Another failure may stop the queue."""
+    """Report replicas that are down or missing on a running broker. Another failure may stop the queue."""
+    for finding in queue_problems.of_missing_replicas(facts):
+        yield replace(finding, seen=f"broker nodes: {len(facts.brokers)}")
     for node, queues in facts.members_down.items():
         yield replace(
             queue_problems.of_members(facts.cluster, node, queues), seen=f"queues affected: {len(queues)}"

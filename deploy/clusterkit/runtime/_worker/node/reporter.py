@@ -126,6 +126,7 @@ class Reporter:
             running=dict(
                 Counter(named(request.delivery_info) or "" for request in snapshot(active_requests))
             ),
+            retrying=counters.retrying(),
             deferred=counters.still_deferred(),
             host=host_capacity.measure(),
             clock_ahead=self._check_clock(),

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from redis.exceptions import RedisError
 
 from clusterkit.runtime._queues import health, overview
-from clusterkit.runtime._queues.statistics import Node
+from clusterkit.runtime._queues.statistics import Node, Queue
 from clusterkit.runtime._store import timetable
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util.quorum_members import members_down
@@ -77,7 +77,10 @@ class Site:
         nodes = [Node.from_api(node) for node in self.broker.nodes()]
         yield from (problem.what for node in nodes for problem in health.of_broker(node))
         running = [node.name for node in nodes if node.running]
-        down = members_down(self.broker.queues(), running, self.broker.query, self.file.vhost)
+        listed = self.broker.queues()
+        missing = health.missing_replicas(map(Queue.from_api, listed), self.file.queues, running)
+        yield from (health.of_missing_replicas(node, queues) for node, queues in missing.items())
+        down = members_down(listed, running, self.broker.query, self.file.vhost)
         yield from (health.of_replicas(node, queues) for node, queues in down.items())
         with contextlib.suppress(RedisError):  # `_of_store` reports that
             yield from self.cached(self.queues)["problems"]
