@@ -12,6 +12,7 @@ from __future__ import annotations
 import difflib
 import os
 import re
+import socket
 import stat
 import sys
 import time
@@ -31,7 +32,7 @@ from clusterkit.runtime._compat.results.result_consumer import try_reading
 from clusterkit.runtime._publish import connecting
 from clusterkit.runtime._setup import configure, is_configured, join
 from clusterkit.runtime._store import backend
-from clusterkit.runtime._store.connection import describe_store, ping_store, store_client
+from clusterkit.runtime._store.connection import describe_store, ping_store, store_addresses, store_client
 from clusterkit.runtime._util import causes
 from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.cluster_file import (
@@ -64,6 +65,8 @@ __all__ = ["ScriptApp", "connect", "find_file", "known_tasks", "pause_of", "queu
 POLL_INTERVAL = 0.1
 #: Seconds between checks for a failed task that precedes a group in a chain.
 _PREDECESSOR_INTERVAL = 1.0
+#: Seconds for the TCP handshake that tells a missing route from a failed server.
+_ROUTE_TIMEOUT = 1.0
 
 
 class ScriptApp(Celery):
@@ -100,7 +103,8 @@ def connect(
         cluster: The name of a cluster that was deployed from this checkout.
         path: A cluster file (addresses and credentials). It takes precedence over `cluster`.
         timeout: Seconds to wait for the broker, and again for the result store. A store with replicas gets
-            at least the time for a failover: 90 s for a producer.
+            at least the time for a failover: 90 s for a producer. After a failure, checking the route takes
+            another second.
 
     Raises:
         NoClusterError: The cluster file was not found.
@@ -221,7 +225,7 @@ def connect_broker(app: Celery, file: ClusterFile, timeout: float) -> Connection
         waited = timeout - max(deadline - time.monotonic(), 0)
         raise ClusterUnreachableError(
             f"{where} did not answer within {waited:.1f} s: {causes.explained(error)}",
-            next_step=_status_advice(file.cluster),
+            next_step=_unreachable_advice(file, connection.hostname, connection.port),
         ) from error
     if transport := getattr(connection.connection, "transport", None):  # the memory transport has none
         transport.sock.settimeout(timeout)  # a TLS socket keeps the connect timeout (py-amqp #474)
@@ -237,13 +241,30 @@ def _check_result_store(file: ClusterFile, timeout: float) -> None:
             raise ClusterUnreachableError(
                 f"cannot connect to {where}: {error}", next_step=file.renewal
             ) from error
+        first = store_addresses(file)[0]
         raise ClusterUnreachableError(
-            f"{where} did not answer: {error}", next_step=_status_advice(file.cluster)
+            f"{where} did not answer: {error}", next_step=_unreachable_advice(file, first.host, first.port)
         ) from error
 
 
-def _status_advice(cluster: str) -> str:
-    option = f"--cluster {cluster}"
+def _has_route(host: str, port: int) -> bool:
+    """Return whether ``host`` accepts or refuses a TCP connection. A frozen server's kernel still does."""
+    try:
+        socket.create_connection((host, port), _ROUTE_TIMEOUT).close()
+    except OSError as error:
+        return isinstance(error, ConnectionError)
+    return True
+
+
+def _unreachable_advice(file: ClusterFile, host: str, port: int) -> str:
+    # The status can use SSH, so it may call a cluster healthy that no script on this machine reaches.
+    if file.role != "operator" and not _has_route(host, port):
+        return (
+            f"this machine has no route to {host}:{port}, unless that host is down. A script connects"
+            " directly, never through SSH or a bastion: run it on a machine that the cluster's firewall"
+            f" admits (docs/howto/producers.md), or use {_command('submit', file)}"
+        )
+    option = f"--cluster {file.cluster}"
     return f"clusterkit cluster status {option}; clusterkit cluster up {option} starts stopped services"
 
 

@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -18,12 +19,18 @@ import redis.exceptions
 from celery import Celery, uuid
 from celery.result import AsyncResult, GroupResult
 from harness import WAIT_TIMEOUT
-from resultstore import Store, running
+from resultstore import Store, cluster_file, running
 
 from clusterkit.runtime import client
 from clusterkit.runtime._publish.frames import CapturingProducer
 from clusterkit.runtime._setup import protect
-from clusterkit.runtime.errors import BadInputError, NoClusterError, TaskFailedError, WaitTimeoutError
+from clusterkit.runtime.errors import (
+    BadInputError,
+    ClusterUnreachableError,
+    NoClusterError,
+    TaskFailedError,
+    WaitTimeoutError,
+)
 
 
 @pytest.fixture
@@ -37,6 +44,26 @@ def test_a_broker_that_hangs_leaves_time_for_the_others() -> None:
         urls = f"amqp://127.0.0.1:{hangs.getsockname()[1]};memory://"
         app = protect(client.ScriptApp("unit", broker=urls, set_as_current=False))
         assert client.connect_broker(app, file, 1.0).transport_cls == "memory"
+
+
+@pytest.mark.parametrize("server", ["broker", "store"])
+@pytest.mark.parametrize("fault", ["no route", "frozen", "stopped"])
+def test_a_script_without_a_route_is_not_sent_to_the_status(server: str, fault: str) -> None:
+    # With a full backlog, Linux drops the handshake's packets, as a firewall does.
+    with (
+        socket.create_server(("127.0.0.1", 0), backlog=0 if fault == "no route" else 100) as listener,
+        socket.create_connection(listener.getsockname()),
+    ):
+        address = f"127.0.0.1:{listener.getsockname()[1]}"
+        if fault == "stopped":
+            listener.close()
+        file = cluster_file(result_url=f"redis://user:password@{address}/0")
+        app = protect(client.ScriptApp("unit", broker=f"amqp://{address}", set_as_current=False))
+        connect = partial(client.connect_broker, app) if server == "broker" else client._check_result_store
+        with pytest.raises(ClusterUnreachableError) as caught:
+            connect(file, 0.1)
+    assert (f"no route to {address}" in caught.value.next_step) == (fault == "no route")
+    assert ("cluster status" in caught.value.next_step) == (fault != "no route")
 
 
 @pytest.mark.parametrize(("options", "ignored"), [({}, False), ({"ignore_result": True}, True)])

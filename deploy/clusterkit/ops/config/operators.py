@@ -33,21 +33,19 @@ def wanted(cluster: Cluster, hosts: Mapping[str, HostFacts]) -> list[str]:
 
 
 def excluding(cluster: Cluster, hosts: Mapping[str, HostFacts]) -> list[str]:
-    """Return the ``hosts`` whose firewall is known to block this machine after a deployment."""
+    """Return the ``hosts`` whose firewall this machine will not pass directly after a deployment."""
     allowed = wanted(cluster, hosts)
     return [
         host
         for host, facts in _guarded(cluster, hosts).items()
-        if not (allowed if facts.proxied else admits(allowed, facts.control_address))
+        if facts.proxied or not admits(allowed, facts.control_address)
     ]
 
 
-def may_open(cluster: Cluster, facts: HostFacts) -> bool:
+def may_open(facts: HostFacts) -> bool:
     """Return whether a deployment may open a host's firewall that blocks this machine now."""
     if not (facts.running or facts.operators):  # a new host has no firewall
         return False
-    if facts.proxied:
-        return not cluster.firewall or not set(cluster.operator_networks) <= set(facts.operators)
     return not admits(facts.operators, facts.control_address)
 
 

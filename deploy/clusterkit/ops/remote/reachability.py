@@ -1,5 +1,7 @@
 """Connect to a cluster's servers directly where that works, and otherwise through SSH.
 
+A loopback address, or one behind a bastion, may be another server when seen from here, so it gets only SSH.
+
 `register` hooks `socket.connect` in this process, for the servers' addresses only. Every client library thus
 keeps the real addresses, verifies certificates against them, and fails over as it does on a direct route.
 """
@@ -10,6 +12,7 @@ import _socket
 import contextlib
 import errno
 import functools
+import ipaddress
 import selectors
 import socket
 import threading
@@ -53,6 +56,7 @@ class _Network:
         self.indirect: set[str] = set()
         self._tunnels: dict[str, Tunnel] = {}
         self._evaluated: set[str] = set()
+        self._proxied: dict[str, bool] = {}
         self._lock = threading.Lock()
         self._first_login = 0.0
 
@@ -68,9 +72,31 @@ class _Network:
                 self._evaluated |= new
             return self._tunnels
 
+    def is_ssh_only(self, server: Address) -> bool:
+        """Return whether ``server`` is on the hosts' loopback, or the hosts are behind a bastion."""
+        hosts = self.gateways.get(server, ())
+        if not hosts or not self.tunnels().keys() >= set(hosts):  # this machine is one of the hosts
+            return False
+        if unknown := [host for host in hosts if host not in self._proxied]:
+            self._proxied |= {host: host_ssh.is_proxied(self.tunnels()[host].login) for host in unknown}
+        return any(self._proxied[host] for host in hosts) or _is_loopback(server[0])
+
+    def answering(self, servers: Iterable[Address], timeout: float) -> Iterator[Address]:
+        """Return `_answering` of those ``servers`` to which a direct connection is allowed."""
+        return _answering([server for server in servers if not self.is_ssh_only(server)], timeout)
+
     def connect(self, client: socket.socket, address: Any, server: Address) -> None:
         """Connect ``client`` to ``server``, whose resolved form is ``address``."""
-        timeout, tunnel_error = client.gettimeout() or _LOGIN_TIMEOUT, None
+        timeout = client.gettimeout() or _LOGIN_TIMEOUT
+        if self.is_ssh_only(server):
+            attach(client, self.forward(server, timeout, time.monotonic() + timeout))
+        else:
+            self._connect_either_way(client, address, server, timeout)
+
+    def _connect_either_way(
+        self, client: socket.socket, address: Any, server: Address, timeout: float
+    ) -> None:
+        tunnel_error = None
         if server[0] in self.indirect:
             try:
                 attach(client, self.forward(server, timeout, time.monotonic() + timeout))
@@ -143,10 +169,10 @@ class _Network:
     def refuse_forbidden(self, errors: Mapping[Address, OSError], blocked: Iterable[Address] = ()) -> None:
         """Raise PreflightError for servers without forwarding that are ``blocked`` or have no route."""
         forbidden = {server for server, error in errors.items() if isinstance(error, ForbiddenError)}
-        forbidden -= set(_answering(forbidden.difference(blocked), _CONNECT_TIMEOUT))
+        forbidden -= set(self.answering(forbidden.difference(blocked), _CONNECT_TIMEOUT))
         if forbidden:
             raise PreflightError(
-                "nothing was changed; a firewall or a missing route keeps this machine from these ports, and"
+                "nothing was changed; this machine can reach these ports only through SSH, but"
                 " sshd forbids TCP forwarding:",
                 [f"{self.gateways[name, port][0]}: {name}:{port}" for name, port in sorted(forbidden)],
                 next_step=f"{REMEDIES}, which {self.cluster.command('cluster up')} applies; see {_GUIDE}",
@@ -174,7 +200,10 @@ def check(cluster: Cluster) -> None:
         for server in network.gateways
         if server[1] == cluster.ports.management or not cluster.own_broker
     ]
-    for server in _answering(probed, _PROBE_TIMEOUT):
+    if cluster.own_broker and not cluster.own_store:  # an existing store may need SSH although no broker does
+        loopback = [server for server in network.gateways if _is_loopback(server[0])]
+        network.refuse_forbidden(network.try_ssh(loopback))
+    for server in network.answering(probed, _PROBE_TIMEOUT):
         network.direct.add(server[0])
         probed = [] if cluster.own_broker else [other for other in probed if other != server]
         if not probed:
@@ -196,17 +225,17 @@ def preflight(cluster: Cluster, hosts: Mapping[str, HostFacts]) -> None:
     for server, (host, *_) in network.gateways.items():
         if host not in hosts or host not in network.tunnels() or server[0] != cluster.listen_address(host):
             continue
-        if host in excluding:
+        if host in excluding or network.is_ssh_only(server):
             blocked.append(server)
-        elif not operators.may_open(cluster, hosts[host]):  # otherwise silence proves nothing
+        elif not operators.may_open(hosts[host]):  # otherwise silence proves nothing
             probed.append(server)
-    silent = set(probed) - set(_answering(probed, _PROBE_TIMEOUT))
+    silent = set(probed) - set(network.answering(probed, _PROBE_TIMEOUT))
     network.refuse_forbidden(network.try_ssh([*blocked, *silent]), blocked)
 
 
 def needs_ssh(cluster: Cluster, addresses: list[Address]) -> bool:
     """Return whether none of the servers at ``addresses`` answers directly, but SSH reaches one."""
-    if not cluster.on_hosts or any(_answering(addresses, _PROBE_TIMEOUT)):
+    if not cluster.on_hosts or any(_network(cluster).answering(addresses, _PROBE_TIMEOUT)):
         return False
     return len(_network(cluster).try_ssh(addresses)) < len(addresses)
 
@@ -233,12 +262,21 @@ def _connect(client: socket.socket, address: Any, /) -> None:
 
 def _resolve(host: Any, port: Any, *args: Any, **options: Any) -> Any:
     """Return `socket.getaddrinfo`, but keep a server's name that perhaps only the hosts can resolve."""
+    networks = [network for network in list(_networks.values()) if (host, port) in network.gateways]
+    unresolved = [(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (host, port))]
+    if any(network.is_ssh_only((host, port)) for network in networks):
+        return unresolved
     try:
         return _getaddrinfo(host, port, *args, **options)
     except socket.gaierror:
-        if not any((host, port) in network.gateways for network in list(_networks.values())):
+        if not networks:
             raise
-        return [(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (host, port))]
+        return unresolved
+
+
+def _is_loopback(name: str) -> bool:
+    addresses = (ipaddress.ip_address(str(address)) for address in _addresses(name))
+    return any(address.is_loopback or address.is_unspecified for address in addresses)
 
 
 @functools.cache

@@ -27,8 +27,8 @@ _RESTART_INTERVAL: Final = 3.0
 #: SOCKS 5 (RFC 1928): no authentication; connect to a name; the sizes of OpenSSH's replies to these.
 _GREETING, _CONNECT, _REPLY_BYTES = b"\5\1\0", b"\5\1\0\3", (2, 10)
 REMEDIES: Final = (
-    "either set `AllowTcpForwarding local` in the hosts' sshd_config, or give this machine a route to the"
-    " cluster's ports and list its address in operator_networks"
+    "set `AllowTcpForwarding local` in the hosts' sshd_config. Without a bastion or a loopback URL, you can"
+    " instead give this machine a route to the cluster's ports and list its address in operator_networks"
 )
 
 
@@ -48,7 +48,7 @@ class Tunnel:
     """
 
     def __init__(self, host: str, login: list[str]) -> None:
-        self.host, self._login = host, login
+        self.host, self.login = host, login
         self._lock = threading.Lock()
         self._process: subprocess.Popen[bytes] | None = None
         self._folder = Path()
@@ -68,7 +68,7 @@ class Tunnel:
             self.first_started = self.first_started or self._started
             options = [*(f"-o{option}" for option in _OPTIONS), "-N", "-D", str(self._folder / "socks")]
             self._process = subprocess.Popen(
-                ["/bin/sh", "-c", _WATCHED, self._folder, self._login[0], *options, *self._login[1:]],
+                ["/bin/sh", "-c", _WATCHED, self._folder, self.login[0], *options, *self.login[1:]],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,

@@ -81,7 +81,7 @@ class Control:
 class App:
     """A fake Celery app; ``broker`` is its broker URL."""
 
-    conf = SimpleNamespace(clusterkit_cluster_file=SimpleNamespace(cluster="local"))
+    conf = SimpleNamespace(clusterkit_cluster_file=SimpleNamespace(role="operator", cluster="local"))
 
     def __init__(self, control: Control, broker: str = "memory://") -> None:
         self.control = control

@@ -1,12 +1,16 @@
-"""How long a connection waits for SSH. tests/cluster/test_bastion.py covers the tunnels themselves."""
+"""When a connection uses SSH, and how long it waits. tests/cluster/test_bastion.py covers the tunnels."""
 
 from __future__ import annotations
 
+import contextlib
+import select
 import socket
 from typing import TYPE_CHECKING
 
 import pytest
 
+from clusterkit.ops.common.errors import PreflightError
+from clusterkit.ops.inventory.model.existing import Existing
 from clusterkit.ops.remote import reachability, tunnel
 from clusterkit.ops.state.sharing import host_ssh
 
@@ -47,3 +51,44 @@ def test_warns_instead_of_replacing_the_hook_of_another_library(
     with pytest.warns(UserWarning, match="no SSH tunnel"):
         reachability._network(cluster)
     assert socket.socket.connect is connect
+
+
+#: Logins that fail at once: nothing listens on port 1.
+SSH = ["ssh", "-F", "none", "-p", "1", "127.0.0.1"]
+THROUGH_BASTION = ["ssh", "-F", "none", "-o", "ProxyJump=127.0.0.1:1", "h1"]
+#: Stands for a private address that exists on both the operator's network and the cluster's.
+PRIVATE = "127.0.0.9"
+
+
+@pytest.mark.component
+@pytest.mark.parametrize(
+    ("name", "login", "is_direct"),
+    [
+        pytest.param("localhost", SSH, False, id="localhost"),
+        pytest.param("127.0.0.1", SSH, False, id="a loopback address"),
+        pytest.param("localhost", THROUGH_BASTION, False, id="localhost behind a bastion"),
+        pytest.param(PRIVATE, THROUGH_BASTION, False, id="a private address behind a bastion"),
+        pytest.param(PRIVATE, SSH, True, id="no bastion"),
+        pytest.param("localhost", None, True, id="this machine is the host"),
+    ],
+)
+def test_the_operators_own_server_is_not_taken_for_the_clusters(
+    inventory: Inventory, monkeypatch: pytest.MonkeyPatch, name: str, login: list[str] | None, is_direct: bool
+) -> None:
+    monkeypatch.setattr(host_ssh, "logins", lambda *_: {"h1": login, "h2": login} if login else {})
+    if name == PRIVATE:
+        monkeypatch.setattr(reachability, "_addresses", lambda _: {"10.0.0.9"})
+    with socket.create_server((name, 0)) as own:
+        port = own.getsockname()[1]
+        existing = Existing(result_url=f"redis://user:password@{name}:{port}/0")
+        cluster = inventory.load().model_copy(update={"existing": existing})
+        with contextlib.suppress(PreflightError):
+            reachability.check(cluster)
+        reachability.needs_ssh(cluster, [(name, port)])
+        with contextlib.suppress(tunnel.TunnelError):
+            socket.create_connection((name, port), timeout=60).close()
+        was_contacted = bool(select.select([own], [], [], 0)[0])
+    for started in reachability._network(cluster).tunnels().values():
+        if started._process:
+            started._process.communicate()
+    assert was_contacted == is_direct

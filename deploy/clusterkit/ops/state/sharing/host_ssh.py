@@ -72,11 +72,14 @@ def logins(cluster: Cluster, hosts: Sequence[str]) -> dict[str, list[str]]:
 
 def proxied(cluster: Cluster, hosts: Sequence[str]) -> set[str]:
     """Return the ``hosts`` that have a ProxyJump or ProxyCommand, in the inventory or in ~/.ssh/config."""
-    settings = {
-        host: subprocess.run([ssh, "-G", *arguments], capture_output=True, check=False).stdout
-        for host, (ssh, *arguments) in logins(cluster, hosts).items()
-    }
-    return {host for host, text in settings.items() if re.search(rb"\nproxy(jump|command) ", text)}
+    return {host for host, login in logins(cluster, hosts).items() if is_proxied(login)}
+
+
+def is_proxied(login: Sequence[str]) -> bool:
+    """Return whether one of `logins` uses a ProxyJump or ProxyCommand."""
+    ssh, *arguments = login
+    settings = subprocess.run([ssh, "-G", *arguments], capture_output=True, check=False).stdout
+    return bool(re.search(rb"\nproxy(jump|command) ", settings))
 
 
 def _cache_key(cluster: Cluster) -> str:
