@@ -228,7 +228,9 @@ def _copy(work: Path, group: Group) -> None:
         f"{(ROOT / 'pyproject.toml').read_text()}\n[tool.mutmut]\n{settings}"
     )
     (work / "mutants").mkdir()
-    for name in (".cluster", ".venv", "ansible", "deploy", "requirements", "tasks"):
+    # Through a link, the inventory `local` would be outside the checkout, and messages would name its path.
+    shutil.copytree(ROOT / "deploy", work / "mutants/deploy", ignore=ignore)
+    for name in (".cluster", ".venv", "ansible", "requirements", "tasks"):
         (work / "mutants" / name).symlink_to(ROOT / name)
 
 

@@ -52,7 +52,7 @@ def wait_for_report(cluster: LocalCluster, site: Site, text: str, metric: str, l
 def test_warns_of_a_task_that_only_retries(
     cluster: LocalCluster, workers: Workers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(health, "_RETRYING_AFTER", 0, raising=False)
+    monkeypatch.setattr(health, "_RETRYING_AFTER", 0)
     app = operator_app(cluster.model)
     node = workers.launch("keysapp", "--concurrency", "1")
     for result in [app.send_task(WORK, ["", 0, "keep retrying"], queue="io") for _ in range(6)]:

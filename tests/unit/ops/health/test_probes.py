@@ -42,6 +42,12 @@ def test_only_non_probe_tasks_make_a_node_busy(
     assert is_busy(before, now, backlog=backlog) == busy
 
 
+def test_finished_tasks_do_not_excuse_slots_in_which_probes_hang() -> None:
+    hanging = report(PROBE, 2, 2)
+    hanging.tasks["work"] = Counts(started=9, succeeded=3, failed=3, retried=3)
+    assert not is_busy(hanging, hanging, backlog=True)
+
+
 class Clock:
     """Replaces the module `time`. Each sleep takes 8 s, so reports are compared in every second round."""
 

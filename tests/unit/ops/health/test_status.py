@@ -28,6 +28,7 @@ from clusterkit.ops.remote.management import Node, Queue
 from clusterkit.ops.state import audit, lock
 from clusterkit.ops.state.records import drain_marks, releases
 from clusterkit.runtime._config.capabilities import fitted
+from clusterkit.runtime._queues.health import missing_replicas
 from clusterkit.runtime._store import timetable
 from clusterkit.runtime._util import quorum_members
 from clusterkit.runtime._util.durations import duration
@@ -295,6 +296,11 @@ def test_a_queue_needs_a_replica_on_every_broker(name: str, replicas: int, broke
     assert [blocker.partition(":")[0] for blocker in blockers] == [
         f"broker node {node} has no replica of queue {name}" for node in names[replicas:]
     ]
+
+
+def test_three_replicas_are_enough_on_a_larger_existing_broker() -> None:
+    queue = replace(QUEUES["cpu"], members=("a", "b", "c"))
+    assert not missing_replicas([queue], ["cpu"], ["a", "b", "c", "d", "e"])
 
 
 def test_warns_before_restarting_the_only_broker() -> None:
