@@ -225,7 +225,7 @@ def connect_broker(app: Celery, file: ClusterFile, timeout: float) -> Connection
         waited = timeout - max(deadline - time.monotonic(), 0)
         raise ClusterUnreachableError(
             f"{where} did not answer within {waited:.1f} s: {causes.explained(error)}",
-            next_step=_unreachable_advice(file, connection.hostname, connection.port),
+            next_step=_unreachable_advice(file, connection.hostname or "", connection.port or 5672),
         ) from error
     if transport := getattr(connection.connection, "transport", None):  # the memory transport has none
         transport.sock.settimeout(timeout)  # a TLS socket keeps the connect timeout (py-amqp #474)
