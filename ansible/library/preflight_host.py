@@ -21,6 +21,7 @@ Returns:
     packages, programs: The missing packages that can be installed; the paths, as in `distribution_packages`.
     servers: The version and the backported fixes of RabbitMQ and Valkey, if they are among `packages`.
     store: The result store's program that the host has or would get, or "" if it needs none.
+    restart_reasons: With systemd, why the host needs a reboot, or its services a restart.
     ca: The CA certificates in `home` (PEM), or "".
     control_address: The control machine's address as this host sees it, or "" without SSH.
     operators: The addresses and networks that the cluster's firewall admits as operators.
@@ -479,6 +480,26 @@ def check_limits(host: Host, memory_free_mb: int, processes_free: int) -> Iterat
         yield Problem(what, "raise the limit of this container or session (pids.max, TasksMax)")
 
 
+def restart_reasons(pids: list[int], root: Path = Path("/")) -> list[str]:
+    """Return the signs of an update that is not in effect yet.
+
+    These are a package's request for a reboot, and the replaced programs and libraries that `pids` still use.
+    """
+    replaced: set[str] = set()
+    # Only executable mappings: replaced data, such as a locale, fixes nothing.
+    pattern = rf" r-xp .* ({re.escape(str(root / 'usr'))}/.+) \(deleted\)$"
+    for pid in pids:
+        try:
+            maps = Path(f"/proc/{pid}/maps").read_text(encoding="utf-8", errors="replace")
+        except OSError:  # the process has exited
+            continue
+        replaced.update(Path(path).name for path in re.findall(pattern, maps, re.MULTILINE))
+    reasons = [f"services still use the replaced {', '.join(sorted(replaced))}"] if replaced else []
+    if (root / "run/reboot-required").exists():
+        reasons.append("a package requests a reboot (/run/reboot-required)")
+    return reasons
+
+
 def find_problems(options: Mapping[str, Any], host: Host, missing: list[str]) -> list[Problem]:
     """Return every problem of the host."""
     return [
@@ -577,6 +598,7 @@ def main() -> None:
     result["ca"] = ca.read_text(errors="replace") if ca.exists() else ""
     result["servers"] = server_versions(programs)
     result["store"] = store_program(programs)
+    result["restart_reasons"] = [] if supervised else restart_reasons([process.pid for process in processes])
     module.exit_json(changed=False, packages=missing, programs=programs, **result)
 
 

@@ -14,6 +14,12 @@
         cluster: "{{ cluster.name }}"
       when: cluster.on_hosts
 
+    - name: Remove the cluster's settings for needrestart
+      ansible.builtin.file:
+        path: /etc/needrestart/conf.d/clusterkit.conf
+        state: absent
+      when: cluster.on_hosts
+
     # Raw, because a module would delete its own cached code while it runs.
     - name: Remove the Ansible module cache
       ansible.builtin.raw: rm -rf /var/cache/clusterkit

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import importlib
 import os
+import shutil
 import stat
 import subprocess
 import sys
@@ -387,3 +388,20 @@ def test_module_syntax_is_valid_in_python_3_9() -> None:
     shared = module.parents[1] / "plugins" / "module_utils"
     for path in (module, shared / "clusterkit_packages.py", shared / "clusterkit_processes.py"):
         ast.parse(path.read_text(encoding="utf-8"), feature_version=(3, 9))
+
+
+def test_reports_a_replaced_program_and_a_requested_reboot(tmp_path: Path) -> None:
+    for name in ("usr", "run"):
+        (tmp_path / name).mkdir()
+    program = Path(shutil.copy("/bin/sh", tmp_path / "usr"))
+    with subprocess.Popen(
+        [program, "-c", "echo; read _"], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as shell:
+        assert shell.stdout
+        shell.stdout.readline()
+        assert preflight_host.restart_reasons([shell.pid], tmp_path) == []
+        program.unlink()
+        assert preflight_host.restart_reasons([shell.pid], tmp_path) == ["services still use the replaced sh"]
+    (tmp_path / "run/reboot-required").touch()
+    (reason,) = preflight_host.restart_reasons([shell.pid], tmp_path)
+    assert "requests a reboot" in reason

@@ -1,12 +1,5 @@
 ---
-- name: Wait until the node is safe to stop
-  rabbitmq_gate:
-    state: restartable
-    commands: "{{ service_home }}/bin"
-    timeout: "{{ rabbitmq_restart_timeout }}"
-  args: "{{ rabbitmq_data.member }}"
-  register: __rabbitmq_before
-
+# gate.yml must come first.
 - name: Record the start of the downtime
   ansible.builtin.set_fact:
     __rabbitmq_left: "{{ now().timestamp() }}"

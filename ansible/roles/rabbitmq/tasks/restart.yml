@@ -13,6 +13,9 @@
         packages_bundle: "{{ rabbitmq_package_bundle }}"
       when: rabbitmq_package_version | length > 0
 
+    - name: Check the quorum
+      ansible.builtin.import_tasks: gate.yml
+
     - name: Put the node into maintenance mode
       ansible.builtin.import_tasks: drain.yml
 

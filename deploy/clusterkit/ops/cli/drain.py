@@ -1,4 +1,4 @@
-"""The commands ``clusterkit host drain`` and ``undrain``, which stop and resume a host's workers."""
+"""The commands that take a host out of service and back: ``drain``, ``undrain``, ``stop`` and ``start``."""
 
 from __future__ import annotations
 
@@ -11,17 +11,18 @@ from clusterkit.ops.cli.options import ClusterName, Json, load_deployed
 from clusterkit.ops.cli.waiting import locking
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 
-WorkerHost = Annotated[str, typer.Argument(help="Host name from the inventory.")]
+Host = Annotated[str, typer.Argument(help="Host name from the inventory.")]
+TaskTimeout = Annotated[
+    float | None, typer.Option(min=0, help="Seconds to wait for running tasks. Default: no limit.")
+]
 
 
 @locking
 def drain(
-    host: WorkerHost,
+    host: Host,
     cluster: ClusterName = DEFAULT_CLUSTER,
     reason: Annotated[str, typer.Option(help="Reason to show in the cluster status.")] = "",
-    timeout: Annotated[
-        float | None, typer.Option(min=0, help="Seconds to wait for running tasks. Default: no limit.")
-    ] = None,
+    timeout: TaskTimeout = None,
     force: Annotated[
         bool, typer.Option("--force", help="Proceed even if a queue loses its last consumer.")
     ] = False,
@@ -45,7 +46,7 @@ def drain(
 
 
 @locking
-def undrain(host: WorkerHost, cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:
+def undrain(host: Host, cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:
     """Return a drained host to service.
 
     Runs `cluster up`, which starts the host's worker nodes on the current release.
@@ -63,3 +64,47 @@ def undrain(host: WorkerHost, cluster: ClusterName = DEFAULT_CLUSTER, as_json: J
         print_json(done.to_json(loaded))
     else:
         views.show_deployed(loaded, done, stdout)
+
+
+@locking
+def stop(
+    host: Host,
+    cluster: ClusterName = DEFAULT_CLUSTER,
+    timeout: TaskTimeout = None,
+    force: Annotated[
+        bool, typer.Option("--force", help="Stop the only broker, result store or consumer of a queue.")
+    ] = False,
+    as_json: Json = False,
+) -> None:
+    """Stop all services of a host safely, before you patch or reboot it.
+
+    Checks that the other brokers and result stores are in sync, and waits for the host's running tasks. Then
+    moves the queue leaders and the store's master to other hosts. A reboot starts the services again.
+
+    \b
+    Examples:
+      clusterkit host stop h1 --cluster lab
+    """
+    from clusterkit.ops.operations.scaling import maintenance
+
+    loaded = load_deployed(cluster)
+    done = maintenance.stop(loaded, host, stderr, timeout=timeout, force=force)
+    print_result(loaded, done, maintenance.show_stopped, as_json=as_json)
+
+
+@locking
+def start(host: Host, cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:
+    """Return a stopped or rebooted host to service.
+
+    Starts its stopped services, waits until its broker and result store have caught up, and runs a task on
+    each worker node. Nothing is deployed, and a drained host stays drained.
+
+    \b
+    Examples:
+      clusterkit host start h1 --cluster lab
+    """
+    from clusterkit.ops.operations.scaling import maintenance
+
+    loaded = load_deployed(cluster)
+    done = maintenance.start(loaded, host, stderr)
+    print_result(loaded, done, maintenance.show_started, as_json=as_json)

@@ -117,7 +117,7 @@ def _main(
 
 
 cluster_commands = command_group("Deploy, release, inspect, back up and stop a cluster.", headings.Cluster)
-host_commands = command_group("Drain and measure hosts.")
+host_commands = command_group("Drain, stop, start and measure hosts.")
 tls_commands = command_group("Renew the hosts' certificates and their CA.")
 app.add_typer(cluster_commands, name="cluster")
 app.add_typer(host_commands, name="host")
@@ -373,6 +373,8 @@ cluster_commands.command()(release.rollback)
 cluster_commands.command()(release.releases)
 host_commands.command()(drain.drain)
 host_commands.command()(drain.undrain)
+host_commands.command()(drain.stop)
+host_commands.command()(drain.start)
 host_commands.command()(scale.discover)
 cluster_commands.command("import")(importing.import_tasks)
 cluster_commands.command()(takeover.takeover)

@@ -30,6 +30,7 @@ _EXCLUDED: Final = (
 #: Paths outside the cluster's home that clusterkit writes to with systemd.
 _OUTSIDE: Final = (
     "/etc/hosts /etc/clusterkit /etc/systemd/system/clusterkit-* /etc/systemd/system/*/clusterkit-*"
+    " /etc/needrestart/conf.d/clusterkit.conf"
 )
 #: Paths that only the app's roles write to. A release changes nothing else.
 _OF_THE_APP: Final = re.compile(

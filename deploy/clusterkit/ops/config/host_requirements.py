@@ -53,6 +53,8 @@ class HostFacts:
     """Each server package's `version`, whether it is `installed`, its `fixed` CVE ids and apt's `update`."""
     store: str = ""
     """On a result store host, the program that it has or would get: `valkey-server` or `redis-server`."""
+    restart_reasons: Sequence[str] = ()
+    """The signs of installed updates that need a reboot, or a restart of the services."""
     proxied: bool = False
     """Whether SSH goes through a bastion, so that `control_address` is the bastion's address."""
     memory: int = 0
@@ -69,7 +71,7 @@ class HostFacts:
         return {
             name: value
             for name, value in asdict(self).items()
-            if name not in {"running", "operators", "servers", "store", "proxied"}
+            if name not in {"running", "operators", "servers", "store", "restart_reasons", "proxied"}
         }
 
 

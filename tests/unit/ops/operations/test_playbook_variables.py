@@ -47,6 +47,7 @@ FACTS: dict[str, Any] = {
     "control_address": "192.0.2.9",
     "programs": {},
     "operators": [],
+    "restart_reasons": [],
     "servers": {},
     "store": "",
 }

@@ -1,8 +1,8 @@
-"""Data of the role `host`: the cluster's home, the /etc/hosts entries and the firewall rules."""
+"""Data of the role `host`: the cluster's home, /etc/hosts, the firewall rules and needrestart's settings."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.config import network
 
@@ -10,6 +10,11 @@ if TYPE_CHECKING:
     from clusterkit.ops.config.roles.shapes import Directory, File
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.state.credentials.pki import Pki
+
+_NEEDRESTART: Final = """\
+# Written by the role `host`. needrestart lists these units, but must not restart them: it checks no quorum.
+$nrconf{override_rc}{qr(^clusterkit-)} = 0;
+"""
 
 
 def entries(
@@ -28,6 +33,10 @@ def entries(
         {"path": f"{cluster.home}/cluster", "content": f"{cluster.name}\n", "mode": "0644"},
         {"path": f"{cluster.home}/ca.pem", "content": pki.ca, "mode": "0644"},
     ]
+    # Also where needrestart is missing, because it may be installed later.
+    directories.append({"path": "/etc/needrestart", "mode": "0755", "keep": True})
+    directories.append({"path": "/etc/needrestart/conf.d", "mode": "0755", "keep": True})
+    files.append({"path": "/etc/needrestart/conf.d/clusterkit.conf", "content": _NEEDRESTART, "mode": "0644"})
     for name, text in authorities.items():
         files.append({"path": f"{cluster.home}/{name}", "content": text, "mode": "0644"})
     names, openings = network.names(cluster), network.firewall(cluster)

@@ -140,6 +140,20 @@ def drift(facts: Facts) -> Iterator[Finding]:
             )
 
 
+@rule(Severity.WARNING, "docs/howto/patch-hosts.md")
+def restart_pending(facts: Facts) -> Iterator[Finding]:
+    """Report hosts that need a reboot, or whose services still use a replaced program or library."""
+    for host, checked in facts.hosts.checked.items():
+        if checked.restart_reasons:
+            stop = facts.cluster.command("host stop", host)
+            start = facts.cluster.command("host start", host)
+            yield Finding(
+                f"{host} has updates that take effect only after a restart",
+                seen="; ".join(checked.restart_reasons),
+                fix=f"run {stop}, reboot the host, and run {start}",
+            )
+
+
 @rule(Severity.NOTE, "https://www.rabbitmq.com/docs/quorum-queues")
 def not_replicated(facts: Facts) -> Iterator[Finding]:
     """Report a broker or result store that runs on only one host, in a cluster of three or more hosts."""

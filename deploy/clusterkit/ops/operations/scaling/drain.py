@@ -43,6 +43,8 @@ if TYPE_CHECKING:
     from clusterkit.ops.state.records.drain_marks import DrainMark
 
 _CONSUMING, _RUNNING = "Stop consuming", "Running tasks"
+#: The progress phases of `finish_tasks`.
+PHASES: Final = (_CONSUMING, _RUNNING)
 #: Seconds for worker nodes to reply to a control command, and to the first broadcast that discovers them.
 _REPLY_TIMEOUT, _DISCOVERY_TIMEOUT = 2.0, 10.0
 #: Seconds between polls for running tasks, and between progress lines.
@@ -96,7 +98,9 @@ class Drained:
         return asdict(self)
 
 
-class _Nodes:
+class Nodes:
+    """The worker nodes of one host, as control commands reach them."""
+
     def __init__(self, app: Celery, cluster: Cluster, host: str) -> None:
         self._control = app.control
         self.requeued = 0
@@ -170,19 +174,15 @@ def drain(cluster: Cluster, host: str, options: DrainOptions, console: Console) 
             f" its worker hosts are: {', '.join(cluster.group('workers'))}",
             next_step=_broker_advice(cluster, host),
         )
-    phases = [_CONSUMING, _RUNNING, *playbook.phases(cluster, "drain")]
+    phases = [*PHASES, *playbook.phases(cluster, "drain")]
     with locked_progress(cluster, f"drain {host}", phases, console) as progress:
         progress.start(_CONSUMING)
         app = session.operator_app(cluster)
-        nodes = _Nodes(app, cluster, host)
+        nodes = Nodes(app, cluster, host)
         mark = _mark_drained(cluster, host, nodes, options)
         metrics.expect(drain_marks.without(cluster), app.backend.client)
         try:
-            # Do this first: listing the services is slow on a busy host.
-            nodes.stop_consuming()
-            services = _services(cluster, host)
-            nodes.include(services)
-            _wait_for_tasks(cluster, host, nodes, progress, options.timeout)
+            services = finish_tasks(cluster, host, nodes, progress, options.timeout)
             variables = {**session.base_variables(cluster), "drained_host": host}
             playbook.run(cluster, "drain", variables, progress)
             _wait_for_exit(cluster, host, progress, options.timeout)
@@ -194,6 +194,24 @@ def drain(cluster: Cluster, host: str, options: DrainOptions, console: Console) 
         stays = tuple(service.name for service in services if not service.name.startswith(_WORKER))
         broker = host in cluster.group("brokers") and len(cluster.group("brokers")) > 1
         return Drained(mark, nodes.names, nodes.requeued, stays, broker, progress.seconds)
+
+
+def finish_tasks(
+    cluster: Cluster, host: str, nodes: Nodes, progress: Progress, timeout: float | None
+) -> list[ServiceStatus]:
+    """Cancel the consumers of ``host``, wait for its running tasks, and return its services.
+
+    Raises:
+        PreflightError: the host is unreachable.
+        WaitTimeoutError: tasks still run after ``timeout`` seconds.
+    """
+    progress.start(_CONSUMING)
+    # Do this first: listing the services is slow on a busy host.
+    nodes.stop_consuming()
+    services = _services(cluster, host)
+    nodes.include(services)
+    _wait_for_tasks(cluster, host, nodes, progress, timeout)
+    return services
 
 
 def undrain(cluster: Cluster, host: str, console: Console) -> Deployed:
@@ -214,13 +232,13 @@ def undrain(cluster: Cluster, host: str, console: Console) -> Deployed:
         )
     with cluster_lock(cluster):
         serving = drain_marks.without(loader.load(cluster.directory, cluster.root), but=host)
-        _resume_consuming(serving, host)
+        resume_consuming(serving, host)
         result = up.redeploy(serving, console)
         drain_marks.unmark(cluster, host)
         return result
 
 
-def _resume_consuming(cluster: Cluster, host: str) -> None:
+def resume_consuming(cluster: Cluster, host: str) -> None:
     """Restore the consumers that an unfinished drain cancelled. A deployment leaves running nodes alone."""
     queues = {node.name: node.queues for node in cluster.nodes_on(host)}
     running = _running_nodes([service for service in checks.services(cluster) if service.host == host])
@@ -265,7 +283,7 @@ def _services(cluster: Cluster, host: str) -> list[ServiceStatus]:
     return services
 
 
-def _mark_drained(cluster: Cluster, host: str, nodes: _Nodes, options: DrainOptions) -> DrainMark:
+def _mark_drained(cluster: Cluster, host: str, nodes: Nodes, options: DrainOptions) -> DrainMark:
     if nodes.orphaned_queues and not options.force:
         raise PreflightError(
             f"draining {host} would leave no consumer for queues: {', '.join(nodes.orphaned_queues)};"
@@ -278,7 +296,7 @@ def _mark_drained(cluster: Cluster, host: str, nodes: _Nodes, options: DrainOpti
 
 
 def _wait_for_tasks(
-    cluster: Cluster, host: str, nodes: _Nodes, progress: Progress, timeout: float | None
+    cluster: Cluster, host: str, nodes: Nodes, progress: Progress, timeout: float | None
 ) -> None:
     start, reported_at = time.monotonic(), 0.0
     while True:

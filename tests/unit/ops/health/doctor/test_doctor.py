@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from clusterkit.ops.config import advisories
+from clusterkit.ops.config.host_requirements import HostFacts
 from clusterkit.ops.health.doctor import retention, workers
 from clusterkit.ops.health.doctor.doctor import RULES, judge
 from clusterkit.ops.health.facts import Facts
@@ -92,6 +93,7 @@ TESTED_SEPARATELY = {
     "queue-fills-disk",
     "queue-paused",
     "replicas-down",
+    "restart-pending",
     "started-with-edited-file",
     "workers-may-starve-servers",
 }
@@ -272,3 +274,11 @@ def test_reports_unlimited_workers_that_share_a_host_with_servers(inventory: Inv
     assert found.seen == "localhost is in `brokers` and `results`; no memory_max: cpu, io, default"
     apart = recorded("healthy", inventory, THREE_HOSTS, backend="systemd")
     assert list(retention.workers_may_starve_servers.check(apart)) == []
+
+
+def test_reports_the_hosts_with_a_pending_restart(inventory: Inventory) -> None:
+    checked = {"h1": HostFacts("", "", "", {}), "h2": HostFacts("", "", "", {}, restart_reasons=["libssl"])}
+    facts = replace(recorded("healthy", inventory), hosts=Hosts((), checked=checked))
+    (finding,) = retention.restart_pending.check(facts)
+    assert finding.seen == "libssl"
+    assert "clusterkit host stop h2" in finding.fix
