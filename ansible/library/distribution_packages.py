@@ -41,6 +41,14 @@ from ansible.module_utils.common.sys_info import get_distribution_codename
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
+DOCUMENTATION = """
+module: distribution_packages
+short_description: Install or upgrade apt packages without starting their services
+description:
+  - Installs the missing packages in one call of apt-get, from the host's sources or an offline bundle.
+  - Internal to clusterkit. The docstring of its source file has the details.
+"""
+
 _LISTS = Path("/var/lib/apt/lists")
 _SOURCES_PARTS = Path("/etc/apt/sources.list.d")
 _UNITS = [Path("/usr/lib/systemd/system"), Path("/lib/systemd/system")]

@@ -10,6 +10,14 @@ from __future__ import annotations
 from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.clusterkit_files import DIRECTORIES, FILES, FileSet, FileSetError
 
+DOCUMENTATION = """
+module: file_set
+short_description: Write several directories and files in one call
+description:
+  - Validates each file, and replaces it atomically. Never shows its content.
+  - Internal to clusterkit. The docstring of its source file has the details.
+"""
+
 
 def main() -> None:
     """Run the module."""

@@ -34,6 +34,14 @@ from ansible.module_utils.clusterkit_firewall import (
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
+DOCUMENTATION = """
+module: host_network
+short_description: Manage a cluster's host names and firewall rules
+description:
+  - Writes a block in /etc/hosts and an nftables table, and restores both at boot.
+  - Internal to clusterkit. The docstring of its source file has the details.
+"""
+
 # Runs at boot, before the cluster's services and after cloud-init, which may rewrite /etc/hosts.
 _NAMES_UNIT = """\
 # Written by the role `host`; changes are lost at the next run.

@@ -19,6 +19,14 @@ from typing import Any
 from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.clusterkit_capacity import cores_of, memory_of, read_text
 
+DOCUMENTATION = """
+module: host_resources
+short_description: Report a host's CPU cores and memory
+description:
+  - Respects cgroup limits, and can sample what each service uses. Changes nothing.
+  - Internal to clusterkit. The docstring of its source file has the details.
+"""
+
 # Fields of /proc/PID/stat, counted from after the name: the parent ID, and CPU times including children's.
 _PARENT, _TIMES = 1, slice(11, 15)
 

@@ -19,6 +19,14 @@ from ansible.module_utils.clusterkit_processes import Process, belongs_to, clust
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+DOCUMENTATION = """
+module: leftover_processes
+short_description: Terminate the processes that a stopped cluster has left
+description:
+  - Finds the processes by their CLUSTERKIT_HOME. Sends SIGTERM, and SIGKILL after a timeout.
+  - Internal to clusterkit. The docstring of its source file has the details.
+"""
+
 # Long command lines, such as Erlang's, are truncated to this many characters.
 _MAX_COMMAND_LENGTH = 200
 

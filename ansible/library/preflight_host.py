@@ -62,6 +62,14 @@ from ansible.module_utils.clusterkit_processes import (
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
+DOCUMENTATION = """
+module: preflight_host
+short_description: Check that a host can run a cluster
+description:
+  - Checks ports, packages, Python, disks and limits, and reports all problems at once. Changes nothing.
+  - Internal to clusterkit. The docstring of its source file has the details.
+"""
+
 # Characters with no special meaning to shells, supervisord's configuration (%, ;, #) or Erlang's arguments.
 _PLAIN_PATH = re.compile(r"[\w./+@,=~-]+")
 

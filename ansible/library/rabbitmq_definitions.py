@@ -41,6 +41,14 @@ from ansible.module_utils.clusterkit_rabbitmq import (
     with_node_log,
 )
 
+DOCUMENTATION = """
+module: rabbitmq_definitions
+short_description: Apply RabbitMQ's users, policies, exchanges, queues and bindings
+description:
+  - Imports the definitions that are missing or different. Never deletes a queue.
+  - Internal to clusterkit. The docstring of its source file has the details.
+"""
+
 # Sections from which unlisted objects are removed.
 EXCLUSIVE = ("policies", "topic_permissions", "permissions", "users")
 

@@ -43,6 +43,14 @@ if TYPE_CHECKING:
 
     from ansible.module_utils.clusterkit_rabbitmq import Api
 
+DOCUMENTATION = """
+module: rabbitmq_gate
+short_description: Check that a RabbitMQ node is safe to restart or remove
+description:
+  - Waits until no queue would lose its quorum, or until a restarted node's replicas have caught up.
+  - Internal to clusterkit. The docstring of its source file has the details.
+"""
+
 # Without --timeout (in seconds), rabbitmqctl waits forever.
 _CLI_OPTIONS = ("--quiet", "--timeout", "60")
 

@@ -37,6 +37,14 @@ if TYPE_CHECKING:
 
     from ansible.module_utils.clusterkit_rabbitmq import Api
 
+DOCUMENTATION = """
+module: rabbitmq_node
+short_description: Check a RabbitMQ node before and after it starts
+description:
+  - Refuses a node that would start outside its cluster, and waits until a node has joined.
+  - Internal to clusterkit. The docstring of its source file has the details.
+"""
+
 _NODE = re.compile(r"[\w.-]+@[\w.-]+")
 # Files that show that a node has joined a cluster: Mnesia's member list or, with Khepri, the start counter,
 # which is written after joining. A node killed before that leaves data from which it can never start.

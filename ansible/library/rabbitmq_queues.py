@@ -20,6 +20,14 @@ if TYPE_CHECKING:
 
     from ansible.module_utils.clusterkit_rabbitmq import Api
 
+DOCUMENTATION = """
+module: rabbitmq_queues
+short_description: Replicate each quorum queue to every RabbitMQ node
+description:
+  - Enables feature flags, adds missing replicas, and rebalances the queue leaders.
+  - Internal to clusterkit. The docstring of its source file has the details.
+"""
+
 # Seconds to wait for a rebalance, which moves one leader at a time.
 _REBALANCE_TIMEOUT = 20.0
 

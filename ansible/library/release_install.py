@@ -45,6 +45,14 @@ from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.clusterkit_files import read, replace
 from ansible.module_utils.clusterkit_venv import HOST_PYTHON, Python, Venv, run
 
+DOCUMENTATION = """
+module: release_install
+short_description: Install a release of a Celery app
+description:
+  - Creates the release's virtual environment, imports the app, and prunes old releases.
+  - Internal to clusterkit. The docstring of its source file has the details.
+"""
+
 _ENVIRONMENTS = "environments"
 _PYTHONS = "pythons"
 # Symlinks from a release to its dependencies and to Flower's.

@@ -33,6 +33,14 @@ if TYPE_CHECKING:
 
     from ansible.module_utils.clusterkit_services import Backend, Installed
 
+DOCUMENTATION = """
+module: service_control
+short_description: List, stop, restart or remove a cluster's services
+description:
+  - Works with systemd and supervisord. Also promotes or discards the new version of a service.
+  - Internal to clusterkit. The docstring of its source file has the details.
+"""
+
 
 def listed(backend: Backend) -> list[dict[str, Any]]:
     """Return the state of all services for the module's result."""

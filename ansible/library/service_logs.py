@@ -25,6 +25,14 @@ from ansible.module_utils.clusterkit_systemd import (
     journal_services,
 )
 
+DOCUMENTATION = """
+module: service_logs
+short_description: Read the logs of a cluster's services
+description:
+  - Returns the last lines, the lines after a cursor, or the entries of one task.
+  - Internal to clusterkit. The docstring of its source file has the details.
+"""
+
 
 def main() -> None:
     """Run the module."""

@@ -38,6 +38,14 @@ from ansible.module_utils.clusterkit_services import (
     wait_until,
 )
 
+DOCUMENTATION = """
+module: services
+short_description: Run a set of services under systemd or supervisord
+description:
+  - Writes the services' files and definitions. Starts, restarts or removes only those that differ.
+  - Internal to clusterkit. The docstring of its source file has the details.
+"""
+
 # Seconds for a started service to respond, and for one request.
 _RESPONSE_TIMEOUT, _REQUEST_TIMEOUT = 120, 30
 

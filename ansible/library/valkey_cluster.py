@@ -36,6 +36,14 @@ from ansible.module_utils.clusterkit_logs import last_lines, with_lines
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
+DOCUMENTATION = """
+module: valkey_cluster
+short_description: Query and reconfigure a Valkey or Redis server and its Sentinel
+description:
+  - Finds the master, waits for replication, reloads users and certificates, and fails over.
+  - Internal to clusterkit. The docstring of its source file has the details.
+"""
+
 _POLL = 0.2
 # Seconds to wait for a reply.
 _REPLY_TIMEOUT = 3.0

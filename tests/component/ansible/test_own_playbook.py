@@ -38,3 +38,18 @@ def test_a_teams_playbook_runs_on_the_hosts_and_groups_of_an_inventory(tmp_path:
     assert {file.stem: file.read_text() for file in tmp_path.glob("*.motd")} == dict.fromkeys(
         ("h4", "h5", "h6"), "Worker of production (payments). Brokers: h1 h2 h3\n"
     )
+
+
+def test_ansible_doc_describes_every_module(tmp_path: Path) -> None:
+    library = ROOT / "ansible/library"
+    names = sorted(path.stem for path in library.glob("*.py"))
+    done = subprocess.run(
+        [BIN / "ansible-doc", "--module-path", library, *names],
+        env=ENVIRONMENT | {"ANSIBLE_HOME": str(tmp_path)},
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    assert [name for name in names if f"/{name}.py" not in done.stdout] == [], done.stderr
