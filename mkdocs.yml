@@ -89,6 +89,8 @@ nav:
       - howto/canary.md
   - Operate:
       - howto/operate.md
+      - howto/server-settings.md
+      - howto/patch-hosts.md
       - howto/pages.md
       - howto/failed-tasks.md
       - howto/debug.md

@@ -16,6 +16,12 @@
       ansible.builtin.set_fact:
         host_running: "{{ service_status | selectattr('state', 'equalto', 'RUNNING') | map(attribute='name') }}"
 
+    - name: Check the size of the result store
+      ansible.builtin.include_role:
+        name: valkey
+        tasks_from: check_size
+      when: "'valkey' in host_running"
+
 - name: Safety checks
   hosts: results
   gather_facts: false
@@ -24,7 +30,7 @@
     - name: Wait until every result store is in sync
       ansible.builtin.include_role:
         name: valkey
-        tasks_from: rejoin
+        tasks_from: wait
       when: cluster.sentinel and 'valkey' in hostvars[maintained_host].host_running
 
 - name: Safety checks

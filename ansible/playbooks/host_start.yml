@@ -5,6 +5,8 @@
   hosts: "{{ maintained_host | default('nobody') }}"
   gather_facts: false
   any_errors_fatal: true
+  vars:
+    __drained: "{{ inventory_hostname not in cluster.working_hosts }}"
   tasks:
     - name: Query the host
       ansible.builtin.include_role:
@@ -16,7 +18,6 @@
         name: service
         tasks_from: restart
       vars:
-        __drained: "{{ inventory_hostname not in cluster.working_hosts }}"
         service_names: >-
           {{ service_status | rejectattr('state', 'in', ['RUNNING', 'STARTING', 'RETIRING'])
              | rejectattr('set', 'equalto', 'workers' if __drained else '') | map(attribute='name') }}
@@ -31,7 +32,7 @@
     - name: Wait until the result store has caught up
       ansible.builtin.include_role:
         name: valkey
-        tasks_from: rejoin
+        tasks_from: wait
       vars:
         valkey_failover_timeout: 600 # a replica that was away needs a full copy of the data
       when: inventory_hostname in cluster_roles.valkey

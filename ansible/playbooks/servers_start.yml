@@ -10,6 +10,17 @@
         name: host
       when: cluster.on_hosts
 
+# Before the broker changes, so that a rejected setting leaves both servers as they were.
+- name: Store settings
+  hosts: "{{ cluster_plays.valkey | default('results') }}"
+  gather_facts: false
+  any_errors_fatal: true
+  tasks:
+    - name: Try the settings
+      ansible.builtin.import_role:
+        name: valkey
+        tasks_from: trial
+
 # RabbitMQ takes about 10 s to boot. The result store starts meanwhile.
 - name: Broker
   hosts: "{{ cluster_plays.rabbitmq | default('brokers') }}"

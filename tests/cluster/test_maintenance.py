@@ -11,8 +11,10 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import pytest
+import yaml
 from harness import BIN, ENVIRONMENT, MAKE_TIMEOUT, ROOT
 from labcluster import MEASUREMENTS, LabCluster
 
@@ -116,3 +118,49 @@ def test_a_second_host_is_not_stopped(cluster: LabCluster) -> None:
         started = cluster.make("host-start", "HOST=h3", "JSON=1")
     assert {"rabbitmq", "valkey"} <= set(json.loads(started.stdout)["services"])
     cluster.healthy()
+
+
+@pytest.fixture
+def settings(cluster: LabCluster) -> Iterator[dict[str, Any]]:
+    """Return the lab's settings, and deploy the original ones after the test."""
+    original = cluster.variables.read_text()
+    yield yaml.safe_load(original)
+    cluster.variables.write_text(original)
+    cluster.up()
+
+
+def test_settings_are_tried_and_then_applied_without_a_failed_send(
+    cluster: LabCluster, settings: dict[str, Any]
+) -> None:
+    home = cluster.model.home
+    state = f"cat {home}/rabbitmq/rabbitmq.conf {home}/valkey/settings.conf"
+    state += "; systemctl show --property MainPID clusterkit-rabbitmq clusterkit-valkey"
+    before = [cluster.on(host, state) for host in cluster.model.hosts]
+    settings["valkey_settings"] = {"tcp-keepalive": 45}
+    settings["rabbitmq_settings"] = {"chanel_max": 500}
+    cluster.variables.write_text(yaml.safe_dump(settings, sort_keys=False))
+    error = cluster.make("cluster-up", code=5).stderr
+    assert "chanel_max" in error.partition("rabbitmq keeps its old settings")[2], error
+    assert [cluster.on(host, state) for host in cluster.model.hosts] == before
+
+    settings["rabbitmq_settings"] = {"vm_memory_high_watermark.relative": 0.5}
+    settings["rabbitmq_plugins"] = ["rabbitmq_prometheus"]
+    settings["worker_nodes"][0]["unit_settings"] = {"LimitNOFILE": 4000}
+    cluster.variables.write_text(yaml.safe_dump(settings, sort_keys=False))
+    assert cluster.plan() >= {
+        "add broker setting vm_memory_high_watermark.relative = 0.5",
+        "add broker setting plugin rabbitmq_prometheus",
+        "add store setting tcp-keepalive 45",
+        "restart broker rabbitmq",
+        "restart result store valkey",
+        "replace worker node cpu",
+    }
+    with under_a_ledger(cluster, "new settings for every server"):
+        cluster.up()
+    query = "vm_memory_monitor:get_vm_memory_high_watermark()."
+    for host in cluster.model.hosts:
+        assert "0.5" in cluster.on(host, f"{home}/bin/rabbitmqctl --quiet eval '{query}'")
+        assert "127.0.0.1:15692" in cluster.on(host, "ss --listening --tcp --numeric")
+        assert "45" in cluster.on(host, f"{home}/bin/valkey-cli config get tcp-keepalive").split()
+        pid = f"$(systemctl show --value --property MainPID {cluster.unit(host, 'cpu')})"
+        assert "4000" in cluster.on(host, f"grep 'open files' /proc/{pid}/limits").split()

@@ -137,6 +137,17 @@ def test_undrain_restores_the_consumers_after_an_unfinished_drain(cluster: Local
     assert cluster.healthy()["drained"] == []
 
 
+def test_the_only_host_stops_and_starts_without_losing_a_task(cluster: LocalCluster, app: Celery) -> None:
+    running = app.send_task("tasks.probes.sleep", [20], queue="cpu")
+    try:
+        cluster.make("host-stop", HOST, "FORCE=1")
+        assert cluster.running() == {}
+    finally:
+        cluster.make("host-start", HOST)
+    assert running.get(timeout=WAIT_TIMEOUT) == 20
+    cluster.healthy()
+
+
 def test_audit_log_records_commands_and_their_outcomes(cluster: LocalCluster) -> None:
     output = cluster.make("cluster-audit", "LINES=200", "JSON=1").stdout
     entries = [(e["command"].partition(" --cluster")[0], e["outcome"], e["code"]) for e in json.loads(output)]

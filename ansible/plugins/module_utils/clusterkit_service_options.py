@@ -48,6 +48,7 @@ SERVICE: dict[str, dict[str, Any]] = {
     "cpu_affinity": _default("", unit_option="CPUAffinity"),
     "memory_high": _default("", unit_option="MemoryHigh"),
     "memory_max": _default("", unit_option="MemoryMax"),
+    "unit_settings": _default([], elements="str"),  # the last lines of [Service], so they override the others
 }
 
 # Options of both modules.

@@ -112,7 +112,7 @@ SystemCallFilter=@system-service
 SystemCallErrorNumber=EPERM
 # AF_NETLINK: programs list the host's addresses through it.
 RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6 AF_NETLINK
-
+{unit_settings}
 [Install]
 WantedBy=multi-user.target
 """
@@ -176,6 +176,7 @@ def text(service: Mapping[str, Any]) -> str:
             limits=_limits(service) + "".join(map(_device, service["devices"])),
             capabilities=" ".join(map(_literal, service["capabilities"])),
             writable=" ".join(map(_quoted, service["writable"])),
+            unit_settings="".join(f"{_line(line)}\n" for line in service["unit_settings"]),
             protect_home=_protect_home([service["working_directory"], *service["writable"]]),
         )
     except ValueError as error:

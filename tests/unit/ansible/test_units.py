@@ -193,9 +193,16 @@ def test_systemd_analyze_accepts_the_unit() -> None:
     ("more", "message"),
     [
         ({"command": "/nowhere/program"}, "/nowhere/program is not executable"),
+        ({"unit_settings": ["LimitNOFILES=9"]}, "LimitNOFILES"),
+        ({"unit_settings": ["Nice=very"]}, "very"),
         ({"cpu_quota": "lots"}, "CPU quota"),
     ],
 )
 def test_verification_error_names_the_invalid_unit(more: dict[str, Any], message: str) -> None:
     with pytest.raises(ServiceManagerError, match=f"clusterkit-cpu.service.*{message}"):
         verify({"clusterkit-cpu.service": text(user="root", **more)})
+
+
+def test_the_operators_settings_end_the_service_section() -> None:
+    assert "\nLimitNOFILE=9\n\n[Install]" in text(unit_settings=["LimitNOFILE=9"])
+    assert "AF_NETLINK\n\n[Install]" in text(), "another text would restart every service"

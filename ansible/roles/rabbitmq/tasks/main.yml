@@ -15,6 +15,12 @@
   args: "{{ rabbitmq_data.node }}"
   when: not __rabbitmq_found.ready
 
+# On every host, before any host changes. Check mode also reports the settings that are removed.
+- name: Try the inventory's settings on a temporary node
+  server_trial:
+  args: "{{ rabbitmq_data.trial }}"
+  when: ansible_check_mode or rabbitmq_data.trial.lines | length > 0 or rabbitmq_data.trial.plugins | length > 1
+
 - name: Write the node's files, and run epmd and the node
   services:
     wait: false

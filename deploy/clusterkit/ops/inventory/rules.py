@@ -302,13 +302,14 @@ _ONLY_WITH: Final[dict[str, dict[str, str]]] = {
         "client_certificates": "other backends do not use TLS",
         "operator_networks": "other backends have no firewall",
         "rabbitmq_packages": "other backends do not install RabbitMQ with apt on hosts",
+        "rabbitmq_plugins": "other backends enable only the management plugin",
         "firewall": "other backends have no firewall",
         "prometheus": "`clusterkit cluster metrics --out DIR` writes a configuration for your own Prometheus",
         "logs": "other backends have no journal to export",
         "alerts": "`clusterkit cluster metrics --out DIR` writes alert rules for your own Prometheus",
     },
 }
-_NODE_ONLY_WITH_SYSTEMD: Final = ("cpu_affinity", "cpu_quota", "memory_max", "devices")
+_NODE_ONLY_WITH_SYSTEMD: Final = ("cpu_affinity", "cpu_quota", "memory_max", "devices", "unit_settings")
 
 
 def _settings_suit_the_backend(written: RawSettings) -> Iterator[Finding]:
@@ -333,7 +334,9 @@ def _settings_suit_the_backend(written: RawSettings) -> Iterator[Finding]:
 _NOT_EXTERNAL: Final = {
     "hosts": "it runs on no host of the inventory",
     "secrets": "an export has no secrets of the app, so set them where the node is started",
-    **dict.fromkeys(("writable", "stop_first", "devices"), "set this where the node is started"),
+    **dict.fromkeys(
+        ("writable", "stop_first", "devices", "unit_settings"), "set this where the node is started"
+    ),
     **dict.fromkeys(("cpu_affinity", "cpu_quota", "memory_max"), "limit the node's container instead"),
 }
 #: Keys that need a host that runs the app.
@@ -371,6 +374,24 @@ def _existing_servers_replace_own(written: RawSettings) -> Iterator[Finding]:
     for key in ("rabbitmq_packages", "client_certificates"):
         if raw.get("broker_url") and raw.get(key, "") not in ("", "none"):
             yield (key,), "configures clusterkit's own broker, so it does not work with broker_url"
+
+
+#: Keys that configure one of the cluster's own servers -> the key that replaces that server.
+_SERVER_SETTINGS: Final = {
+    "rabbitmq_settings": "broker_url",
+    "rabbitmq_plugins": "broker_url",
+    "valkey_settings": "result_url",
+}
+
+
+def _server_settings_have_a_server(written: RawSettings) -> Iterator[Finding]:
+    for key, url in _SERVER_SETTINGS.items():
+        if not written.raw.get(key):
+            continue
+        if written.raw.get(url):
+            yield (key,), f"configures clusterkit's own server, so it does not work with {url}"
+        elif written.raw.get("service_backend") == "compose":
+            yield (key,), "does not work with service_backend: compose; use supervisor or systemd"
 
 
 def _external_nodes_are_valid(written: RawSettings) -> Iterator[Finding]:
@@ -501,6 +522,7 @@ _RULES: Final[tuple[Callable[[RawSettings], Iterator[Finding]], ...]] = (
     _ports_differ,
     _settings_suit_the_backend,
     _existing_servers_replace_own,
+    _server_settings_have_a_server,
     _external_nodes_are_valid,
     _app_settings_have_a_host,
     _apps_have_servers,

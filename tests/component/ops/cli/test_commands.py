@@ -76,6 +76,8 @@ def refused(done: Result, kind: type[ClusterkitError]) -> ClusterkitError:
         "worker scale cpu 2",
         "host drain h1",
         "host undrain h1",
+        "host stop h1",
+        "host start h1",
         "cluster status --probe",
         "worker tune",
         "cluster backup",

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from clusterkit.ops.config import apps, client_certificates, topology
 from clusterkit.ops.config.roles import shapes
 from clusterkit.ops.config.servers import Servers
+from clusterkit.ops.inventory.model import server_settings
 from clusterkit.ops.state.records.servers import SYSTEM_PATHS
 
 if TYPE_CHECKING:
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.state.credentials.secrets import Secrets
 
 _COMMANDS: Final = ("rabbitmqctl", "rabbitmq-diagnostics", "rabbitmq-queues", "rabbitmq-upgrade")
-_PLUGINS: Final = "[rabbitmq_management].\n"
+_USER: Final = "clusterkit-broker"
 #: Seconds until an unresponsive node counts as down. Must be the same for all nodes and CLI tools.
 _NET_TICKTIME: Final = 30
 #: An eighth of RabbitMQ's process table saves 10 MiB. A connection takes about ten entries.
@@ -78,6 +79,32 @@ def _members(cluster: Cluster) -> dict[str, str]:
     return {member["name"]: member["node"] for member in topology.members(cluster)}
 
 
+def _plugins(cluster: Cluster) -> list[str]:
+    return list(dict.fromkeys(["rabbitmq_management", *sorted(cluster.rabbitmq_plugins)]))
+
+
+def _own_settings(cluster: Cluster) -> list[str]:
+    """Return the lines of `rabbitmq_settings`."""
+    settings = dict(cluster.rabbitmq_settings)
+    if "rabbitmq_prometheus" in cluster.rabbitmq_plugins:
+        # The plugin would listen on all addresses, without a login and outside the firewall's rules.
+        settings.setdefault("prometheus.tcp.ip", "127.0.0.1")
+    return list(server_settings.lines(settings, " = "))
+
+
+def _with_own_settings(text: str, cluster: Cluster) -> str:
+    """Return rabbitmq.conf with `rabbitmq_settings`, and without the lines of ``text`` that they replace."""
+
+    def subject(line: str) -> str:
+        # RabbitMQ prefers an absolute limit to a relative one, whichever comes last.
+        return line.partition(" = ")[0].removesuffix(".absolute").removesuffix(".relative")
+
+    own = _own_settings(cluster)
+    replaced = set(map(subject, own))
+    kept = [line for line in text.splitlines(keepends=True) if subject(line) not in replaced]
+    return shapes.with_settings("".join(kept), own)
+
+
 @dataclass(frozen=True)
 class _Node:
     cluster: Cluster
@@ -105,7 +132,7 @@ class _Node:
         return f"{'https' if self.pki else 'http'}://{self.address}:{self.cluster.ports.management}"
 
     def entry(self, documents: dict[str, str]) -> dict[str, Any]:
-        """Return the node's entry. The first four keys hold the arguments of modules."""
+        """Return the node's entry. The first five keys hold the arguments of modules."""
         cluster, port = self.cluster, self.cluster.ports.amqp
         servers = Servers(cluster, self.secrets)
         operator = servers.api("operator")
@@ -142,6 +169,12 @@ class _Node:
                 "port": port,
                 "definitions_file": f"{self.directory}/definitions.json",
                 "owned_users": servers.owned_users,
+            },
+            "trial": {
+                **shapes.trial(cluster, "rabbitmq", "rabbitmq.conf", _USER, _own_settings(cluster)),
+                "plugins": _plugins(cluster),
+                "programs": [self.server],
+                "erlang": self.erlang or "/usr/bin",
             },
             "hosts": list(self.members),
             "program": self.server,
@@ -180,8 +213,9 @@ class _Node:
                 log_level="error" if cluster.log_level == "CRITICAL" else cluster.log_level.lower(),
             ),
             "advanced.config": _render("advanced.config.j2"),
-            "enabled_plugins": _PLUGINS,
+            "enabled_plugins": f"[{','.join(_plugins(cluster))}].\n",
         }
+        settings["rabbitmq.conf"] = _with_own_settings(settings["rabbitmq.conf"], cluster)
         if cluster.client_certificates == "required":
             settings["tls/client-ca.pem"] = client_certificates.authority(self.secrets)
         reads = [*settings, "conf.d/members.conf", "conf.d/consumer_timeout.conf"]
@@ -200,7 +234,7 @@ class _Node:
         directories += [{"path": directory + name} for name in ("", "/conf.d", "/data", "/log", "/tls")]
         files = [*shapes.files_in(directory, texts), *self._other_files()]
         return shapes.service_set(
-            cluster, "rabbitmq", services, user="clusterkit-broker", directories=directories, files=files
+            cluster, "rabbitmq", services, user=_USER, directories=directories, files=files
         )
 
     def _other_files(self) -> Iterator[File]:

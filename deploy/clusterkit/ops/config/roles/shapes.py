@@ -12,7 +12,7 @@ import re
 import shlex
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Required, TypedDict
+from typing import TYPE_CHECKING, Any, Final, Required, TypedDict
 
 from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import PreflightError
@@ -24,6 +24,9 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.state.credentials.pki import Pki
+
+#: Precedes the operator's lines at the end of a server's configuration file.
+_HEADING: Final = "# From the inventory."
 
 
 class Directory(TypedDict, total=False):
@@ -71,6 +74,7 @@ class Service(TypedDict, total=False):
     cpu_affinity: str
     memory_high: str
     memory_max: str
+    unit_settings: list[str]
     handover: bool
     stop_first: bool
 
@@ -110,6 +114,22 @@ def service_set(  # noqa: PLR0913 - options by name
         "services": list(services),
         "directories": list(directories),
         "files": list(files),
+    }
+
+
+def with_settings(text: str, lines: Sequence[str]) -> str:
+    """Return the configuration file ``text``, followed by the operator's ``lines`` if there are any."""
+    return "\n".join([text, _HEADING, *lines, ""]) if lines else text
+
+
+def trial(cluster: Cluster, server: str, file: str, user: str, lines: Sequence[str]) -> dict[str, Any]:
+    """Return the arguments of the module `server_trial` that both servers have in common."""
+    return {
+        "server": server,
+        "file": f"{cluster.home}/{server}/{file}",
+        "heading": _HEADING,
+        "lines": list(lines),
+        "user": user if cluster.systemd else "",
     }
 
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.config import apps, result_acl, sizes
 from clusterkit.ops.config.roles import shapes
+from clusterkit.ops.inventory.model import server_settings
 from clusterkit.ops.state.records import servers
 
 if TYPE_CHECKING:
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 
 #: The name under which the Sentinels monitor the master.
 _MASTER_NAME: Final = "results"
+_USER: Final = "clusterkit-results"
 
 _render = partial(shapes.render, "valkey")
 
@@ -49,6 +51,10 @@ def entries(
                 cluster, secrets, address, shapes.certificates(pki, host) if pki else {}, size_of()
             ),
             "replicated": cluster.sentinel,
+            "trial": {
+                **shapes.trial(cluster, "valkey", "settings.conf", _USER, _own_settings(cluster)),
+                "programs": list(_programs(cluster)),
+            },
             "first_files": {
                 master: _first_files(cluster, addresses, address, master)
                 for master in (addresses if cluster.sentinel else ())
@@ -95,7 +101,8 @@ def _service_set(
         hashes=_hashes(logins),
         programs=_programs(cluster),
     )
-    settings, start = render("valkey.conf.j2"), render("start.sh.j2")
+    settings = shapes.with_settings(render("valkey.conf.j2"), _own_settings(cluster))
+    start = render("start.sh.j2")
     texts = {"settings.conf": settings, "memory.conf": _memory_file(size), "start.sh": start}
     texts["users.acl"] = render("users.acl.j2", users={user: acl.rules for user, acl in acls.items()})
     directories: list[Directory] = [
@@ -142,9 +149,7 @@ def _service_set(
     files.append(
         {"path": f"{cluster.home}/bin/valkey-cli", "content": client, "mode": "0700", "owner": "root"}
     )
-    return shapes.service_set(
-        cluster, "valkey", services, user="clusterkit-results", directories=directories, files=files
-    )
+    return shapes.service_set(cluster, "valkey", services, user=_USER, directories=directories, files=files)
 
 
 def _app(cluster: Cluster, secrets: Secrets, pki: Pki | None, app: GuestApp, size: int) -> dict[str, Any]:
@@ -207,6 +212,12 @@ def _memory_file(size: int) -> str:
 
 def _hashes(logins: dict[str, str]) -> dict[str, str]:
     return {user: hashlib.sha256(password.encode()).hexdigest() for user, password in logins.items()}
+
+
+def _own_settings(cluster: Cluster) -> list[str]:
+    """Return the lines of `valkey_settings`. The last line with a name counts, so they replace the kit's."""
+    settings = {name: '""' if value == "" else value for name, value in cluster.valkey_settings.items()}
+    return list(server_settings.lines(settings, " ", true="yes", false="no"))
 
 
 def _programs(cluster: Cluster) -> Sequence[str]:

@@ -11,6 +11,7 @@ from clusterkit.ops.config.roles.app import RUN
 from clusterkit.ops.config.roles.app import node_file as common_file
 from clusterkit.ops.config.roles.shapes import service_set
 from clusterkit.ops.inventory.app_variables import SYSTEM_PATH
+from clusterkit.ops.inventory.model import server_settings
 from clusterkit.ops.inventory.model.workers import RESIZED_POOLS, Sizes
 from clusterkit.runtime._checks.review import kibibytes
 from clusterkit.runtime._config import profiles
@@ -90,7 +91,9 @@ def node_file(cluster: Cluster, node: WorkerNode) -> NodeFile:
     requires |= {"opentelemetry.exporter.otlp.proto.http": "traces"} if cluster.traces else {}
     return replace(
         common_file(cluster, node.name, options, _variables(cluster, node), requires),
-        settings=cast("NodeSettings", node.model_dump(mode="json", exclude={"environment", "secrets"})),
+        settings=cast(
+            "NodeSettings", node.model_dump(mode="json", exclude={"environment", "secrets", "unit_settings"})
+        ),
         auto={"per_core": node.auto_concurrency.per_core, "plus": node.auto_concurrency.plus},
     )
 
@@ -130,6 +133,7 @@ def service(app: App, node: WorkerNode, host: str, pool_options: str, slot: str 
         "cpu_affinity": node.cpu_affinity or "",
         "cpu_quota": node.cpu_quota or "",
         "memory_max": node.memory_max or "",
+        "unit_settings": list(server_settings.lines(node.unit_settings, "=")),
     }
 
 

@@ -39,6 +39,7 @@ from clusterkit.ops.inventory.model.fields import (
 )
 from clusterkit.ops.inventory.model.ports import HIGHEST_PORT_BASE, LOWEST_PORT_BASE, Ports, default_ports
 from clusterkit.ops.inventory.model.producers import Producer
+from clusterkit.ops.inventory.model.server_settings import RabbitmqPlugins, RabbitmqSettings, ValkeySettings
 from clusterkit.ops.inventory.model.workers import ProfileName, QueueSettings, WorkerNode, profile_defaults
 from clusterkit.ops.inventory.strict import Model, none_as_empty
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
@@ -308,6 +309,20 @@ class Settings(Model):
     rabbitmq_series: Annotated[str, Field(pattern=r"^(\d+\.\d+)?$")] = ""
     """The release series to install from `rabbitmq_packages`, in quotes, such as `"4.3"`. By default, the
     newest. Running brokers change only with `clusterkit broker upgrade`."""
+
+    rabbitmq_settings: RabbitmqSettings = Field(default={})
+    """[Your own settings](../howto/server-settings.md) for `rabbitmq.conf`, such as
+    `vm_memory_high_watermark.relative: 0.6`. A change restarts the brokers, one at a time. Not with
+    Compose."""
+
+    rabbitmq_plugins: RabbitmqPlugins = ()
+    """RabbitMQ plugins to enable besides `rabbitmq_management`, such as `rabbitmq_shovel`. Requires
+    systemd."""
+
+    valkey_settings: ValkeySettings = Field(default={})
+    """[Your own settings](../howto/server-settings.md) for the result store's `valkey.conf`, such as
+    `io-threads: 4`. A list repeats the setting. A change restarts the stores, one at a time. Not with
+    Compose."""
 
     accepted_findings: FindingIds = ()
     """The ids of the [findings](findings.md) of `clusterkit check` that you accept, such as

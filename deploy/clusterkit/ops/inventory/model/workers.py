@@ -12,6 +12,7 @@ from clusterkit.ops.inventory.app_variables import (
     SecretSources,
 )
 from clusterkit.ops.inventory.model.fields import CpuList, CpuQuota, Devices, Directories, Name, Names, Size
+from clusterkit.ops.inventory.model.server_settings import UnitSettings
 from clusterkit.ops.inventory.strict import Model
 from clusterkit.ops.inventory.yaml_source import describe_value
 from clusterkit.runtime._config.profiles import PROFILES
@@ -205,6 +206,10 @@ class WorkerNode(Model):
     """Character devices that the node may open, such as `[/dev/nvidia0, /dev/nvidia1]`. An NVIDIA GPU brings
     its control devices. With prefork, each process gets one GPU in `CUDA_VISIBLE_DEVICES`, and `concurrency:
     auto` means one process per GPU. Requires systemd."""
+
+    unit_settings: UnitSettings = Field(default={})
+    """[Your own settings](../howto/server-settings.md) for the section `[Service]` of the node's unit, such
+    as `LimitNOFILE: 200000`. A list repeats the setting. Requires systemd."""
 
     stop_first: bool = False
     """Stop the old node before its replacement starts, for a model that fits in memory only once. The node

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 #: The kinds of change, in the order of the output.
 KINDS: Final = (
     *("host", "release", "hook", "variable", "broker", "result store", "worker node", "service", "queue"),
-    *("broker user", "broker setting", "certificate", "firewall", "package", "file", "step"),
+    *("broker user", "broker setting", "store setting", "certificate", "firewall", "package", "file", "step"),
 )
 _SERVERS: Final = {"rabbitmq": "broker", "valkey": "result store"}
 #: A line of `changes` of the module `rabbitmq_definitions`.
@@ -73,6 +73,10 @@ def of_hosts(
     for step in outcome.steps:
         if step.module == "services":
             yield from _services(cluster, step)
+        elif step.module == "server_trial":
+            kind = "broker setting" if step.result["server"] == "rabbitmq" else "store setting"
+            yield from (Change("add", kind, line, (step.host,)) for line in step.result["added"])
+            yield from (Change("remove", kind, line, (step.host,)) for line in step.result["removed"])
         elif step.result.get("changed") and not (step.host in new and "changed_paths" in step.result):
             yield from _other(cluster, step, operators)
 

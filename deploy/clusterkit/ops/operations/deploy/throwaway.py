@@ -97,6 +97,10 @@ def copy_of(source: Cluster) -> Iterator[Cluster]:
             **dict.fromkeys(("root", "directory", "home"), Path(folder)),
             **dict.fromkeys(("broker_url", "result_url", "traces", "logs", "outbox"), ""),
             **dict.fromkeys(("apps", "skipped", "writable"), ()),
+            # These suit the cluster's hosts, not this machine.
+            "rabbitmq_settings": {},
+            "valkey_settings": {},
+            "rabbitmq_plugins": (),
             "existing": None,
             "service_backend": "supervisor",
             "bind_address": _ADDRESS,

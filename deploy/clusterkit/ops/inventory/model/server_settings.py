@@ -1,0 +1,146 @@
+"""The operator's own settings for RabbitMQ, Valkey and the workers' units, and the names that are refused.
+
+Only settings that clusterkit depends on are refused here. The server itself judges the others, before a
+deployment writes them: see the Ansible module `server_trial`.
+"""
+
+from __future__ import annotations
+
+import re
+from fnmatch import fnmatchcase
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+from pydantic import AfterValidator, BeforeValidator, Field
+
+from clusterkit.ops.inventory.strict import none_as_empty
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+_MANAGED: Final = "clusterkit manages the service's process, files and log"
+
+#: Patterns of names, separated by spaces -> why they are refused.
+_RABBITMQ: Final = {
+    "consumer_timeout": "it follows the worker nodes' `time_limit`; a lower value interrupts running tasks",
+    "max_message_size": "producers and workers rely on this limit when they send, retry or keep a task",
+    "heartbeat net_ticktime tcp_listen_options.keepalive": "tasks of a dead host must be redelivered in time",
+    "cluster_name cluster_formation.* cluster_partition_handling*": "the brokers must form one cluster, in"
+    " which only a majority serves",
+    "quorum_queue.initial_cluster_size quorum_queue.continuous_membership_reconciliation.*"
+    " quorum_cluster_size": "every queue needs a replica on every broker",
+    "default_policies.* default_queue_type": "it could drop tasks; use the keys of `queues`",
+    "deprecated_features.*": "Celery's control commands and events may need the feature",
+    "listeners.* distribution.* management.tcp.* management.listener.*": "use `ports`; other listeners would"
+    " bypass TLS and the firewall",
+    "ssl_options* management.ssl.*": "clusterkit manages TLS; see `client_certificates`",
+    "auth_backends.* auth_mechanisms.* anonymous_login_* default_user* default_pass loopback_users*"
+    " definitions.* *load_definitions": "clusterkit manages the users and their logins; see `producers`",
+    "management.path_prefix management.disable_* management.rates_mode"
+    " management_agent.disable_metrics_collector": "the status and the quorum checks need the HTTP API",
+    "log.console.level": "use `log_level`",
+    "include log.console log.dir log.file* *data_dir": _MANAGED,
+}
+_PLUGINS: Final = {
+    "*mqtt* *stomp* rabbitmq_stream rabbitmq_stream_management": "it would accept the cluster's logins on a"
+    " port without TLS, which the firewall does not cover",
+}
+_VALKEY: Final = {
+    "maxmemory": "use `result_memory`",
+    "maxmemory-policy *-ignore-maxmemory": "results, chords and the schedule must never be evicted",
+    "appendonly appendfilename appenddirname no-appendfsync-on-rewrite aof-load-truncated"
+    " *-ignore-disk-write-errors": "results must survive a crash of the host",
+    "min-replicas-* min-slaves-* *-read-only": "a server must refuse writes that a failover would lose",
+    "replicaof slaveof replica-announce* slave-announce* replica-priority slave-priority cluster-*"
+    " sentinel": "Sentinel must be able to choose the master",
+    "bind* port unixsocket* rdma-*": "use `ports`; other listeners would bypass TLS and the firewall",
+    "tls-port tls-*-file* tls-ca-cert-dir tls-auth-clients* tls-replication": "clusterkit manages TLS",
+    "aclfile user requirepass master* primary* rename-command": "clusterkit manages the users and their"
+    " permissions",
+    "include dir daemonize supervised pidfile logfile set-proc-title": _MANAGED,
+}
+_UNIT: Final = {
+    "Kill* FinalKillSignal SendSIG* TimeoutSec TimeoutStop* RuntimeMaxSec": "a node must finish its tasks"
+    " when it stops; see `stop_timeout`",
+    "Restart RestartPreventExitStatus RestartKillSignal StartLimit* OOMPolicy RemainAfterExit": "a node must"
+    " recover from every crash",
+    "Watchdog* NotifyAccess TimeoutAbortSec": "use `watchdog_timeout`",
+    "LimitLOCKS": "a node uses this limit to mark the subprocesses of a task",
+    "Environment* UnsetEnvironment": "use `environment` or `secrets`",
+    "UMask": "use `umask`",
+    "WorkingDirectory": "use `working_directory`",
+    "ReadWritePaths": "use `writable`",
+    "CPUQuota": "use `cpu_quota`",
+    "CPUAffinity": "use `cpu_affinity`",
+    "MemoryMax": "use `memory_max`",
+    "Type ExitType ExecStart ExecStop User DynamicUser Standard* LogNamespace SyslogIdentifier": _MANAGED,
+}
+
+Value = str | int | float | bool
+
+
+def _name(shape: str, example: str, refused: Mapping[str, str]) -> AfterValidator:
+    def check(name: str) -> str:
+        if not re.fullmatch(shape, name):
+            raise ValueError(f"{name!r} is not a name such as {example}")
+        for patterns, reason in refused.items():
+            if any(fnmatchcase(name, pattern) for pattern in patterns.split()):
+                raise ValueError(f"{name} is not allowed: {reason}")
+        return name
+
+    return AfterValidator(check)
+
+
+def _one_line(value: Any) -> Any:
+    if not isinstance(value, Value):
+        raise ValueError(f"must be text, a number or a boolean, got {value!r}")  # noqa: TRY004 - for pydantic
+    # A line break would start another setting, and a final backslash would swallow the next one.
+    if not str(value).isprintable() or str(value).rstrip().endswith("\\"):
+        raise ValueError(f"must be one line without a final backslash, got {value!r}")
+    return value
+
+
+def _lines(value: Any) -> Any:
+    return [_one_line(item) for item in value] if isinstance(value, list) else _one_line(value)
+
+
+def _syncs_to_disk(settings: dict[str, Any]) -> dict[str, Any]:
+    if settings.get("appendfsync", "always") not in ("always", "everysec"):
+        raise ValueError("appendfsync must be always or everysec: results must survive a crash of the host")
+    return settings
+
+
+_Repeatable = Annotated[Value | list[Value], BeforeValidator(_lines)]
+RabbitmqSettings = Annotated[
+    dict[
+        Annotated[str, _name(r"[a-z][a-zA-Z0-9_.-]*", "channel_max", _RABBITMQ)],
+        Annotated[Value, BeforeValidator(_one_line)],
+    ],
+    BeforeValidator(none_as_empty),
+]
+RabbitmqPlugins = Annotated[
+    tuple[Annotated[str, _name(r"[a-z][a-z0-9_]*", "rabbitmq_shovel", _PLUGINS)], ...], Field(strict=False)
+]
+ValkeySettings = Annotated[
+    dict[Annotated[str, _name(r"[a-z][a-z0-9_.-]*", "io-threads", _VALKEY)], _Repeatable],
+    BeforeValidator(none_as_empty),
+    AfterValidator(_syncs_to_disk),
+]
+UnitSettings = Annotated[
+    dict[Annotated[str, _name(r"[A-Z][A-Za-z0-9]*", "LimitNOFILE", _UNIT)], _Repeatable],
+    BeforeValidator(none_as_empty),
+]
+
+
+def lines(
+    settings: Mapping[str, Value | list[Value]], separator: str, *, true: str = "true", false: str = "false"
+) -> Iterator[str]:
+    """Yield the lines of a configuration file, sorted by name, so that reordering restarts nothing.
+
+    YAML reads `yes` and `on` as booleans too. ``true`` and ``false`` are the file's words for them.
+    """
+    for name, values in sorted(settings.items()):
+        for value in values if isinstance(values, list) else [values]:
+            if isinstance(value, bool):
+                yield f"{name}{separator}{true if value else false}"
+            else:
+                yield f"{name}{separator}{value}"
