@@ -33,7 +33,7 @@ _NEARLY_FULL: Final = 0.8
 _MARGIN: Final = 300
 #: Fraction of `maxmemory` above which the result store is nearly full.
 STORE_FULL: Final = 0.85
-#: Alert when a disk is predicted to fill within this many seconds.
+#: Alert when a disk or the result store is predicted to fill within this many seconds.
 _FULL_IN: Final = 4 * 3600
 #: Severity -> days before a certificate expires.
 CERTIFICATE_DAYS: Final[dict[Severity, int]] = {"ticket": 30, "page": 3}
@@ -324,13 +324,35 @@ def _storage_alerts(cluster: Cluster) -> Iterator[Alert]:
         "Only {{ $value | humanize1024 }}B are free. Tasks cannot write files, and deployments will fail.",
         status,
     )
+    # Not a label of the alert, whose timer would restart whenever another task takes the lead.
+    largest = in_cluster("clusterkit_store_largest_task_ratio", cluster.name)
+    enlarge = "Raise result_memory" if cluster.own_store else "Enlarge the store"
+    remedies = (
+        "{{ with query `"
+        + largest
+        + '` }}The results of {{ . | first | label "task" }} take the most. {{ end }}'
+        f"{enlarge}, lower result_expires, or set ignore_result."
+    )
+    thresholds: dict[Severity, str] = {"ticket": "", "page": f" < {_FULL_IN}"}
+    for severity, threshold in thresholds.items():
+        yield Alert(
+            "ClusterkitStoreFills",
+            severity,
+            # Each scrape takes a new sample, and one without a forecast must not reset the timer.
+            f"avg_over_time(clusterkit_store_full_in_seconds[2m]){threshold}",
+            "10m",
+            "the result store will be full in about {{ $value | humanizeDuration }}",
+            f"Tasks then cannot finish. {remedies}",
+            cluster.command("cluster doctor"),
+        )
     yield Alert(
         "ClusterkitStoreNearlyFull",
         "page",
         f"clusterkit_store_memory_bytes > {STORE_FULL} * (clusterkit_store_memory_limit_bytes > 0)",
         "5m",
         "the result store is nearly full",
-        "It uses {{ $value | humanize1024 }}B of memory. Once it is full, tasks cannot store their results.",
+        "It uses {{ $value | humanize1024 }}B of memory. Once it is full, tasks cannot store their results."
+        f" {remedies}",
         cluster.command("cluster doctor"),
     )
     yield Alert(

@@ -25,7 +25,7 @@ from clusterkit.ops.state.credentials import existing
 from clusterkit.runtime import client
 from clusterkit.runtime._publish import connecting
 from clusterkit.runtime._setup import configure, join, set_publish_deadline
-from clusterkit.runtime._store import timetable
+from clusterkit.runtime._store import forecast, timetable
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.contract import counters, hangs, pauses
 from clusterkit.runtime.contract.cluster_file import ClusterFile
@@ -118,6 +118,9 @@ class Facts:
     workers: Replies = field(default_factory=Replies)
     write_error: str = ""
     """The result store's reply to a test write that it rejected."""
+    store: Response = field(default_factory=dict)
+    """The `INFO` of the result store's master."""
+    store_forecast: forecast.Forecast = field(default_factory=forecast.Forecast)
     store_master: str = ""
     outbox: backlog.Backlog | None = None
     schedule_problems: tuple[Finding, ...] = ()
@@ -141,8 +144,6 @@ class Facts:
     expected_access: dict[str, list[Response]] = field(default_factory=dict)
     log_lengths: dict[str, int | None] = field(default_factory=dict)
     """Quorum queue with unacknowledged or held messages -> `Broker.log_length`."""
-    store: Response = field(default_factory=dict)
-    """The `INFO` of the result store's master."""
     schedule: list[Response] = field(default_factory=list)
     """The definitions of the schedule's entries."""
     tasks: Mapping[str, str | None] = field(default_factory=dict)
@@ -407,6 +408,10 @@ def _query_store(cluster: Cluster, store: Any, *, doctor: bool) -> Response:
         if cluster.external_scheduler:
             found["scheduler_export"] = timetable.read(store).get("export", "")
         found["clocks"] = _clocks(store, found["reports"])
+        found["store"] = store_checks.info_of(store)
+        if forecast.has_enough_data(found["store"]):
+            expires = ClusterFile.load(cluster.operator_file).result_expires  # the inventory may be ahead
+            found["store_forecast"] = forecast.read(store, found["store"], expires)
         if doctor:
             keys = (key for key in store.scan_iter(f"{PREFIX}*") if not key.startswith(f"{PREFIX}:".encode()))
             # An entry has no definition if only RedBeat's record of its last run is left.
@@ -415,7 +420,7 @@ def _query_store(cluster: Cluster, store: Any, *, doctor: bool) -> Response:
                 for key in sorted(keys)
                 if (definition := store.hget(key, "definition"))
             ]
-            return found | {"store": store_checks.info_of(store), "schedule": entries}
+            return found | {"schedule": entries}
     except RedisError as error:
         raise ClusterUnreachableError(f"the result store did not answer: {error}") from error
     try:  # a store that is out of memory still answers reads, but tasks cannot save their results

@@ -456,12 +456,6 @@ def of_deployment(cluster: Cluster) -> list[Finding]:
     return []
 
 
-def of_store(write_error: str) -> list[Finding]:
-    """Return a problem if a test write to the result store failed, that is, if ``write_error`` is set."""
-    what = f"the result store rejects writes, so tasks cannot finish: {write_error}"
-    return [Finding(what, "see docs/troubleshooting.md")] if write_error else []
-
-
 def of_outbox(cluster: Cluster, waiting: Backlog | None) -> list[Finding]:
     """Return a problem if a task has waited for 60 s or more in the app's transactional outbox table.
 

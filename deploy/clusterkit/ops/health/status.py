@@ -8,7 +8,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 from clusterkit.ops.config import urls
-from clusterkit.ops.health import hang_problems, problems, queue_problems, schedule_problems
+from clusterkit.ops.health import hang_problems, problems, queue_problems, schedule_problems, store_problems
 from clusterkit.ops.health.facts import query_workers
 from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.ops.health.models import NO_REPLICA, STRAY, UNRESPONSIVE, NodeStatus
@@ -121,6 +121,7 @@ def judge(facts: Facts) -> Status:
     }
     findings = [
         *problems.of_unreachable(cluster, hosts.services, facts.errors),
+        *store_problems.for_status(facts),  # before the stalls that a full store causes
         *(() if "brokers" in facts.unknown else problems.of_brokers(cluster, facts.brokers, hosts.services)),
         *(_of_node(facts, node) for node in statuses if node.problem),
         *hang_problems.check(cluster, facts.recent_hangs),
@@ -137,7 +138,6 @@ def judge(facts: Facts) -> Status:
         *facts.findings(Verdict.REFUSED, Verdict.WEAKER, Verdict.UNKNOWN),
         *(problems.of_release(cluster) or problems.of_deployment(cluster)),
         *problems.of_skipped(cluster, statuses),
-        *problems.of_store(facts.write_error),
         *(() if "results" in facts.errors else problems.of_outbox(cluster, facts.outbox)),
         *(() if facts.write_error else facts.schedule_problems),
         *schedule_problems.of_failures(cluster, facts.failed_runs),

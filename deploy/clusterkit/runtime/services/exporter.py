@@ -180,7 +180,9 @@ def main() -> None:
         threading.Thread(target=certificates.run, args=(ca_file,), daemon=True).start()
     registry = CollectorRegistry()
     broker = Broker(options["broker_api"], cluster.vhost, ca_file=options.get("broker_ca", ""))
-    collector: Any = Metrics(store, broker, (*cluster.queues, DEAD_LETTERS), certificates)
+    collector: Any = Metrics(
+        store, broker, (*cluster.queues, DEAD_LETTERS), certificates, cluster.result_expires
+    )
     registry.register(collector)
     app = with_basic_auth(make_wsgi_app(registry), options["users"])
     _Server.address_family = socket.AF_INET6 if ":" in options["address"] else socket.AF_INET

@@ -17,7 +17,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from clusterkit.runtime._queues import health
 from clusterkit.runtime._queues.dead_message import readable
 from clusterkit.runtime._queues.statistics import Queue
-from clusterkit.runtime._store import timetable
+from clusterkit.runtime._store import forecast, timetable
 from clusterkit.runtime._util import quorum_members
 from clusterkit.runtime.contract import counters, pauses, schedule_keys
 from clusterkit.runtime.contract.failure_record import FAILED, capacity
@@ -185,6 +185,18 @@ METRICS: Final[dict[str, Metric]] = {
     "clusterkit_store_memory_limit_bytes": Metric(
         "gauge", (), "Memory use at which the result store refuses writes; 0 means no limit."
     ),
+    "clusterkit_store_full_in_seconds": Metric(
+        "gauge",
+        (),
+        "Time until the result store is full at the present rate, allowing for expiry. Absent unless"
+        " [that is forecast](limits.md#the-forecast).",
+    ),
+    "clusterkit_store_largest_task_ratio": Metric(
+        "gauge",
+        ("task",),
+        "Estimated share of the result store's data, for the task whose results take the most. Absent while"
+        " the store is less than a quarter full, or no task takes a fifth.",
+    ),
     "clusterkit_store_replicas_missing": Metric(
         "gauge", (), "Number of result store replicas that are down, lack the data, or lag by 10 s or more."
     ),
@@ -269,7 +281,10 @@ class Metrics:
         broker: Broker,
         names: Collection[str],
         certificates: Certificates,
+        result_expires: int = 0,
     ) -> None:
+        """With ``result_expires``, in seconds, also forecast when the result store will be full."""
+        self._result_expires = result_expires
         self._store, self._broker, self._names, self._certificates = store, broker, names, certificates
 
     def collect(self) -> Iterator[Any]:
@@ -312,6 +327,12 @@ class Metrics:
         info: Any = self._store.info("memory", "replication")
         yield "clusterkit_store_memory_bytes", (), (info["used_memory"],)
         yield "clusterkit_store_memory_limit_bytes", (), (info["maxmemory"],)
+        if self._result_expires:
+            outlook = forecast.read(self._store, info, self._result_expires)
+            if outlook.full_in is not None:
+                yield "clusterkit_store_full_in_seconds", (), (outlook.full_in,)
+            if outlook.task:
+                yield "clusterkit_store_largest_task_ratio", (readable(outlook.task),), (outlook.task_share,)
         stores = {address for _, name, address, _ in servers if name == "results"}
         missing = len(stores - health.replicas_in_sync(info)) - 1 if stores else 0  # one is the master
         yield "clusterkit_store_replicas_missing", (), (missing,)

@@ -228,6 +228,19 @@ CASES = (
         'clusterkit_broker_disk_free_bytes{broker="rabbit@h1"} 50000-100x200 50000x900',
     ),
     Case(
+        "ClusterkitStoreFills",
+        ("9m", "11m", "23m"),
+        {},
+        "clusterkit_store_full_in_seconds{} 30000x9 stale 30000x29 stale",
+    ),
+    Case(
+        "ClusterkitStoreFills",
+        ("9m", "11m", "23m"),
+        {},
+        "clusterkit_store_full_in_seconds{} 9000x39 stale",
+        rules=2,
+    ),
+    Case(
         "ClusterkitStoreNearlyFull", ("4m", "6m", "21m"), {}, "clusterkit_store_memory_bytes{} 900x39 100x900"
     ),
     Case(
@@ -392,6 +405,29 @@ def test_each_alert_fires_in_time_and_clears(inventory: Inventory, tmp_path: Pat
 def test_no_alert_fires_during_normal_operation(inventory: Inventory, tmp_path: Path) -> None:
     ever = {"expr": f"count_over_time({FIRING}[4h])", "eval_time": "200m"}
     assert promtool(tmp_path, inventory, [promtool_test(*quiet, ever) for quiet in QUIET.items()]) == ""
+
+
+@pytest.mark.component
+def test_the_store_alert_names_the_time_the_task_and_the_remedies(
+    inventory: Inventory, tmp_path: Path
+) -> None:
+    series = """
+        clusterkit_store_full_in_seconds{} 18000x39
+        clusterkit_store_largest_task_ratio{task="pay"} 0.8x39
+        """
+    alert = {
+        "exp_labels": {"severity": "ticket", "cluster": "test"},
+        "exp_annotations": {
+            "summary": "test: the result store will be full in about 5h 0m 0s",
+            "description": "Tasks then cannot finish. The results of pay take the most. Raise result_memory,"
+            f" lower result_expires, or set ignore_result. Run: {inventory.load().command('cluster doctor')}",
+            "runbook": f"{alerts.PAGE}#clusterkitstorefills",
+        },
+    }
+    fires = {"eval_time": "11m", "alertname": "ClusterkitStoreFills", "exp_alerts": [alert]}
+    assert (
+        promtool(tmp_path, inventory, [promtool_test("fills", series) | {"alert_rule_test": [fires]}]) == ""
+    )
 
 
 def test_each_alert_has_a_test_and_a_runbook_section(inventory: Inventory) -> None:

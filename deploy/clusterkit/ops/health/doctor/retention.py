@@ -5,8 +5,8 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
 
-from clusterkit.ops.health import problems
-from clusterkit.ops.health.doctor.rules import NEARLY, rule
+from clusterkit.ops.health import problems, store_problems
+from clusterkit.ops.health.doctor.rules import rule
 from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.ops.health.preflight.report import Verdict
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Group
 
 _CHECKS: Final = "docs/howto/existing-servers.md#what-is-checked"
-_MIB: Final = 1024 * 1024
+_STORE_SIZE: Final = "docs/reference/limits.md#the-size-of-the-result-store"
 #: Prefix of Celery's built-in tasks.
 _BUILTIN_PREFIX: Final = "celery."
 #: Number of brokers or result store hosts needed to survive the loss of one.
@@ -37,18 +37,16 @@ def weaker_guarantee(facts: Facts) -> Iterator[Finding]:
     yield from facts.findings(Verdict.WEAKER, Verdict.UNKNOWN)
 
 
-@rule(Severity.WARNING, "https://valkey.io/topics/lru-cache")
+@rule(Severity.DANGER, _STORE_SIZE)
+def store_full(facts: Facts) -> Iterator[Finding]:
+    """Report a result store at its memory limit. Tasks wait until they can store their results."""
+    yield from store_problems.of_full(facts)
+
+
+@rule(Severity.WARNING, _STORE_SIZE)
 def store_nearly_full(facts: Facts) -> Iterator[Finding]:
-    """Report a result store close to its memory limit. At the limit, tasks cannot store their results."""
-    used, limit = facts.store.get("used_memory", 0), int(facts.store.get("maxmemory", 0))
-    if limit and used > NEARLY * limit:
-        yield Finding(
-            "the result store has used most of its memory",
-            seen=f"{used // _MIB:,} of {limit // _MIB:,} MiB",
-            fix=f"lower `result_expires` (now {facts.cluster.result_expires} s) and run"
-            f" {facts.cluster.command('cluster up')},"
-            " or set `ignore_result=True` on tasks with unused results",
-        )
+    """Report a result store that is close to its memory limit, or will reach it at the present rate."""
+    yield from store_problems.of_filling(facts)
 
 
 @rule(Severity.WARNING, "Celery 5.7, celery/beat.py: the scheduler sends unknown tasks by name")

@@ -6,6 +6,7 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.config import routes, topology
+from clusterkit.ops.health import store_problems
 from clusterkit.ops.health.doctor.rules import NEARLY, rule
 from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.ops.health.problems import stop_stray
@@ -69,6 +70,8 @@ def _consumer_timeout(facts: Facts, queue: str) -> float:
 @rule(Severity.WARNING, "https://docs.celeryq.dev/en/stable/userguide/workers.html#stopping-the-worker")
 def stop_timeout_too_short(facts: Facts) -> Iterator[Finding]:
     """Report tasks that run longer than `stop_timeout`. Deploying a release would interrupt them."""
+    if store_problems.is_full(facts):  # the tasks only wait for the store
+        return
     for worker in facts.nodes:
         if worker.wanted is None:
             continue

@@ -95,6 +95,7 @@ TESTED_SEPARATELY = {
     "replicas-down",
     "restart-pending",
     "started-with-edited-file",
+    "store-full",
     "workers-may-starve-servers",
 }
 
@@ -139,6 +140,13 @@ def test_rule_detects_its_fault(rule: Rule, ill: Facts) -> None:
     (found,) = (symptom for symptom in rule.check(ill) if what in symptom.what)
     assert seen in found.seen
     assert found.fix
+
+
+def test_a_full_store_comes_first_and_is_not_blamed_on_the_stop_timeout(ill: Facts) -> None:
+    full = replace(ill, store=ill.store | {"used_memory": int(ill.store["maxmemory"])})
+    reporting = [rule.name for rule in RULES if list(rule.check(full))]
+    assert reporting.index("store-full") < reporting.index("time-limit-near")
+    assert not {"stop-timeout-too-short", "store-nearly-full"} & set(reporting)
 
 
 @pytest.mark.parametrize(
