@@ -16,7 +16,7 @@ Options:
 
 Returns:
     python, machine, cores: The host's Python version, architecture and usable cores.
-    memory: The host's memory in MiB.
+    memory, disk: The host's memory, and the size of the file system of `home`, in MiB.
     running: Whether a process of the cluster (systemd) or its supervisord is running.
     packages, programs: The missing packages that can be installed; the paths, as in `distribution_packages`.
     servers: The version and the backported fixes of RabbitMQ and Valkey, if they are among `packages`.
@@ -605,6 +605,8 @@ def main() -> None:
     ca = Path(home, "ca.pem")
     result["ca"] = ca.read_text(errors="replace") if ca.exists() else ""
     result["servers"] = server_versions(programs)
+    disk = os.statvfs(nearest_directory(Path(home)))
+    result["disk"] = disk.f_blocks * disk.f_frsize // 2**20
     result["store"] = store_program(programs)
     result["restart_reasons"] = [] if supervised else restart_reasons([process.pid for process in processes])
     module.exit_json(changed=False, packages=missing, programs=programs, **result)

@@ -30,8 +30,8 @@ Server = Literal["brokers", "results"]
 _DIRECTORY: Final[dict[Server, str]] = {"brokers": "rabbitmq/data", "results": "valkey"}
 #: The tmpfs's source name. No script resizes, fills or unmounts a filesystem with another name.
 _SOURCE: Final = "clusterkit-drill"
-#: Free space on the tmpfs, in KiB: four times the broker's `disk_free_limit`. Unused space takes no memory.
-_FREE_KIB: Final = 2 * 1024 * 1024
+#: Free space on the tmpfs, in KiB: four times the largest default `disk_free_limit`. It takes no memory.
+_FREE_KIB: Final = 8 * 1024 * 1024
 #: Space that a file fills after the tmpfs was shrunk, in KiB. The kernel refuses a size below the current
 #: usage, and the server keeps writing between `df` and `mount`.
 _BALLAST_KIB: Final = 8 * 1024

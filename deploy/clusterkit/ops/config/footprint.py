@@ -66,6 +66,8 @@ def command(cluster: Cluster) -> str:
     steps.append("echo cores: $(nproc) $(cat /sys/fs/cgroup/cpu.max)")
     # So does `result_memory` on the memory. The shift hides the small differences between kernels.
     steps.append("echo memory: $(($(getconf _PHYS_PAGES) >> 16)) $(cat /sys/fs/cgroup/memory.max)")
+    if cluster.on_hosts:  # other limits change when the disk's size passes a power of two
+        steps.append("echo disk: $(stat --file-system --format=%b . | awk '{print int(log($1) / log(2))}')")
     return f"(cd {quote(str(cluster.home))}; {'; '.join(steps)}) 2>/dev/null"
 
 

@@ -59,6 +59,8 @@ class HostFacts:
     """Whether SSH goes through a bastion, so that `control_address` is the bastion's address."""
     memory: int = 0
     """The host's memory in MiB, within its cgroup's limit; 0 if unknown."""
+    disk: int = 0
+    """The size in MiB of the file system that has the cluster's home; 0 if unknown."""
 
     @classmethod
     def of(cls, result: dict[str, Any], *, proxied: bool = False) -> Self:

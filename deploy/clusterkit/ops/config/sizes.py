@@ -25,11 +25,47 @@ _FORK_FACTOR: Final = 2
 _STEP: Final = 128
 #: The size of a store whose host was not inspected, such as the temporary one of `clusterkit check`.
 _UNINSPECTED: Final = 1024
+#: A broker's free disk limit: one to four of its write-ahead logs, which it must be able to flush.
+_MIN_DISK_RESERVE: Final = 512
+_MAX_DISK_RESERVE: Final = 2048
+#: Valkey's default for a replica's output buffer.
+_MIN_REPLICA_BUFFER: Final = 256
+_MIN_PROMETHEUS_DISK: Final = 2048
 
 
 def memory_of(hosts: Mapping[str, HostFacts]) -> dict[str, int]:
     """Return the memory of each of ``hosts``."""
     return {name: facts.memory for name, facts in hosts.items()}
+
+
+def disk_of(hosts: Mapping[str, HostFacts]) -> dict[str, int]:
+    """Return the size of the disk of each of ``hosts``."""
+    return {name: facts.disk for name, facts in hosts.items()}
+
+
+def _rounded(size: int) -> int:
+    """Round ``size`` down to a power of two, so that a small change of a host restarts no server."""
+    return 1 << (max(size, 1).bit_length() - 1)
+
+
+def broker_disk_reserve(cluster: Cluster, disk: int) -> int:
+    """Return the free space below which a broker blocks publishers, on a disk of the size ``disk``."""
+    if not cluster.on_hosts:  # a developer's disk is often large and nearly full
+        return _MIN_DISK_RESERVE
+    return min(max(_rounded(disk) // 64, _MIN_DISK_RESERVE), _MAX_DISK_RESERVE)
+
+
+def prometheus_disk(cluster: Cluster, disk: int) -> int:
+    """Return the space beyond which Prometheus deletes its oldest data, on a disk of the size ``disk``."""
+    if cluster.prometheus_disk:
+        return mebibytes(cluster.prometheus_disk)
+    return max(_rounded(disk) // 8, _MIN_PROMETHEUS_DISK)
+
+
+def replica_buffer(cluster: Cluster, memory: Mapping[str, int]) -> int:
+    """Return the size of the writes that the store's master keeps for a replica that is synchronizing."""
+    smallest = min(memory.get(host, 0) for host in cluster.group("results"))
+    return max(_rounded(smallest) // 16, _MIN_REPLICA_BUFFER)
 
 
 def result_memory(cluster: Cluster, memory: Mapping[str, int], app: GuestApp | None = None) -> int:

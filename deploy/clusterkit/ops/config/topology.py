@@ -292,7 +292,7 @@ def declared(cluster: Cluster, vhost: str = "/") -> dict[str, list[dict[str, Any
                 DEAD_LETTERS,
                 {
                     "delivery-limit": UNLIMITED_DELIVERIES,
-                    "max-length": DEAD_LETTERS_MAX_LENGTH,
+                    "max-length": _dead_letter_capacity(cluster),
                     "overflow": "reject-publish",
                 },
             ),
@@ -304,7 +304,7 @@ def declared(cluster: Cluster, vhost: str = "/") -> dict[str, list[dict[str, Any
                     "dead-letter-routing-key": DEAD_LETTERS,
                     "dead-letter-strategy": "at-least-once",
                     "delivery-limit": _NOTIFICATION_DELIVERY_LIMIT,
-                    "max-length": DEAD_LETTERS_MAX_LENGTH,
+                    "max-length": _dead_letter_capacity(cluster),
                     "overflow": "reject-publish",
                 },
             ),
@@ -321,6 +321,11 @@ def declared(cluster: Cluster, vhost: str = "/") -> dict[str, list[dict[str, Any
         ],
     }
     return {kind: [{**item, "vhost": vhost} for item in items] for kind, items in sections.items()}
+
+
+def _dead_letter_capacity(cluster: Cluster) -> int:
+    """Return the length of the dead-letter queues, which can take all messages of any one task queue."""
+    return max([DEAD_LETTERS_MAX_LENGTH, *(queue.max_length for queue in cluster.queues.values())])
 
 
 def members(cluster: Cluster) -> list[dict[str, str]]:

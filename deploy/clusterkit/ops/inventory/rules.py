@@ -469,8 +469,9 @@ def _result_memory_has_a_store(written: RawSettings) -> Iterator[Finding]:
 
 
 def _alerts_have_a_prometheus(written: RawSettings) -> Iterator[Finding]:
-    if written.raw.get("alerts") and not written.raw.get("prometheus"):
-        yield ("alerts",), "requires `prometheus: true`"
+    for key in ("alerts", "prometheus_disk"):
+        if written.raw.get(key) and not written.raw.get("prometheus"):
+            yield (key,), "requires `prometheus: true`"
 
 
 def _stock_settings_are_for_drills(written: RawSettings) -> Iterator[Finding]:

@@ -44,6 +44,7 @@ FACTS: dict[str, Any] = {
     "machine": "x86_64",
     "cores": 2,
     "memory": 8192,
+    "disk": 40_000,
     "control_address": "192.0.2.9",
     "programs": {},
     "operators": [],

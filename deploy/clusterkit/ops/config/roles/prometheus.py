@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.ops.config import monitoring
+from clusterkit.ops.config import monitoring, sizes
 from clusterkit.ops.config.roles import proxy
 from clusterkit.ops.config.roles.shapes import service_set
 
@@ -20,11 +20,15 @@ _USER: Final = "clusterkit-prometheus"
 
 
 def entries(
-    cluster: Cluster, secrets: Secrets, alert_secrets: Mapping[str, str]
+    cluster: Cluster,
+    secrets: Secrets,
+    alert_secrets: Mapping[str, str],
+    disks: Mapping[str, int] | None = None,
 ) -> dict[str, dict[str, Any]]:
     """Return the role's data by host. Without `prometheus: true`, the data removes both services.
 
     ``alert_secrets`` has the secrets that the inventory's `alerts` setting refers to.
+    ``disks`` has the MiB of each inspected host's disk.
     """
     hosts, home = cluster.group("monitors") if cluster.on_hosts else (), cluster.home
     if not cluster.prometheus:
@@ -52,7 +56,7 @@ def entries(
             "service_set": service_set(
                 cluster,
                 "prometheus",
-                services(cluster, host),
+                services(cluster, host, (disks or {}).get(host, 0)),
                 user=_USER,
                 directories=directories,
                 files=files,
@@ -90,7 +94,7 @@ def _files(cluster: Cluster, texts: dict[str, str]) -> list[File]:
     ]
 
 
-def services(cluster: Cluster, host: str) -> list[Service]:
+def services(cluster: Cluster, host: str, disk: int = 0) -> list[Service]:
     """Return the services on ``host``. Only Alertmanager's port for its peers is not on loopback."""
     ports, address = cluster.ports, cluster.listen_address(host)
     prometheus, alertmanager = f"{cluster.home}/prometheus", f"{cluster.home}/alertmanager"
@@ -107,7 +111,8 @@ def services(cluster: Cluster, host: str) -> list[Service]:
             "name": "prometheus",
             "command": f"/usr/bin/prometheus --config.file={prometheus}/prometheus.yml"
             f" --storage.tsdb.path={prometheus}/data"
-            " --storage.tsdb.retention.time=30d --storage.tsdb.retention.size=2GB"
+            " --storage.tsdb.retention.time=30d"
+            f" --storage.tsdb.retention.size={sizes.prometheus_disk(cluster, disk)}MB"
             f" --web.listen-address=127.0.0.1:{ports.prometheus} --web.external-url={page}/",
             "working_directory": prometheus,
             "stop_timeout": 60,

@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.ops.config import apps, client_certificates, topology
+from clusterkit.ops.config import apps, client_certificates, sizes, topology
 from clusterkit.ops.config.roles import shapes
 from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.inventory.model import server_settings
@@ -35,18 +35,20 @@ _LOCAL_FLAGS: Final = "+P 131072"
 _render = partial(shapes.render, "rabbitmq")
 
 
-def entries(
+def entries(  # noqa: PLR0913 - options by name
     cluster: Cluster,
     secrets: Secrets,
     pki: Pki | None,
     server: str = SYSTEM_PATHS["rabbitmq-server"][0],
     erlang: str = "",
+    *,
+    disks: dict[str, int] | None = None,
 ) -> dict[str, dict[str, Any]]:
     """Return the role's data by broker host.
 
     ``server`` is RabbitMQ's start script, with the CLI tools beside it. The commands in /usr/sbin do not
     work, because they insist on the user root or rabbitmq. ``erlang`` is the directory of `erl` and `epmd`,
-    unless they are in /usr/bin.
+    unless they are in /usr/bin. ``disks`` has the MiB of each inspected host's disk.
 
     Raises:
         PreflightError: the Erlang cookie was edited, and is too short or has other than letters and digits.
@@ -63,7 +65,7 @@ def entries(
     members = _members(cluster)
     return {
         host: {
-            **_Node(cluster, secrets, pki, server, erlang, host, members).entry(documents),
+            **_Node(cluster, secrets, pki, server, erlang, host, members, disks or {}).entry(documents),
             "users": [user["name"] for user in definitions["users"]],
         }
         for host in members
@@ -114,6 +116,7 @@ class _Node:
     erlang: str
     host: str
     members: dict[str, str]
+    disks: dict[str, int]
 
     @property
     def name(self) -> str:
@@ -210,6 +213,7 @@ class _Node:
                 tls=bool(self.pki),
                 client_certificates=cluster.client_certificates == "required",
                 nodes=len(self.members),
+                disk_reserve=sizes.broker_disk_reserve(cluster, self.disks.get(self.host, 0)),
                 log_level="error" if cluster.log_level == "CRITICAL" else cluster.log_level.lower(),
             ),
             "advanced.config": _render("advanced.config.j2"),

@@ -48,7 +48,7 @@ def entries(
     return {
         host: {
             "service_set": _service_set(
-                cluster, secrets, address, shapes.certificates(pki, host) if pki else {}, size_of()
+                cluster, secrets, address, shapes.certificates(pki, host) if pki else {}, memory or {}
             ),
             "replicated": cluster.sentinel,
             "trial": {
@@ -80,9 +80,10 @@ def entries(
 
 
 def _service_set(
-    cluster: Cluster, secrets: Secrets, address: str, tls: dict[str, str], size: int
+    cluster: Cluster, secrets: Secrets, address: str, tls: dict[str, str], memory: Mapping[str, int]
 ) -> ServiceSet:
     directory, passwords = f"{cluster.home}/valkey", secrets.results
+    size = sizes.result_memory(cluster, memory)
     acls = {
         user: acl
         for acl in result_acl.matrix(cluster, secrets.scope.database)
@@ -96,6 +97,7 @@ def _service_set(
         ports=cluster.ports,
         tls=bool(tls),
         replicated=cluster.sentinel,
+        replica_buffer=sizes.replica_buffer(cluster, memory),
         master_name=_MASTER_NAME,
         passwords=passwords,
         hashes=_hashes(logins),

@@ -299,6 +299,10 @@ class Settings(Model):
     prometheus: bool = False
     """Run Prometheus and Alertmanager on the `monitors` hosts. Requires systemd."""
 
+    prometheus_disk: StorageSize | None = None
+    """Disk space for Prometheus's 30 days of metrics, such as `20G`. Beyond it, the oldest are deleted. The
+    default [follows each monitor's disk](limits.md#monitoring-and-logs). Requires `prometheus: true`."""
+
     alerts: Annotated[Alerts, BeforeValidator(none_as_empty)] = Field(default={}, validate_default=True)
     """Receivers of alerts; requires `prometheus: true`. If unset, alerts appear only in Prometheus."""
 

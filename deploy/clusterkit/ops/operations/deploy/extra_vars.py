@@ -63,7 +63,7 @@ def for_release(
         "worker": worker.entries(app, {name: facts.cores for name, facts in hosts.items()}),
         "scheduler": scheduler.entries(app),
         "flower": flower.entries(cluster, keys.secrets, monitors),
-        "prometheus": prometheus.entries(cluster, keys.secrets, environment.alerts),
+        "prometheus": prometheus.entries(cluster, keys.secrets, environment.alerts, sizes.disk_of(hosts)),
         "logs": logs.entries(cluster, environment),
     }
     return {
@@ -90,7 +90,9 @@ def for_servers(cluster: Cluster, keys: Credentials, hosts: dict[str, HostFacts]
         "cluster_roles": {
             "host": host.entries(cluster, keys.pki, operators.wanted(cluster, hosts), authorities),
             "packages": packages.entries(cluster, broker_packages.pack(cluster)),
-            "rabbitmq": rabbitmq.entries(cluster, keys.secrets, keys.pki, *servers.rabbitmq_paths(cluster)),
+            "rabbitmq": rabbitmq.entries(
+                cluster, keys.secrets, keys.pki, *servers.rabbitmq_paths(cluster), disks=sizes.disk_of(hosts)
+            ),
             "proxy": proxy.entries(cluster, keys.secrets, keys.pki),
             "valkey": valkey.entries(cluster, keys.secrets, keys.pki, sizes.memory_of(hosts)),
         },

@@ -19,8 +19,10 @@ from typing import Any
 
 #: Starts each reply, because a login shell may print other lines.
 REPLY = b"clusterkit:"
-#: Bytes that release archives leave free: twice the `disk_free_limit` at which the broker blocks publishers.
-_RESERVE = 1 << 30
+#: Bytes that release archives leave free: at least twice the default `disk_free_limit`, at which the broker
+#: blocks publishers. Like that limit, it follows the disk's size.
+_MIN_RESERVE = 1 << 30
+_MAX_RESERVE = 4 << 30
 
 
 def line_key(line: str) -> str:
@@ -115,9 +117,10 @@ class Agent:
     def put(self, content: str) -> None:
         """Store a base64 chunk of a release archive under its SHA-256 digest. Needs the cluster lock."""
         disk = os.statvfs(self._folder)
-        if disk.f_bavail * disk.f_frsize < _RESERVE:
+        reserve = min(max(disk.f_blocks * disk.f_frsize // 32, _MIN_RESERVE), _MAX_RESERVE)
+        if disk.f_bavail * disk.f_frsize < reserve:
             raise OSError(
-                f"cannot store the release: less than 1 GiB is free in {self._folder};"
+                f"cannot store the release: less than {reserve / 2**30:.2g} GiB is free in {self._folder};"
                 " free some disk space on this host"
             )
         chunk = base64.b64decode(content)
