@@ -155,6 +155,7 @@ def _start_store(compose: _Compose, cluster: Cluster, memory: dict[str, int]) ->
     if cluster.own_store:
         with session.store(cluster) as store:
             store.config_set("maxmemory", f"{sizes.result_memory(cluster, memory)}mb")
+    store_size.require_fit(cluster)
 
 
 def down(cluster: Cluster, console: Console, *, volumes: bool) -> None:

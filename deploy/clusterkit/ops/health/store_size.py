@@ -32,12 +32,12 @@ def check(cluster: Cluster, memory: Mapping[str, int]) -> list[str]:
     try:
         with session.store(cluster) as store:
             info: Any = store.info("memory")
-    except ClusterUnreachableError:  # the deployment starts the store, and then tests a write
+    except ClusterUnreachableError:  # the deployment starts the store, and then calls `require_fit`
         return []
     wanted = sizes.result_memory(cluster, memory)
     if wanted * MIB == info["maxmemory"]:
         return []
-    needed = math.ceil(info["used_memory"] * _HEADROOM / MIB)
+    needed = _needed(info)
     if wanted < needed:
         raise PreflightError(
             f"nothing was changed; the result store holds {info['used_memory'] // MIB}M, so a size of"
@@ -46,3 +46,26 @@ def check(cluster: Cluster, memory: Mapping[str, int]) -> list[str]:
         )
     before = f"{info['maxmemory'] // MIB}M" if info["maxmemory"] else "unlimited"
     return [f"the result store's size (`result_memory`) changes from {before} to {wanted}M"]
+
+
+def require_fit(cluster: Cluster) -> None:
+    """Raise `PreflightError` if the store holds clearly more than its size, as after a start with less.
+
+    Raises:
+        ClusterUnreachableError: the store does not answer.
+    """
+    if not cluster.own_store:
+        return
+    with session.store(cluster) as store:
+        info: Any = store.info("memory")
+    used = info["used_memory"] - info["mem_not_counted_for_evict"]
+    if info["maxmemory"] and used > _HEADROOM * info["maxmemory"]:
+        raise PreflightError(
+            f"the result store holds {used // MIB}M, more than its size of {info['maxmemory'] // MIB}M,"
+            " so it refuses writes; no result was lost",
+            next_step=f"set `result_memory` to at least {_needed(info)}M, and run the command again",
+        )
+
+
+def _needed(info: Mapping[str, int]) -> int:
+    return math.ceil(info["used_memory"] * _HEADROOM / MIB)

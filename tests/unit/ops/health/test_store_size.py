@@ -111,6 +111,18 @@ def test_refuses_a_size_or_a_restart_that_leaves_the_data_no_room(server: Server
     assert not server.module("fits")["failed"], "a restart takes nothing from a store that is already full"
 
 
+def test_reports_a_store_that_started_with_more_data_than_its_size(server: Server) -> None:
+    server.client.setrange("filler", 150 * MIB, "x")
+    store_size.require_fit(server.cluster)
+    server.process.terminate()
+    server.process.wait()
+    server.write("128M")
+    server.start()
+    assert not server.module("ready")["failed"]
+    with pytest.raises(PreflightError, match="more than its size of 128M"):
+        store_size.require_fit(server.cluster)
+
+
 def test_the_default_follows_the_store_host_with_the_least_room(inventory: Inventory) -> None:
     inventory.hosts(
         "brokers: {hosts: {h1: }}\nresults: {hosts: {h1: , h2: , h3: }}\nworkers: {hosts: {h2: }}\n"

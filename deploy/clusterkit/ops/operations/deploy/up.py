@@ -330,6 +330,8 @@ class Deployment:
     def check_own_servers(self) -> None:
         """Raise `PreflightError` if a server that `converge` has started is unsafe. Warn of lesser flaws."""
         self.progress.notify(*map(str, checks.require(self.cluster, own=True).flaws))
+        if self.rollout.plays.get("valkey"):
+            store_size.require_fit(self.cluster)
 
     def roll_out(self, *, pin: bool = False) -> None:
         """Switch the workers, schedulers and Flower to the release. With ``pin``, later runs keep it."""
