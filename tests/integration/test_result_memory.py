@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 import psutil
 import pytest
 from harness import WAIT_TIMEOUT
-from redis.exceptions import OutOfMemoryError
 
 from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.ops.config.sizes import MIB
@@ -37,8 +36,7 @@ def test_a_full_store_grows_without_a_restart_and_never_shrinks_below_its_data(c
         assert "result_memory" in cluster.make("cluster-up", code=PreflightError.exit_code).stderr
 
         store.config_set("maxmemory", "128mb")
-        with pytest.raises(OutOfMemoryError):
-            store.set("more", "")
+        cluster.wait_for_problems("raise `result_memory`")
         waiting = cluster.producer().send_task("celery.accumulate", (7,), {"index": 0})
         cluster.settings(result_memory="300M")
         cluster.up()
