@@ -32,7 +32,7 @@ from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.contract.replies import ActiveTask, Replies, Stats
 from clusterkit.runtime.contract.schedule_keys import PREFIX
-from clusterkit.runtime.contract.store_keys import WRITE_TEST
+from clusterkit.runtime.contract.store_keys import SCAN_COUNT, WRITE_TEST
 from clusterkit.runtime.errors import ClusterUnreachableError
 from clusterkit.runtime.outbox import backlog
 
@@ -413,7 +413,7 @@ def _query_store(cluster: Cluster, store: Any, *, doctor: bool) -> Response:
             expires = ClusterFile.load(cluster.operator_file).result_expires  # the inventory may be ahead
             found["store_forecast"] = forecast.read(store, found["store"], expires)
         if doctor:
-            keys = (key for key in store.scan_iter(f"{PREFIX}*") if not key.startswith(f"{PREFIX}:".encode()))
+            keys = store.scan_iter(f"{PREFIX}[^:]*", SCAN_COUNT)
             # An entry has no definition if only RedBeat's record of its last run is left.
             entries = [
                 json.loads(definition)

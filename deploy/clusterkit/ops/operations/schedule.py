@@ -10,6 +10,7 @@ from redbeat.decoder import RedBeatJSONDecoder
 
 from clusterkit.runtime._store.replication import wait_for_replica
 from clusterkit.runtime.contract.schedule_keys import DUE, PREFIX, STATICS
+from clusterkit.runtime.contract.store_keys import SCAN_COUNT
 
 if TYPE_CHECKING:
     import redis
@@ -29,7 +30,9 @@ class ScheduleEntry:
 def read(store: redis.Redis) -> list[ScheduleEntry]:
     """Return all schedule entries. ``store`` must have ``decode_responses=True``. Redis errors propagate."""
     due: dict[str, float] = dict(store.zrange(DUE, 0, -1, withscores=True))  # type: ignore[arg-type]
-    keys = sorted(key for key in store.scan_iter(f"{PREFIX}*") if not key.startswith(f"{PREFIX}:"))
+    keys = sorted(
+        key for key in store.scan_iter(f"{PREFIX}*", SCAN_COUNT) if not key.startswith(f"{PREFIX}:")
+    )
     entries = []
     for key in keys:
         fields: Any = store.hgetall(key)

@@ -22,7 +22,7 @@ from clusterkit.runtime._util import task_ids
 from clusterkit.runtime.contract import pauses, stored_results
 from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.contract.queues import named
-from clusterkit.runtime.contract.store_keys import HISTORY
+from clusterkit.runtime.contract.store_keys import HISTORY, SCAN_COUNT
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -71,7 +71,7 @@ def whole_id(store: Any, text: str) -> str:
     """
     if not task_ids.is_short(text):
         return text
-    keys = [key.decode(errors="replace") for key in store.scan_iter(f"*{text}*", count=10_000)]
+    keys = [key.decode(errors="replace") for key in store.scan_iter(f"*{text}*", SCAN_COUNT)]
     prefixes = f"{HISTORY}task:", "celery-task-meta-"
     return task_ids.expand(
         text, (key[len(prefix) :] for key in keys for prefix in prefixes if key.startswith(prefix))

@@ -10,6 +10,9 @@ from typing import Final
 #: The prefixes of all of clusterkit's keys, and of those that Celery's Redis backend writes.
 OWN_PREFIXES: Final = (b"clusterkit:",)
 RESULT_PREFIXES: Final = (b"celery-task-meta-", b"celery-taskset-meta-", b"chord-unlock-")
+#: Keys that one SCAN examines. A search for a few keys passes every result, so the server's default of 10
+#: would take 100,000 round trips per million results.
+SCAN_COUNT: Final = 10_000
 
 #: The sorted set of revoked task ids.
 REVOKED: Final = "clusterkit:revoked"

@@ -43,6 +43,7 @@ from clusterkit.runtime.contract import pauses
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.pauses import Pause
 from clusterkit.runtime.contract.schedule_keys import STATICS
+from clusterkit.runtime.contract.store_keys import SCAN_COUNT
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 
 if TYPE_CHECKING:
@@ -178,7 +179,8 @@ def create(cluster: Cluster, path: Path, vault: Vault, console: Console) -> Back
             entries = tuple(schedule.read(store))
             statics: Any = store.smembers(STATICS)
             # Not the pauses of hosts that missed a deployment: a restore deploys to every host.
-            queues = (key.removeprefix(pauses.PREFIX) for key in store.scan_iter(f"{pauses.PREFIX}[^@]*"))
+            keys = store.scan_iter(f"{pauses.PREFIX}[^@]*", SCAN_COUNT)
+            queues = (key.removeprefix(pauses.PREFIX) for key in keys)
             paused = pauses.read(store, sorted(queues))
             revoked: Any = dict(store.zscan_iter(revokes.KEY, count=revokes.BATCH))
         current = Record.load(cluster).current
