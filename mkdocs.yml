@@ -95,6 +95,7 @@ nav:
       - howto/failed-tasks.md
       - howto/debug.md
       - howto/pause.md
+      - howto/sizing.md
       - howto/scale.md
       - howto/speed.md
       - howto/team.md

@@ -19,10 +19,13 @@ from clusterkit.ops.cli.options import ROOT
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.inventory import loader
 from clusterkit.runtime._util.suggest import did_you_mean
-from tests.benchmarks import machine, report, scene, startup
+from tests.benchmarks import machine, replicas, report, scene, sizing, startup
 from tests.benchmarks.everyday import run as everyday
 from tests.benchmarks.processes import MeasureError
 from tests.benchmarks.samples import Table
+from tests.benchmarks.soak import report as soak_report
+from tests.benchmarks.soak import run as soak
+from tests.benchmarks.soak.record import Record
 from tests.benchmarks.workloads import (
     awaits,
     broker,
@@ -52,6 +55,8 @@ WORKLOADS = {
 }
 #: The benchmarks that deploy clusters of their own, and can measure another checkout too.
 SEPARATE = (everyday.NAME, startup.NAME)
+#: The benchmarks of the guide on sizing, which also deploy clusters of their own.
+SIZING = (soak.NAME, replicas.NAME)
 PAGE = ROOT / "docs" / "benchmarks.md"
 IMAGES = ROOT / "docs" / "images"
 
@@ -63,10 +68,16 @@ def main() -> None:
     names = options.bench or list(WORKLOADS)
     console, errors = Console(), Console(stderr=True)
     try:
+        if options.write:
+            machine.refuse_changed(ROOT)
         if names == [everyday.NAME]:
             run_everyday(options, console, errors)
         elif names == [startup.NAME]:
             run_startup(options, console, errors)
+        elif names == [soak.NAME]:
+            run_soak(options, console, errors)
+        elif names == [replicas.NAME]:
+            run_replicas(options, console, errors)
         else:
             run(names, options, console, errors)
     except MeasureError as error:
@@ -79,24 +90,27 @@ def read_options(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     """Parse the command line, and exit if it is invalid."""
     parser = argparse.ArgumentParser(prog="make bench", description=__doc__)
     parser.add_argument(
-        "bench", nargs="*", help=f"{', '.join(SEPARATE)}, or any of {', '.join(WORKLOADS)} (default)"
+        "bench", nargs="*", help=f"{', '.join(SEPARATE + SIZING)}, or any of {', '.join(WORKLOADS)} (default)"
     )
     parser.add_argument("--work", action="append", choices=everyday.WORK, help="a workload of everyday")
     parser.add_argument("--against", type=Path, help="another checkout of the kit, to measure too")
     parser.add_argument("--port-base", type=int, default=22_000, help="the first of 2,000 free ports")
-    parser.add_argument("--repeats", type=int, help="paired runs per system [5; everyday, startup: 1]")
+    parser.add_argument(
+        "--repeats", type=int, help="paired runs per system [5; replicas: 3; everyday, startup: 1]"
+    )
     parser.add_argument("--quick", action="store_true", help="smoke test with minimal sizes")
-    parser.add_argument("--write", action="store_true", help="update docs/benchmarks.md and its charts")
+    parser.add_argument("--write", action="store_true", help="update the tables and charts in docs/")
     parser.add_argument("--json", action="store_true", help="print JSON instead of tables")
     parser.add_argument("--cluster", type=Path, default=ROOT / "deploy" / "clusters" / "bench")
     options = parser.parse_args(arguments)
     for name in options.bench:
-        if name not in (known := [*SEPARATE, *WORKLOADS]):
+        if name not in (known := [*SEPARATE, *SIZING, *WORKLOADS]):
             hint = did_you_mean(name, known, otherwise="There are")
             parser.error(f"there is no benchmark {name!r}. {hint}")
     separate = next((name for name in options.bench if name in SEPARATE), "")
     if separate and (len(options.bench) > 1 or options.write):
         parser.error(f"BENCH={separate} runs alone and takes no WRITE: copy its tables into the pages")
+    _check_sizing(parser, options)
     if (options.work and separate != everyday.NAME) or (options.against and not separate):
         parser.error("WORK and AGAINST need BENCH=everyday; BENCH=startup takes AGAINST too")
     if options.against:
@@ -104,16 +118,21 @@ def read_options(arguments: Sequence[str] | None = None) -> argparse.Namespace:
         if options.against == ROOT or not (options.against / "clusterkit").is_file():
             parser.error(f"AGAINST has to be another checkout of the kit, not {options.against}")
     if options.repeats is None:
-        options.repeats = 1 if separate else 5
+        options.repeats = 1 if separate else 3 if options.bench == [replicas.NAME] else 5
     if options.repeats < 1:
         parser.error(f"REPEATS has to be at least 1, not {options.repeats}")
     return options
 
 
+def _check_sizing(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
+    if set(options.bench) & set(SIZING) and (len(options.bench) > 1 or (options.write and options.quick)):
+        parser.error("BENCH=soak and BENCH=replicas run alone, and take either QUICK or WRITE")
+    if options.bench == [soak.NAME] and options.repeats:
+        parser.error("BENCH=soak runs once and takes no REPEATS")
+
+
 def run(names: list[str], options: argparse.Namespace, console: Console, errors: Console) -> None:
     """Run the workloads in ``names``."""
-    if options.write:
-        machine.refuse_changed(ROOT)
     repeats = 1 if options.quick else options.repeats
     found: list[dict[str, Any]] = []
     with Progress("bench", ["Cluster", *names], errors) as progress:
@@ -183,6 +202,43 @@ def run_startup(options: argparse.Namespace, console: Console, errors: Console) 
         )
     else:
         console.out(startup.markdown(results), machine.measured(there), sep="\n\n", highlight=False)
+
+
+def run_soak(options: argparse.Namespace, console: Console, errors: Console) -> None:
+    """Run the soak, and print its tables. Raise `MeasureError` afterwards if a step has failed."""
+    say = functools.partial(errors.out, highlight=False)
+    record = Record(ROOT / ".cluster" / f"{time.strftime('%Y%m%d-%H%M%S')}-{soak.NAME}")
+    record.begin(machine.hardware(ROOT))
+    say(f"Deploying the cluster. Samples, logs and plots go to {record.directory}")
+    with soak.deployed(record, soak.QUICK if options.quick else soak.FULL, options.port_base, say) as cluster:
+        cluster.run()
+        tables = soak_report.publish(record, write=options.write)
+    if options.json:
+        result = {"directory": str(record.directory), "steps": [*map(asdict, record.steps())]}
+        console.print_json(data=[{"bench": soak.NAME, "machine": record.machine(), **result}])
+    else:
+        console.out(tables, machine.measured(record.machine()), sep="\n\n", highlight=False)
+    if failed := [step.name for step in record.steps() if not step.passed]:
+        raise MeasureError(f"these steps failed: {', '.join(failed)}; see the logs in {record.directory}")
+
+
+def run_replicas(options: argparse.Namespace, console: Console, errors: Console) -> None:
+    """Measure labs of one and of three hosts, and print their table."""
+    say = functools.partial(errors.out, highlight=False)
+    there = machine.hardware(ROOT)
+    results = []
+    for result in replicas.measure(say, repeats=1 if options.quick else options.repeats, quick=options.quick):
+        costs = ", ".join(f"{name} {cpu:.2f}" for name, cpu in result.cpu.items())
+        say(f"{result.work}, hosts: {result.hosts}; {result.seconds:.1f} s; CPU ms per task: {costs}")
+        results.append(result)
+    found = {"bench": replicas.NAME, "machine": there, "results": [*map(asdict, results)]}
+    keep(found, ROOT / ".cluster")
+    if options.write:
+        sizing.write(replicas.NAME, replicas.markdown(results), there)
+    if options.json:
+        console.print_json(data=[found])
+    else:
+        console.out(replicas.markdown(results), machine.measured(there), sep="\n\n", highlight=False)
 
 
 def keep(found: dict[str, Any], directory: Path) -> None:
