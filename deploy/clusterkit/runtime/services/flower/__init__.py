@@ -42,7 +42,9 @@ _PAGES: Final[tuple[type[Page], ...]] = (
 #: makes about 30 such calls, so Python's default of 5 ms limited a busy Flower to 6 retries per second.
 _SWITCH_INTERVAL: Final = 0.0003
 #: New objects between garbage collections. With Python's 700, a burst of tasks causes many full collections.
-_GC_THRESHOLD: Final = 50_000
+#: A forgotten task is old and has reference cycles, so only a full collection frees it. With Python's factors
+#: of 10 for the older generations, Flower grew by 1.6 KB per task between full collections.
+_GC_THRESHOLDS: Final = (50_000, 1, 1)
 _LINK: Final = """<li class="nav-item"><a href="{{ reverse_url('NAME') }}" {% if active_tab == 'NAME' %}
   class="nav-link active" aria-current="page" {% else %} class="nav-link" {% end %}>TAB</a></li>"""
 _TABS: Final = "".join(
@@ -86,7 +88,7 @@ def install(
     """
     registry.apply(registry.Role.DEAD_LETTER_READER | registry.Role.FLOWER)
     sys.setswitchinterval(_SWITCH_INTERVAL)
-    gc.set_threshold(_GC_THRESHOLD)
+    gc.set_threshold(*_GC_THRESHOLDS)
     here, settings = Path(__file__).parent, flower.urls.settings
     paths = [*Path(settings["template_path"]).glob("*.html"), *here.glob("templates/*.html")]
     templates = {path.name: path.read_text(encoding="utf-8") for path in paths}
