@@ -57,7 +57,8 @@ def check(facts: Facts, consumed: Collection[str]) -> Iterator[Finding]:
     for problem in health.of_queues(queues, cluster.queues, cluster.served_queues, consumed):
         severity = Severity.REMARK if problem.is_remark else Severity.PROBLEM
         in_app = problem.rule == "unserved" and not problem.is_remark
-        yield Finding(problem.what, _advice(cluster, problem), severity, in_app=in_app)
+        blocks = problem.name != FAILED  # no maintenance makes a full queue of failed tasks worse
+        yield Finding(problem.what, _advice(cluster, problem), severity, in_app=in_app, blocks=blocks)
     for problem in health.of_stalls(queues, facts.reports.values(), facts.paused):
         advice = (
             f"check `{cluster.command('cluster logs')}`. If a new release hangs, run"

@@ -519,6 +519,7 @@ def test_reports_a_full_or_nearly_full_queue_of_failed_tasks(
     found = collect(queues={**QUEUES, queue.name: queue})
     assert len(found.findings) == bool(kind)
     assert not kind or setting in getattr(found, kind)[0]
+    assert not found.blockers
 
 
 def test_a_failing_periodic_task_does_not_block_maintenance(monkeypatch: pytest.MonkeyPatch) -> None:
