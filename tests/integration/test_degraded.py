@@ -38,6 +38,7 @@ def cluster(shared: LocalCluster, source: Path) -> LocalCluster:
         queues={"default": {}},
         worker_nodes=[{"name": "work", "queues": ["default"], "concurrency": 2}],
         dependency_overrides=["celery==5.4.0", "kombu==5.4.2", "redis==5.2.1"],
+        accepted_findings=["untested-celery"],
     )
     shared.deployed = ""
     assert NOTICE in shared.make("cluster-up", "ALLOW_MISSING=1").stderr

@@ -144,10 +144,12 @@ def test_the_drill_rolls_a_release_out_and_back_during_a_pause(cluster: LocalClu
 
 
 def test_a_release_that_cannot_pause_is_refused_or_named(cluster: LocalCluster, source: Path) -> None:
-    pause_until_idle(cluster)
     untested = ["celery==5.4.0", "kombu==5.4.2", "redis==5.2.1"]
     cluster.variables.write_text(f"{cluster.variables.read_text()}dependency_overrides: {untested}\n")
     cluster.deployed = ""
+    assert "error untested-celery" in cluster.make("cluster-release", code=8).stderr
+    cluster.variables.write_text(f"{cluster.variables.read_text()}accepted_findings: [untested-celery]\n")
+    pause_until_idle(cluster)
     assert "cannot pause a queue" in cluster.make("cluster-release", code=8).stderr
     cluster.make("queue-resume", "QUEUE=work")
     cluster.make("cluster-release")

@@ -158,6 +158,8 @@ def join(app: Celery, cluster: ClusterFile) -> Celery:
     may_keep = cluster.serializers or cluster.app_backend or cluster.role in {"worker", "scheduler"}
     if may_keep and not _is_tool(app, cluster):
         apps.derive(app, lambda: _kept(apps.own(app), cluster))
+    if not _is_tool(app, cluster):
+        versions.warn_if_untested()
     if versions.DEGRADED and cluster.priority_order == "redis":
         warnings.warn(
             f"`priority_order: redis` needs {describe_tested()}, so the tasks that this process sends run in"

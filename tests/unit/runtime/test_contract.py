@@ -52,7 +52,7 @@ NAMES = {
         "",
         (
             "tasks async schedule named declared default_queue urgent unprefixed degraded choices memory"
-            " own_settings defaults weakened"
+            " own_settings defaults weakened untested_libraries"
         ),
     ),
 }

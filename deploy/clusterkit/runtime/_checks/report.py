@@ -25,6 +25,8 @@ REFERENCE: Final = "docs/reference/findings.md"
 GENERAL: Final = "tasks can run twice, and get one hour by default: docs/reference/differences.md"
 #: The most lines that the short form has for one finding's subjects.
 _SHORT: Final = 6
+#: Warnings that are errors if the last deployment lacked them: a new lock file must not cost the guarantees.
+_ERRORS_IF_NEW: Final = frozenset({"untested-celery", "untested-library"})
 
 
 @dataclass(frozen=True)
@@ -48,6 +50,10 @@ class Report:
             first = merged.get(found.id, found)
             subjects = tuple(dict.fromkeys((*first.subjects, *found.subjects)))
             merged[found.id] = replace(first, subjects=subjects)
+        for name in _ERRORS_IF_NEW & merged.keys():
+            finding = merged[name]
+            if known is not None and not any(_mark(finding, line) in known for line in finding.subjects):
+                merged[name] = replace(finding, severity="error")
         return cls(
             tuple(merged[rule.id] for rule in rules.every() if rule.id in merged),
             frozenset(name for name in cluster.accepted_findings if name in RULES and RULES[name].acceptable),

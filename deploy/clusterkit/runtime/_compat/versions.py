@@ -5,14 +5,22 @@ Code that compares Celery versions belongs in the `_compat` package only.
 
 from __future__ import annotations
 
+import functools
+import importlib
 import sys
+import warnings
 from typing import TYPE_CHECKING, Final
 
 import celery
 import kombu
 from celery.app.defaults import DEFAULTS
 
-from clusterkit.runtime._config.celery_settings import TESTED, describe_tested
+from clusterkit.runtime._config.celery_settings import (
+    TESTED,
+    TESTED_LIBRARIES,
+    describe_tested,
+    describe_tested_libraries,
+)
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
@@ -53,6 +61,39 @@ def base_class(original: type, backport: type) -> type:
 def degradation() -> Degradation:
     """Report which clusterkit guarantees do not hold because the installed Celery version is untested."""
     return {"celery": celery.__version__, "suspended": list(SUSPENDED)} if DEGRADED else {}
+
+
+def untested_libraries() -> list[str]:
+    """Return the untested series among the libraries that clusterkit patches, as in ``["kombu 5.8"]``.
+
+    They do not cause degraded mode: Celery sets no upper limits on them, so any reinstallation could.
+    """
+    if DEGRADED:  # nothing is patched
+        return []
+    untested = []
+    for name, (oldest, newest) in TESTED_LIBRARIES.items():
+        major, minor = importlib.import_module(name).VERSION[:2]
+        if not oldest <= (major, minor) <= newest:
+            untested.append(f"{name} {major}.{minor}")
+    return untested
+
+
+@functools.cache
+def warn_if_untested() -> None:
+    """Warn, once per process, if Celery or one of its libraries is untested."""
+    if DEGRADED:
+        problem = (
+            f"runs in degraded mode, because Celery {celery.__version__} is untested. Some guarantees do not"
+            f" hold: sending a task can block forever, for example. Install {describe_tested()}"
+        )
+    elif libraries := untested_libraries():
+        problem = (
+            f"is untested with {', '.join(libraries)}, so its guarantees may not hold."
+            f" Install {describe_tested_libraries()}"
+        )
+    else:
+        return
+    warnings.warn(f"clusterkit {problem}, or upgrade clusterkit (docs/support.md)", stacklevel=2)
 
 
 def require_eager_imports() -> None:

@@ -20,11 +20,13 @@ if TYPE_CHECKING:
     from clusterkit.runtime.contract.manifest import Manifest
 
 
-def _compatibility(file: ClusterFile, node: NodeFile, found: Manifest) -> Report:
+def _compatibility(file: ClusterFile, node: NodeFile, found: Manifest, previous: Manifest) -> Report:
     judged = found.copy()
     if node.settings:  # a worker node runs no schedule
         judged["signatures"] = {**found["signatures"], "schedule": {}}
-    return Report.of(review.exported(file, node.settings, node.auto), judged)
+    cluster = review.exported(file, node.settings, node.auto)
+    known = Report.of(cluster, previous).marks() if previous["tasks"] else None
+    return Report.of(cluster, judged, known=known)
 
 
 def _changes(file: ClusterFile, node: NodeFile, found: Manifest, previous: Manifest, *, advice: bool) -> str:
@@ -65,7 +67,7 @@ def main() -> None:
             os.environ["CLUSTERKIT_APP"], node.outbox, with_schedule=not node.settings
         )
         file = ClusterFile.load(os.environ[CONFIG_VARIABLE])
-        judged = _compatibility(file, node, app_manifest)
+        judged = _compatibility(file, node, app_manifest, previous)
         text = f"{judged.text(everything=options.all)}\n\n{judged.summary()}; see {REFERENCE}\n"
         sys.stderr.write(f"{text.lstrip()}every app: {GENERAL}\n")
         if previous["tasks"] and "signatures" not in previous:

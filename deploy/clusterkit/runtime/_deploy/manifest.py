@@ -146,6 +146,7 @@ def manifest(app: Celery, *, with_schedule: bool = True, outbox: str = "") -> Ma
         "declared": sorted(bindings.queues.keys() - {DEFAULT}) if own.task_queues else [],
         "default_queue": own.task_default_queue if own.task_default_queue != DEFAULT else None,
         "degraded": versions.degradation(),
+        "untested_libraries": versions.untested_libraries(),
         "urgent": [name for name in tasks if _has_priority(app, name) or name in scheduled_urgently],
         "async": {name: queue for name, queue in tasks.items() if async_tasks.is_async(app.tasks[name])},
         "unprefixed": {name: found for name in names if (found := task_keys.unprefixed(app.tasks[name]))},

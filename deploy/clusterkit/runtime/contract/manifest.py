@@ -108,6 +108,7 @@ class Manifest(_Async, total=False):
     keyed: list[str]  # the tasks that have one of clusterkit's options
     defects: dict[DefectKind, Defect]
     source: Source
+    untested_libraries: list[str]
     degraded: Degradation
     choices: Choices
     memory: int  # the RSS in KiB after the import, as an estimate for an idle worker process

@@ -61,3 +61,22 @@ def test_refuses_a_celery_that_cannot_turn_off_the_global_prefetch_count() -> No
 def test_documentation_explains_each_suspended_guarantee() -> None:
     page = (ROOT / "docs" / "support.md").read_text().lower()
     assert [guarantee for guarantee in versions.SUSPENDED if f"| {guarantee.lower()} |" not in page] == []
+
+
+JOIN_TWICE = """
+import celery, {library}
+{library}.VERSION = (5, 99, 0)
+from clusterkit.runtime._setup import join
+from clusterkit.runtime.contract.cluster_file import ClusterFile
+file = ClusterFile("shop", "producer-web", "amqp://unused", "redis://unused", ("default",), "default", "")
+for _ in range(2):
+    join(celery.Celery(), file)
+"""
+
+
+@pytest.mark.parametrize(
+    ("library", "warning"), [("celery", "runs in degraded mode"), ("kombu", "is untested with kombu 5.99")]
+)
+def test_a_producer_warns_once_of_an_untested_version(library: str, warning: str) -> None:
+    command = [sys.executable, "-W", "always", "-c", JOIN_TWICE.format(library=library)]
+    assert subprocess.run(command, capture_output=True, text=True, check=True).stderr.count(warning) == 1

@@ -430,6 +430,29 @@ def test_an_invalid_run_returns_is_refused(app: Celery) -> None:
     assert "task waits has an invalid clusterkit_run_returns: True" in refused("invalid-option", app)[-1]
 
 
+@pytest.mark.parametrize(
+    ("name", "value", "finding"),
+    [
+        ("clusterkit.runtime._compat.versions.DEGRADED", True, "untested-celery"),
+        ("kombu.VERSION", (5, 99, 0), "untested-library"),
+        ("billiard.VERSION", (5, 0, 0), "untested-library"),
+        ("amqp.VERSION", (5, 0, 9), "untested-library"),
+    ],
+)
+def test_refuses_a_release_that_newly_has_an_untested_version(
+    app: Celery, monkeypatch: pytest.MonkeyPatch, name: str, value: object, finding: str
+) -> None:
+    def errors(known: list[str] | None, cluster: Any = CLUSTER) -> list[str]:
+        return [error.id for error in Report.of(cluster, manifest(app), known=known).errors]
+
+    tested = Report.of(CLUSTER, manifest(app)).marks()
+    monkeypatch.setattr(name, value)
+    assert finding in errors(tested)
+    assert finding not in errors(None), "a first deployment"
+    assert finding not in errors(Report.of(CLUSTER, manifest(app)).marks()), "the next release"
+    assert finding not in errors(tested, CLUSTER.model_copy(update={"accepted_findings": [finding]}))
+
+
 def test_async_tasks_are_refused_in_degraded_mode(app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
     app.task(name="waits", shared=False)(fetch)
     monkeypatch.setattr("clusterkit.runtime._compat.versions.DEGRADED", True)

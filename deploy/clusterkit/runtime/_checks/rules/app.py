@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from clusterkit.runtime._checks import signatures
 from clusterkit.runtime._checks.findings import Fix, defect, rule
-from clusterkit.runtime._config.celery_settings import describe_tested
+from clusterkit.runtime._config.celery_settings import describe_tested, describe_tested_libraries
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -104,10 +104,26 @@ def async_on_untested_celery(_: Cluster, manifest: Manifest) -> Iterator[str]:
     " (docs/support.md)",
 )
 def untested_celery(_: Cluster, manifest: Manifest) -> Iterator[str]:
-    """The app runs in [degraded mode](../support.md#degraded-mode), on Celery's own worker and producer."""
+    """The app runs in [degraded mode](../support.md#degraded-mode), on Celery's own worker and producer.
+
+    This is an error if the deployed release is not degraded, unless `accepted_findings` lists it.
+    """
     if degraded := manifest.get("degraded"):
         yield f"degraded mode: Celery {degraded['celery']} is untested"
         yield from (f"not guaranteed: {guarantee}" for guarantee in degraded["suspended"])
+
+
+@rule(
+    "warning",
+    "clusterkit patches these libraries, but is untested with their versions",
+    fix=f"use {describe_tested_libraries()}; if a dependency pins others, set `dependency_overrides`",
+)
+def untested_library(_: Cluster, manifest: Manifest) -> Iterator[str]:
+    """The patches and the canary check stay on, but no test has shown that the guarantees hold.
+
+    This is an error if the deployed release has none of these versions, unless `accepted_findings` lists it.
+    """
+    yield from manifest.get("untested_libraries", ())
 
 
 @rule("error", "the outbox has no database", fix="correct `outbox` in the inventory (docs/howto/outbox.md)")
