@@ -94,6 +94,7 @@ def test_idle_cluster_adds_no_wait_and_gives_no_evidence(nodes: Nodes) -> None:
     assert nodes.switch("h1") == ("", 0)
     assert nodes.watch.verdict == "not enough evidence"
     assert nodes.watch.remarks()[0] == "not seen to succeed on the new release: mail, pay"
+    assert nodes.watch.unseen_tasks() == ("mail", "pay")
 
 
 def test_waits_for_required_evidence_and_then_refuses(nodes: Nodes) -> None:

@@ -59,6 +59,7 @@ class Deployed:
     verdict: releases.Verdict
     missing_evidence: str
     failures: tuple[str, ...]
+    unseen_tasks: tuple[str, ...]
 
     def to_json(self, cluster: Cluster) -> dict[str, Any]:
         """Return the result as a JSON-serializable dict."""
@@ -71,6 +72,7 @@ class Deployed:
             "verdict": self.verdict,
             "missing_evidence": self.missing_evidence,
             "failures": self.failures,
+            "unseen_tasks": self.unseen_tasks,
             "probes_ms": self.probes.answers,
             "busy": self.probes.busy,
             "urls": urls.pages(cluster),
@@ -368,6 +370,7 @@ class Deployment:
             step.verdict,
             step.missing_evidence,
             step.failures,
+            step.unseen_tasks,
         )
 
 

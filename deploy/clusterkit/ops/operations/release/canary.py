@@ -126,9 +126,13 @@ class Watch:
         """Return whether every node was compared, and there was no run or failure to report."""
         return not (self._unjudged or self._seen.successes().total() or self._seen.failures())
 
+    def unseen_tasks(self) -> tuple[str, ...]:
+        """Return the sorted names of all tasks that were not seen to succeed on the new release."""
+        return tuple(sorted(set(self._releases.tasks) - self._seen.successes().keys()))
+
     def remarks(self) -> list[str]:
         """Return notes about what was not seen, and then one about any failures of both sides."""
-        unseen = set() if self.regression else set(self._releases.tasks) - self._seen.successes().keys()
+        unseen = () if self.regression else self.unseen_tasks()
         return [
             *([f"not seen to succeed on the new release: {listed(unseen)}"] if unseen else []),
             *(f"the canary check left out {node}: {why}" for node, why in self._unjudged.items()),

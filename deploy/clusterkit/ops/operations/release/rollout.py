@@ -95,6 +95,7 @@ class RolloutResult:
 
     ``verdict`` is that of the canary check, and ``missing_evidence`` says why a new release has not passed.
     ``failures`` are warnings about the tasks that failed meanwhile, on either release.
+    ``unseen_tasks`` are those that the canary check, if it ran, did not see succeed on the new release.
     """
 
     release: str
@@ -105,6 +106,7 @@ class RolloutResult:
     verdict: releases.Verdict = ""
     missing_evidence: str = ""
     failures: tuple[str, ...] = ()
+    unseen_tasks: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -273,7 +275,7 @@ def _roll(  # noqa: PLR0913 - options by name
         if cluster.external:
             progress.notify(f"external nodes keep their version of the app: {', '.join(cluster.external)}")
         nodes = node_status(cluster)  # only for the report, so it must not fail the hooks
-        judged = rollout.verdict, rollout.missing_evidence, rollout.failures
+        judged = rollout.verdict, rollout.missing_evidence, rollout.failures, rollout.unseen_tasks
         return RolloutResult(
             ready.built.id, before.id if before else "", order, progress.seconds, nodes, *judged
         )
@@ -317,7 +319,7 @@ class Rollout:
         plays: The hosts on which each role must run.
         old_tasks: The tasks of the release that is being replaced.
         outcome: The results of the playbooks that have run so far.
-        verdict, missing_evidence: As in `RolloutResult`, after `activate`.
+        verdict, missing_evidence, unseen_tasks: As in `RolloutResult`, after `activate`.
         failures: As in `RolloutResult`, after `accounting`.
     """
 
@@ -332,6 +334,7 @@ class Rollout:
     verdict: releases.Verdict = ""
     missing_evidence: str = ""
     failures: tuple[str, ...] = ()
+    unseen_tasks: tuple[str, ...] = ()
     _stops: Sequence[ReleaseEntry] = ()
     _allow_stopped: bool = False
     _since: str = ""
@@ -545,6 +548,7 @@ class Rollout:
         self._switched = [host for batch in order for host in batch]
         if watch:
             self.verdict, self.missing_evidence = watch.verdict, watch.lacks()
+            self.unseen_tasks = watch.unseen_tasks()
             record.judge(watch.verdict)
             self._show_verdict(watch)
         elif self._is_new_code(release_id) and not cluster.servers_only:
