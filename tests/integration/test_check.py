@@ -49,6 +49,10 @@ class Config(AppConfig):
         app.conf.task_queues.append(Queue("late"))
         if role == "writer":
             app.backend.set("depot-test", "1")
+        if role == "borrower":
+            import redbeat  # which only clusterkit requires
+        if role == "library":
+            import clusterkit.runtime.client
 
 class Licence(bootsteps.StartStopStep):
     def start(self, worker):
@@ -94,6 +98,9 @@ def hold_the_probe(**_):
 
 @signals.before_task_publish.connect
 def mark_as_sent(headers, **_):
+    if role == "web":
+        import redis
+        note("redis", redis.__file__)
     if role == "marker":
         app.backend.store_result(headers["id"], None, "SENT")
 """
@@ -147,19 +154,26 @@ def test_check_starts_each_role_and_runs_no_task(tmp_path: Path) -> None:
     with checking(
         tmp_path,
         worker_nodes=[{"name": "sound"}, {"name": "crashing"}, {"name": "forgetful"}],
-        producers=[{"name": "web"}, {"name": "writer"}],
+        producers=[
+            {"name": "web"},
+            {"name": "writer"},
+            {"name": "borrower"},
+            {"name": "library", "results": False},
+        ],
         hooks={"before_release": [f"touch {tmp_path}/ran"]},
     ) as process:
         result = json.loads(process.communicate(timeout=MAKE_TIMEOUT)[0])
     failures, fix = failures_in(result)
     assert process.returncode == 8
-    assert result["started"] == ["worker-sound", "scheduler", "producer-web"], failures
+    assert result["started"] == ["worker-sound", "scheduler", "producer-web", "producer-library"], failures
     assert result["queues"] == ["celery", "late"]
     assert result["untried"] == ["hooks", "storing the entries of DatabaseScheduler"]
     assert "LookupError: no licence for ***" in failures["worker-crashing"]
     assert "KeyError: 'DEPOT_DATABASE'" in failures["worker-forgetful"]
     assert 'app.backend.set("depot-test", "1")' in failures["producer-writer"]
+    assert "No module named 'redbeat'" in failures["producer-borrower"]
     assert "`result_backend: app`" in fix
+    assert "cluster_celery/libraries" in (tmp_path / "redis").read_text()
     assert (tmp_path / "sent").exists()
     assert not (tmp_path / "ran").exists()
     home = Path((tmp_path / "home").read_text())

@@ -38,6 +38,7 @@ _RELEASED_WITH: Final = {
     (5, 5): ("kombu<5.6", "billiard<4.3", "amqp<5.4"),
     (5, 6): ("kombu<5.7", "billiard<4.3", "amqp<5.4"),
 }
+_OFFLINE: Final = ("--offline", "--no-index")
 _PIN: Final = re.compile(r"([\w.-]+)==(\S+)")
 
 
@@ -86,6 +87,8 @@ class Resolver:
         self._app, self._runtime, self.kit = app, runtime, kit
         self.target, self._additions = target, additions
         self._overridden = {canonicalize_name(Requirement(override).name) for override in additions.overrides}
+        #: Name -> version of the app's own dependencies, once they have been resolved alone.
+        self._own: dict[str, str] | None = None
         self.locked = _locked(app.lock, target) if app.lock else {}
         """Name -> version in the app's lock file."""
 
@@ -102,7 +105,7 @@ class Resolver:
         request = _Request(kit | self.locked, excluded=self._additions.excluded, options=options)
         if not (self.locked or self._app.packages or wheels_only):
             with contextlib.suppress(ToolError):  # the cached wheels often suffice
-                return self._compile(replace(request, options=("--offline", "--no-index")))
+                return self._compile(replace(request, options=_OFFLINE))
         try:
             return self._with_celerys_libraries(self._app_first(request), request)
         except ToolError as error:
@@ -112,6 +115,13 @@ class Resolver:
                 self.target,
                 self._app,
             ) from None
+
+    def added(self, lines: list[str]) -> list[str]:
+        """Return the packages among the resolved ``lines`` that the app itself does not require."""
+        if self._own is None:  # `resolve` has needed only the cached wheels
+            request = _Request(pins(lines), excluded=self._additions.excluded, options=_OFFLINE, only="app")
+            self._own = pins(self._compile(request))
+        return sorted(pins(lines).keys() - self._own.keys())
 
     def check_excluded(self, lines: list[str]) -> None:
         """Raise `ReleaseError` if `exclude_packages` names a package that is essential, or not required.
@@ -148,6 +158,7 @@ class Resolver:
         uv could downgrade the app's indirect dependencies to fit clusterkit's version of redis-py.
         """
         own = pins(self._compile(replace(request, only="app")))
+        self._own = own
         request = replace(request, preferred={**request.preferred, **own})
         return self._if_possible(request, _exactly(own)) or self._compile(request)
 

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 _PROJECT: Final = re.compile(r"(-e |\S+ @ )?(file://)?(?P<path>\.{0,2}/[^\[]*)(\[.*)?")
 #: A reference to another file in a ``requirements.txt``.
 _INCLUDE: Final = re.compile(r"^\s*(?:-r|-c|--requirement|--constraint)[\s=]*(\S+)", re.MULTILINE)
+_ADDED: Final = "added.txt"
 _SETTINGS_WHEEL: Final = f"{SETTINGS_PACKAGE}-0-py3-none-any.whl"
 _SETTINGS_FOLDER: Final = f"{SETTINGS_PACKAGE}-0.dist-info"
 
@@ -121,7 +122,7 @@ def _pack(archive: Path, inputs: Inputs, resolver: Resolver, lines: list[str]) -
         with tarfile.open(archive, "w") as tar:
             for wheel in sorted([*present, *folder.glob("*.whl")], key=name_of):
                 tar.add(wheel, arcname=wheel.name)
-            _add_app(tar, app)
+            _add_app(tar, app, resolver.added(lines))
     return Resolved(frozenset(siblings), len(pins(missing)) == len(missing), tuple(resolver.remarks(lines)))
 
 
@@ -153,7 +154,7 @@ def repack(archive: Path, app: App, earlier: Path) -> None:
         for wheel in _wheels(old):
             if name_of(wheel) != name_of(app.wheel):
                 tar.addfile(old.getmember(wheel.name), old.extractfile(wheel.name))
-        _add_app(tar, app)
+        _add_app(tar, app, added(earlier))
 
 
 def complete(archive: Path, runtime: Path, kit: Path, target: Target) -> None:
@@ -185,16 +186,24 @@ def versions(archive: Path) -> dict[str, str]:
         return pins(map(_pin, _wheels(tar)))
 
 
+def added(archive: Path) -> list[str]:
+    """Return the names of the packages in a release's ``archive`` that only clusterkit requires."""
+    with tarfile.open(archive) as tar:
+        file = tar.extractfile(_ADDED)
+        return file.read().decode().split() if file else []
+
+
 def _wheels(tar: tarfile.TarFile) -> list[Path]:
     return [Path(name) for name in tar.getnames() if name.endswith(".whl") and "/" not in name]
 
 
-def _add_app(tar: tarfile.TarFile, app: App) -> None:
+def _add_app(tar: tarfile.TarFile, app: App, added_packages: list[str]) -> None:
     tar.add(app.wheel, arcname=app.wheel.name)
     lists = {
         "requirements.txt": [_pin(wheel) for wheel in sorted(_wheels(tar))],
         # Hosts share all other wheels between releases (role release).
         "app.txt": [app.wheel.name],
+        _ADDED: added_packages,
     }
     for name, lines in lists.items():
         member, content = tarfile.TarInfo(name), "".join(f"{line}\n" for line in lines).encode()

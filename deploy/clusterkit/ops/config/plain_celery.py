@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from importlib import resources
+import shutil
+from importlib import metadata, resources
 from pprint import pformat
 from string import Template
 from typing import TYPE_CHECKING, Any, Final
@@ -15,6 +16,7 @@ from clusterkit.runtime.contract.schedule_keys import PREFIX
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+    from pathlib import Path
 
     from clusterkit.ops.inventory.model import Producer
     from clusterkit.runtime.contract.cluster_file import ClusterFile
@@ -28,6 +30,15 @@ _COPIED: Final = (
     *("_compat/app/refusals", "contract/app_queues"),
     *("contract/parameters", "contract/stored_results", "contract/workflow"),
 )
+#: What Celery's Redis backend imports, but Celery does not require. Both are pure Python.
+_LIBRARIES: Final = ("redis", "packaging")
+_INIT: Final = """\
+import os
+import sys
+
+# Last, so that the program's own packages take precedence.
+sys.path.append(os.path.join(os.path.dirname(__file__), "libraries"))
+"""
 _MODULE: Final = Template('''\
 """Celery settings of producer `$name` of cluster `$cluster`. This file contains passwords."""
 
@@ -95,7 +106,7 @@ def texts(
     return {
         "celery.env": "".join(f"{name}={value}\n" for name, value in variables.items() if value),
         **({_CLIENT_FILE: file.client_certificate} if file.client_certificate else {}),
-        f"{_PACKAGE}/__init__.py": "",
+        f"{_PACKAGE}/__init__.py": _INIT,
         f"{_PACKAGE}/settings.py": _MODULE.substitute(
             name=producer.name,
             cluster=file.cluster,
@@ -110,6 +121,27 @@ def texts(
             for module in copied
         },
     }
+
+
+def copy_libraries(producer: Producer, file: ClusterFile, folder: Path) -> list[Path]:
+    """Copy redis-py into the export in ``folder``, if ``producer`` reads the cluster's results.
+
+    An app that had another result backend, or none, lacks it. Return the new directory, if there is one.
+    """
+    libraries = folder / _PACKAGE / "libraries"
+    if libraries.exists():
+        shutil.rmtree(libraries)
+    if file.app_backend or not producer.results:
+        return []
+    for name in _LIBRARIES:
+        for path in metadata.files(name) or ():
+            if path.suffix != ".pyc":
+                (libraries / path).parent.mkdir(parents=True, exist_ok=True)
+                shutil.copyfile(path.locate(), libraries / path)
+    # Before Python 3.11.3, as on Debian 12, redis-py imports this backport for its asyncio client.
+    (libraries / "async_timeout.py").write_text("from asyncio import timeout\n", encoding="utf-8")
+    (libraries / ".gitignore").write_text("*\n", encoding="utf-8")
+    return [libraries]
 
 
 def _broker(file: ClusterFile) -> dict[str, Any]:

@@ -40,7 +40,7 @@ def export(cluster: Cluster, name: str, folder: Path) -> list[Path]:
     texts = connection_texts(file) | plain_celery.texts(producer, file, installed, cluster.environment)
     for filename, text in producer_guide.texts(producer, file, wheel.name).items():
         texts[filename] = texts.get(filename, "") + text  # a producer named `celery` has one .env file
-    return [wheel, *write_texts(folder, texts)]
+    return [wheel, *write_texts(folder, texts), *plain_celery.copy_libraries(producer, file, folder)]
 
 
 def start_export(

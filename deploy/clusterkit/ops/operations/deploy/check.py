@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.ops.build import plain_folder, release
+from clusterkit.ops.build import plain_folder, release, wheelhouse
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import app_report, app_settings, routes
@@ -96,7 +96,9 @@ def check(cluster: Cluster, console: Console, *, static: bool = False) -> Checke
             outcome = trial.Trial(untried=["starting the worker nodes, the scheduler and the producers"])
         else:
             app = App(cluster, secrets.generate(cluster.own_users), environment, built.id)
-            outcome = trial.run(app, _here(cluster).state_dir / "releases", manifest["tasks"], progress)
+            (archive,) = built.archives.values()
+            releases = _here(cluster).state_dir / "releases"
+            outcome = trial.run(app, releases, manifest["tasks"], wheelhouse.added(archive), progress)
     manifest["start_failures"] = outcome.failures
     return Checked(
         cluster.name,

@@ -39,7 +39,8 @@ START: Final = "Start"
 _LINES: Final = 9
 #: Frames that would hide the app's own, the release's path, empty lines, carets and routine log entries.
 _NOISE: Final = re.compile(
-    r'(?m)^  File "(<frozen |.*/site-packages/(amqp|celery|click|kombu|redis|vine)/).*\n(    .*\n)*'
+    r'(?m)^  File "(<frozen |.*/(site-packages|libraries)/(amqp|celery|click|kombu|redis|vine)/)'
+    r".*\n(    .*\n)*"
     r'|(?<=File ").*/site-packages/|^[ ^~]*\n|^\[.*: INFO/.*\n'
 )
 
@@ -53,10 +54,13 @@ class Trial:
     untried: list[str] = field(default_factory=list)
 
 
-def run(app: App, releases: Path, tasks: dict[str, str | None], progress: Progress) -> Trial:
+def run(
+    app: App, releases: Path, tasks: dict[str, str | None], added: list[str], progress: Progress
+) -> Trial:
     """Start the roles one after another. The app's release must be installed in the folder ``releases``.
 
-    ``app`` must not have its cluster's real passwords. ``tasks`` maps task names to queues.
+    ``app`` must not have its cluster's real passwords. ``tasks`` maps task names to queues. Producers run
+    without the packages ``added``, which only clusterkit requires.
 
     Raises:
         PreflightError: the servers cannot be installed or started.
@@ -78,7 +82,7 @@ def run(app: App, releases: Path, tasks: dict[str, str | None], progress: Progre
                 for user in app.secrets.results:
                     operator.backend.client.execute_command("ACL", "SETUSER", user, "~*", "&*", "+@all")
             progress.start(START)
-            for service in _services(app, tasks, outcome):
+            for service in _services(app, tasks, added, outcome):
                 progress.doing(service["name"])
                 if source.service_backend != "supervisor":  # its workers do not run as this user
                     service["environment"]["C_FORCE_ROOT"] = "1"
@@ -93,7 +97,7 @@ def _probe_queue(node: str) -> str:
     return f"clusterkit-check-{node}"
 
 
-def _services(app: App, tasks: dict[str, str | None], outcome: Trial) -> Iterator[Service]:
+def _services(app: App, tasks: dict[str, str | None], added: list[str], outcome: Trial) -> Iterator[Service]:
     """Write the roles' files, and yield their services."""
     cluster = app.cluster
     throwaway.write_files(worker.entries(app, {HOST: 1})[HOST]["service_set"])
@@ -114,10 +118,10 @@ def _services(app: App, tasks: dict[str, str | None], outcome: Trial) -> Iterato
         service["environment"][trial.HOOKS_VARIABLE] = "1" if cluster.hooks.before_release else ""
         yield service
     names = [producer.name for producer in cluster.producers] or ["client"]
-    yield from (_producer(app, producers.find(cluster, name), tasks) for name in names)
+    yield from (_producer(app, producers.find(cluster, name), tasks, added) for name in names)
 
 
-def _producer(app: App, producer: Producer, tasks: dict[str, str | None]) -> Service:
+def _producer(app: App, producer: Producer, tasks: dict[str, str | None], added: list[str]) -> Service:
     """Export ``producer``, and return a service that runs the app with the exported variables."""
     cluster, name = app.cluster, f"producer-{producer.name}"
     folder = cluster.home / name
@@ -125,6 +129,7 @@ def _producer(app: App, producer: Producer, tasks: dict[str, str | None]) -> Ser
     file = cluster_files.cluster_file(cluster, app.secrets, producer.user, tasks)
     texts = plain_celery.texts(producer, file, str(folder), cluster.environment)
     producers.write_texts(folder, texts)
+    plain_celery.copy_libraries(producer, file, folder)
     own = app.environment.of(name)
     exported = dict(line.split("=", 1) for line in texts["celery.env"].splitlines())
     if "PYTHONPATH" in own:
@@ -135,7 +140,10 @@ def _producer(app: App, producer: Producer, tasks: dict[str, str | None]) -> Ser
         "name": name,
         "command": shlex.join([*command, cluster.celery_app, PROBE, *producer.queues]),
         "working_directory": str(folder),
-        "environment": {environment.VARIABLE: environment.packed({**own, **exported})},
+        "environment": {
+            environment.VARIABLE: environment.packed({**own, **exported}),
+            trial.ADDED_VARIABLE: " ".join(added),
+        },
     }
 
 

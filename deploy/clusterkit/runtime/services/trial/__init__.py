@@ -12,6 +12,8 @@ DONE_VARIABLE: Final = "CLUSTERKIT_TRIAL_DONE"
 RAISED_VARIABLE: Final = "CLUSTERKIT_TRIAL_RAISED"
 #: Set if a deployment would run hooks first, which may create the scheduler's tables.
 HOOKS_VARIABLE: Final = "CLUSTERKIT_TRIAL_HOOKS"
+#: The release's packages that the app does not require, separated by spaces. A producer would lack them.
+ADDED_VARIABLE: Final = "CLUSTERKIT_TRIAL_ADDED"
 
 
 def finish(*untried: str) -> NoReturn:
