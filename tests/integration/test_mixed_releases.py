@@ -181,7 +181,7 @@ def test_keeps_a_deferred_call_that_expires_with_the_reason(workers: Workers, ap
     eventually(lambda: workers.cluster.waiting(DEAD_LETTERS), what="the call is kept")
     ((_, dead),) = dead_letters.read(workers.cluster.model, Selection(), print)
     assert dead.worker
-    assert dead.worker.detail == (
+    assert dead.worker.detail.startswith(
         "expired while it waited for another release: on this node, lenient passes times to **kwargs"
     )
     assert workers.cluster.take(DEAD_LETTERS, 1)[0].headers["id"] == result.id
@@ -189,7 +189,7 @@ def test_keeps_a_deferred_call_that_expires_with_the_reason(workers: Workers, ap
 
 def test_runs_a_call_whose_release_never_came_only_if_forced(workers: Workers, app: Celery) -> None:
     result = app.send_task("lenient", [2], {"times": 3}, headers={DEFERRED: TIMEOUT - 1})
-    with pytest.raises(DeadLetterError, match="lenient passes times to"):
+    with pytest.raises(DeadLetterError, match=r"lenient passes times to .* failed retry --dead --force"):
         result.get(timeout=WAIT_TIMEOUT)
     eventually(lambda: workers.cluster.waiting(DEAD_LETTERS), what="the call is kept")
     workers.cluster.make("failed-retry", f"ID={result.id}", "DEAD=yes", "FORCE=yes")

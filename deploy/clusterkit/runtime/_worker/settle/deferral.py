@@ -38,6 +38,12 @@ _GROWTH, _LONGEST_DELAY = 0.25, 30
 class IncompatibleCallError(Exception):
     """The reason of a dead letter that was deferred until its timeout or expiry. Its task has not run."""
 
+    def __init__(self, reason: str) -> None:
+        super().__init__(
+            f"{reason}. If the worker's code is right, give the sender's task the same name and parameters."
+            " To run this call as it is, use clusterkit failed retry --dead --force"
+        )
+
 
 def seconds_left(app: Any, headers: Mapping[str, Any]) -> float:
     """Return for how many more seconds a message with ``headers`` may be deferred; 0 if it may not."""
