@@ -49,6 +49,7 @@ LISTED = [
     Listed("dead letters", "task_unknown", DEPENDENTS),
     Listed("nested chords", "is a nested chord", DEPENDENTS),
     Listed("dead letters", "task_revoked", f"{DEPENDENTS}|TASK task_revoked: 1 -> -"),
+    Listed("workflows", "", r"[\d.]+ state: - -> (FAILURE|REVOKED) \w+"),
     Listed("Ignore", "raises Ignore", DEPENDENTS),
     Listed("ignore_result", "has ignore_result in a chord", "TASK state: - -> .*"),
     Listed(

@@ -1,4 +1,4 @@
-"""The task that calls the errbacks (`link_error` callbacks) of a dead-lettered task.
+"""The task that calls the errbacks (`link_error` callbacks) of a dead-lettered or revoked task.
 
 Celery calls some errbacks in-process, which needs the app's code. The process that handles dead letters does
 not have that code, so it sends this task to a worker. If the message is not JSON, or the app has its own
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import base64
 import contextlib
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from celery import states
 from celery.app.task import Context
@@ -18,12 +18,29 @@ from kombu.serialization import prepare_accept_content
 
 from clusterkit.runtime._compat import internals
 from clusterkit.runtime._store.backend import BUILT_IN
-from clusterkit.runtime.contract import custom_properties
+from clusterkit.runtime.contract import custom_properties, parameters
 from clusterkit.runtime.contract.workflow import ERRBACKS
 
 if TYPE_CHECKING:
     import celery
     from celery import Celery
+
+#: The fields of a task's request that its errbacks get.
+FIELDS: Final = ("id", "task", "root_id", "parent_id", "group", "args", "kwargs", "errbacks", "retries")
+
+
+def send(store: Any, request: Context, error: Exception, **options: Any) -> None:
+    """Ask a worker to call the errbacks of ``request``. ``store`` is the cluster's result backend."""
+    fields = {name: getattr(request, name, None) for name in FIELDS}
+    store.app.send_task(
+        ERRBACKS,
+        ({**fields, "delivery_info": {}}, store.prepare_exception(error, "json")),
+        argsrepr=f"({request.id!r},)",
+        headers={parameters.HEADER: getattr(request, parameters.HEADER, None)},
+        parent_id=request.id,
+        root_id=request.root_id or request.id,
+        **options,
+    )
 
 
 def register(app: Celery) -> None:

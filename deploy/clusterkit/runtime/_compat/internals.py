@@ -10,14 +10,15 @@ import billiard.einfo
 from amqp import Message, spec
 from billiard.einfo import ExceptionInfo
 from billiard.exceptions import WorkerLostError
-from celery import states
-from celery.app.task import Context
 from celery.canvas import _chain
 from celery.utils.log import get_logger
 from kombu import serialization
 from kombu.utils import json
 
+from clusterkit.runtime._compat.results import dependents
+
 if TYPE_CHECKING:
+    from celery.app.task import Context
     from celery.result import AsyncResult
 
 logger = get_logger(__name__)
@@ -51,22 +52,6 @@ def converts_arguments(task: Any) -> bool:
     return getattr(task, "_dump_pydantic_arguments", None) is not None
 
 
-def fail_chain(backend: Any, chain: Any, error: BaseException, state: str = states.FAILURE) -> None:
-    """Store ``error`` for the remaining tasks of ``chain``, as ``mark_as_failure`` does."""
-    if hasattr(backend, "_fail_chain"):  # Celery 5.7
-        backend._fail_chain(chain, error, state=state)
-        return
-    for signature in chain or ():
-        options = signature.get("options") or {}
-        request = Context({**signature, **options}, id=options.get("task_id"), group=options.get("group_id"))
-        if request.id:
-            backend.store_result(request.id, error, state, request=request)
-        if request.chord:
-            backend.on_chord_part_return(request, state, error)
-        if signature.get("subtask_type") == "chord" and (body := signature["kwargs"].get("body")):
-            fail_chain(backend, [body], error, state)
-
-
 def call_errbacks(backend: Any, request: Any, error: BaseException) -> None:
     """Call the error callbacks of ``request``, as ``mark_as_failure`` does."""
     backend._call_task_errbacks(request, error, None)
@@ -74,9 +59,7 @@ def call_errbacks(backend: Any, request: Any, error: BaseException) -> None:
 
 def fail_dependents(backend: Any, request: Context, error: BaseException, state: str) -> None:
     """Fail the chord and the remaining chain of the failed task ``request``, and call its errbacks."""
-    if request.chord:
-        backend.on_chord_part_return(request, state, error)
-    fail_chain(backend, request.chain, error, state)
+    dependents.fail(backend, request, error, state)
     if request.errbacks:
         call_errbacks(backend, request, error)
 

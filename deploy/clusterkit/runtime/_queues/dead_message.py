@@ -254,12 +254,15 @@ def _hidden(fields: dict[str, Any], names: Iterable[str]) -> dict[str, Any]:
 
 
 def _followers(chain: Any) -> Iterator[str]:
-    for link in chain if isinstance(chain, list) else ():
-        task = link
-        while task:  # a chord's callback may be a chord
-            if isinstance(task_id := _field(_field(task, "options"), "task_id"), str):
-                yield _text(task_id)
-            task = _field(task, "subtask_type") == "chord" and _field(_field(task, "kwargs"), "body")
+    """Yield the ids of the signatures in ``chain``, and then those in its groups, chords and chains."""
+    signatures = list(chain) if isinstance(chain, list) else []
+    for signature in signatures:  # nested signatures are appended during the loop
+        if isinstance(task_id := _field(_field(signature, "options"), "task_id"), str):
+            yield _text(task_id)
+        if _field(signature, "subtask_type"):
+            for name in ("body", "header", "tasks"):
+                nested = _field(_field(signature, "kwargs"), name)
+                signatures += nested if isinstance(nested, list) else [nested]
 
 
 def _field(table: Any, name: str) -> Any:

@@ -9,11 +9,11 @@ from operator import methodcaller
 from typing import TYPE_CHECKING, Any, Final
 
 from celery import states
-from celery.app.task import Context
 from celery.canvas import chord, group, maybe_signature
 from celery.exceptions import SoftTimeLimitExceeded
 
 from clusterkit.runtime._compat.internals import Chain, without_errbacks
+from clusterkit.runtime._compat.results import dependents
 from clusterkit.runtime._compat.results.result_backend import COUNT_CHORD_PART
 from clusterkit.runtime._store.connection import RETRY_INTERVAL
 from clusterkit.runtime._store.replication import SMALL_VALUE, ReplicatedBackend
@@ -44,6 +44,8 @@ return size and ready == size + (more or 0) and 0 or 1
 _COUNT_DIGEST: Final = hashlib.sha1(_COUNT.encode(), usedforsecurity=False).hexdigest()
 #: While a header task finishes: its result (key, value), unless that is stored already.
 _unstored: Final[ContextVar[list[tuple[bytes, Any]] | None]] = ContextVar("unstored", default=None)
+#: While a header task is counted: the id of its group.
+_counting: Final[ContextVar[str | None]] = ContextVar("counting", default=None)
 
 
 def _final_tasks(signature: Any) -> Iterator[Any]:
@@ -56,6 +58,17 @@ def _final_tasks(signature: Any) -> Iterator[Any]:
         yield from _final_tasks(signature.body)
     else:
         yield signature
+
+
+def _errbacks(body: Any) -> Any:
+    """Return the error callbacks of a chord's ``body``. Celery overlooks those inside a chain or chord."""
+    if errbacks := body.options.get("link_error"):
+        return errbacks
+    if isinstance(body, Chain) and body.tasks:
+        return _errbacks(maybe_signature(body.tasks[0]))
+    if isinstance(body, chord):
+        return _errbacks(maybe_signature(body.body))
+    return []
 
 
 class ChordBackend(ReplicatedBackend):
@@ -112,16 +125,37 @@ class ChordBackend(ReplicatedBackend):
         for key, value in unstored:
             self.store_success(key, value)
 
+    def on_chord_part_return(self, request: Any, *args: Any, **options: Any) -> Any:
+        """Count a finished header task. After the last one, send the chord's body or fail the chord."""
+        token = _counting.set(request.group)
+        try:
+            return super().on_chord_part_return(request, *args, **options)
+        finally:
+            _counting.reset(token)
+
+    def restore_group(self, group_id: str, *args: Any, **options: Any) -> Any:
+        """Return a saved group, but not to a chord that would wait for it forever.
+
+        Celery saves a header that contains groups, and waits for their results without a timeout. A task that
+        has raised `Ignore` stores none. Without the saved group, Celery uses the counted outcomes instead.
+        """
+        saved = super().restore_group(group_id, *args, **options)
+        if saved is not None and group_id == _counting.get():
+            read = self.client.zrange if self.are_chords_ordered else self.client.lrange
+            for outcome in read(self.get_key_for_group(group_id, ".j"), 0, -1):
+                _, task_id, state, _ = self.decode(outcome)
+                if state != states.SUCCESS and self.get_state(task_id) not in states.READY_STATES:
+                    return None
+        return saved
+
     def chord_error_from_stack(self, callback: Any, exc: Exception | None = None) -> Any:
-        """Fail a chord. Unlike Celery, also count the failure in the chord that encloses it."""
+        """Fail a chord. Unlike Celery, also fail each task of its body, and the chord that encloses it."""
+        if errbacks := _errbacks(callback):
+            callback.options["link_error"] = errbacks
         try:
             return super().chord_error_from_stack(callback, exc)
         finally:
-            for part in _final_tasks(callback):
-                request = Context(part.options)
-                request.id, request.group = request.get("task_id"), request.get("group_id")
-                if request.chord:
-                    self.on_chord_part_return(request, states.FAILURE, exc)
+            dependents.fail_steps(self, [callback], exc, overwrite=False)
 
     def write_chord_key(self, key: Any, value: Any) -> None:
         """Store a chord's size or header results under ``key``, and wait for a replica to confirm."""

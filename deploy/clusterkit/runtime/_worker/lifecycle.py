@@ -13,13 +13,14 @@ This code runs for every message, so for speed it checks for rare cases before i
 from __future__ import annotations
 
 import functools
+import signal as os_signals
 import time
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
 from billiard.exceptions import Terminated, WorkerLostError
 from celery import bootsteps, signals
-from celery.concurrency import solo
+from celery.concurrency import prefork, solo
 from celery.exceptions import Ignore, NotRegistered, Retry, TimeLimitExceeded
 from celery.utils.log import get_logger
 from celery.utils.serialization import get_pickled_exception
@@ -41,6 +42,7 @@ from clusterkit.runtime._worker.execute import revokes
 from clusterkit.runtime._worker.receive import redelivery, validation
 from clusterkit.runtime._worker.settle import deferral, failures, requeue
 from clusterkit.runtime._worker.settle.failed_tasks import KeptRequest
+from clusterkit.runtime._worker.settle.revoked import end_workflow
 from clusterkit.runtime.contract import custom_properties, priority_order, size_limits
 from clusterkit.runtime.contract.counters import counters, sender_of
 from clusterkit.runtime.contract.failure_record import without_arguments
@@ -325,6 +327,7 @@ class Request(KeptRequest):
     obstacle: str = ""
     _counted: bool = False
     _is_requeued: bool = False
+    _revoke_ends_workflow: bool = True
     #: Set once the task's history has a record of this run.
     history_attempt: history.Attempt | None = None
     #: Where the task was at its hard time limit. Set before `on_timeout`, unless a pool process has it.
@@ -411,6 +414,18 @@ class Request(KeptRequest):
             rejections.recorder(self.app, self.hostname).write(self.message, error, ran=True)
             self.reject()
         return bool(super().revoked())
+
+    def terminate(self, pool: Any, signal: Any = None) -> None:
+        """Terminate the task. On prefork, SIGUSR1 only raises an exception, so the task reports its end."""
+        if signal == os_signals.SIGUSR1 and self.time_start and isinstance(pool, prefork.TaskPool):
+            self._revoke_ends_workflow = False
+        super().terminate(pool, signal)
+
+    def before_revoked(self, reason: str) -> None:
+        """End the task's workflow, once, while a crash would still return the message."""
+        if self._revoke_ends_workflow:
+            self._revoke_ends_workflow = False
+            end_workflow(self, reason)
 
     def send_event(self, type: str, **fields: Any) -> None:  # noqa: A002 - Celery's name
         """Send a task event. Also count starts, failures and retries in the worker's metrics.

@@ -30,6 +30,7 @@ from kombu.exceptions import OperationalError
 from kombu.utils import json as kombu_json
 from redis.exceptions import DataError, RedisError
 
+from clusterkit.runtime._builtin import errbacks
 from clusterkit.runtime._builtin.calls import CALL
 from clusterkit.runtime._compat import internals, registry
 from clusterkit.runtime._compat.monitoring.events import without_confirms
@@ -80,9 +81,6 @@ _REQUEST_FIELDS: Final = (
 #: The index of the `channel` argument of the executor task (`_builtin.calls`).
 _CHANNEL: Final = 2
 #: The request fields that an errback can read.
-_ERRBACK_FIELDS: Final = (
-    *("id", "task", "root_id", "parent_id", "group", "args", "kwargs", "errbacks", "retries"),
-)
 #: RabbitMQ's dead-letter reason -> the text that the caller gets.
 _REASONS: Final = {
     "rejected": "rejected by the worker",
@@ -191,15 +189,7 @@ class Backend(results.Backend):
         This process does not import the app's code, so it sends a built-in task to the failed task's queue.
         """
         del traceback
-        fields = {name: getattr(request, name, None) for name in _ERRBACK_FIELDS}
-        app.send_task(
-            ERRBACKS,
-            ({**fields, "delivery_info": {}}, self.prepare_exception(exc)),
-            queue=_current.queue,
-            headers={parameters.HEADER: getattr(request, parameters.HEADER, None)},
-            parent_id=request.id,
-            root_id=request.root_id or request.id,
-        )
+        errbacks.send(self, request, exc, queue=_current.queue)
 
     def result_meta(self, *args: Any, **options: Any) -> dict[str, Any]:
         """Return Celery's result metadata, plus the number of times that the task was dead-lettered."""
@@ -245,7 +235,7 @@ def _delegate(notification: Notification, message: amqp.Message, error: Exceptio
     Unlike this process, a worker has the app's own result backend and serializers.
     """
     request, body = notification.request, bytes(message.body or b"")
-    names = (*_ERRBACK_FIELDS, "chain", "chord", "group_index", "ignore_result")
+    names = (*errbacks.FIELDS, "chain", "chord", "group_index", "ignore_result")
     fields = {name: request.get(name) for name in names} | {"delivery_info": {}}
     headers = message.headers or {}
     custom = headers.get(PROPERTIES) if _is_valid(PROPERTIES, headers.get(PROPERTIES)) else None

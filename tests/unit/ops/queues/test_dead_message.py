@@ -170,6 +170,11 @@ def test_an_id_that_a_filter_excludes_is_not_reported_as_unknown() -> None:
         Selection(("12",), task="other").check([])
 
 
+def test_finds_the_followers_in_a_later_group() -> None:
+    group = b'{"subtask_type": "group", "kwargs": {"tasks": [{"options": {"task_id": "member"}}]}}'
+    assert dead_letter(b'[[], {}, {"chain": [%b]}]' % group).followers == ["member"]
+
+
 def test_finds_the_followers_in_a_compressed_chain() -> None:
     body, compression = compress(b'[[], {}, {"chain": [{"options": {"task_id": "next"}}]}]', "zlib")
     assert dead_letter(body, compression=compression).followers == ["next"]

@@ -243,6 +243,20 @@ def test_revoking_a_stamp_does_not_revoke_the_id(worker: Worker, arrives: str) -
 # Later steps.
 
 
+@pytest.mark.parametrize(("has_succeeded", "expected"), [(False, "REVOKED"), (True, "PENDING")])
+def test_an_expired_task_revokes_the_later_steps_unless_it_has_already_succeeded(
+    worker: Worker, has_succeeded: bool, expected: str
+) -> None:
+    step = worker.task.si("next")
+    later = step.freeze()
+    message = worker.publish("first", chain=[step])
+    if has_succeeded:
+        assert worker.sent_by(message) == ["next"]
+    message.headers["expires"] = "2020-01-01T00:00:00+00:00"
+    assert worker.run(message, again=has_succeeded) == "ack"
+    assert later.state == expected
+
+
 @pytest.mark.parametrize("value", UNSTORABLE)
 @pytest.mark.parametrize("option", ["chain", "link"])
 def test_a_result_that_cannot_be_stored_stops_the_later_steps(

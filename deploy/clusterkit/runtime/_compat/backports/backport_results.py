@@ -15,7 +15,7 @@ from celery.exceptions import ChordError
 from celery.result import allow_join_result
 from celery.utils.log import get_logger
 
-from clusterkit.runtime._compat import internals
+from clusterkit.runtime._compat.results import dependents
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -104,7 +104,7 @@ class Backend(celery_redis.SentinelBackend):
             if not (callback.id or isinstance(callback, group)):
                 callback.set(task_id=uuid())
             super().chord_error_from_stack(callback, exc)
-        internals.fail_chain(self, callback.options.get("chain"), exc)
+        dependents.fail_steps(self, callback.options.get("chain"), exc)
 
 
 class ResultConsumer(celery_redis.ResultConsumer):

@@ -12,7 +12,7 @@ from celery import states
 from celery.app.trace import TraceInfo
 from celery.canvas import Signature, _chain
 
-from clusterkit.runtime._compat import internals
+from clusterkit.runtime._compat.results import dependents
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -35,9 +35,7 @@ def _fail_canvas_on_ignore(info: TraceInfo, task: Any, request: Any, **options: 
     if request.is_eager or str(info.retval) == _REPLACED or not (request.chord or request.chain):
         return
     error = RuntimeError(f"{task.name} raised Ignore, so it has no result")
-    if request.chord:
-        task.backend.on_chord_part_return(request, states.FAILURE, error)
-    internals.fail_chain(task.backend, request.chain, error)
+    dependents.fail(task.backend, request, error, states.FAILURE)
 
 
 def freeze_and_mark(signature: Signature, *args: Any, **options: Any) -> AsyncResult:

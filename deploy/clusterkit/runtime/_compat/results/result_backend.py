@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
+from celery import states
 from celery.backends import redis as celery_redis
 
 from clusterkit.runtime._compat import versions
 from clusterkit.runtime._compat.backports import backport_results
+from clusterkit.runtime._compat.results import dependents
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -62,6 +64,11 @@ class BaseBackend(_Backend):
     def _chord_part_return_script(self) -> Callable[..., Any]:
         return self.count_chord_part
 
+    @property
+    def are_chords_ordered(self) -> bool:
+        """Whether the outcomes of a chord's header are in a sorted set, rather than in a list."""
+        return bool(self._chord_zset)
+
     def _get_result_meta(self, *args: Any, **options: Any) -> Any:
         return self.result_meta(*args, **options)
 
@@ -75,6 +82,30 @@ class BaseBackend(_Backend):
     def read_state(self, task_id: str) -> Any:
         """Return the stored fields of a task."""
         return super()._get_task_meta_for(task_id)
+
+    def mark_as_failure(  # noqa: PLR0913, PLR0917 - Celery's signature
+        self,
+        task_id: str,
+        exc: Exception,
+        traceback: Any = None,
+        request: Any = None,
+        store_result: bool = True,  # noqa: FBT001, FBT002
+        call_errbacks: bool = True,  # noqa: FBT001, FBT002
+        state: str = states.FAILURE,
+    ) -> None:
+        """Store a task's failure as Celery does, but let `dependents` fail the rest of its workflow."""
+        if not request or state not in states.PROPAGATE_STATES:
+            super().mark_as_failure(task_id, exc, traceback, request, store_result, call_errbacks, state)
+            return
+        if store_result:
+            self.store_result(task_id, exc, state, traceback=traceback, request=request)
+        dependents.fail(self, request, exc, state, traceback=traceback, store_ignored=store_result)
+        if call_errbacks and request.errbacks:
+            self.call_errbacks(request, exc, traceback)
+
+    def _fail_chain(self, chain: Any, exc: Exception, *_: Any, **__: Any) -> None:
+        """Fail the steps after a failed chord. Celery calls this from 5.7 on."""
+        dependents.fail_steps(self, chain, exc)
 
     def _call_task_errbacks(self, request: Any, exc: Exception, traceback: Any) -> None:
         self.call_errbacks(request, exc, traceback)

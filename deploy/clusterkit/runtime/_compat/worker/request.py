@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 decoded_body: Final = attrgetter("_payload")
 #: Return a true value if a request was terminated before it started. Celery then kills it when it starts.
 terminates_on_start: Final = attrgetter("_terminate_on_ack")
+#: Return a request as the `Context` that a result backend takes.
+context_of: Final = attrgetter("_context")
 was_cancelled: Final = attrgetter("_already_cancelled")
 was_revoked: Final = attrgetter("_already_revoked")
 _Request: Any = versions.base_class(celery.worker.request.Request, backport_worker.Request)
@@ -71,6 +73,13 @@ class BaseRequest(_Request):
     def maybe_expire(self) -> bool:
         """Return whether the message has expired. Unlike Celery, do not add its id to the revoked ids."""
         return bool(self.expires and self.expires.timestamp() < time.time())
+
+    def _announce_revoked(self, reason: str, terminated: Any, signum: Any, expired: Any) -> None:
+        self.before_revoked(reason)
+        super()._announce_revoked(reason, terminated, signum, expired)
+
+    def before_revoked(self, reason: str) -> None:
+        """Act before the state REVOKED is stored and the message is acknowledged."""
 
     def announce_revoked(self) -> None:
         """Store the REVOKED state, send the event and the signal, and acknowledge the message."""
