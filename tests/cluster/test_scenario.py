@@ -313,6 +313,7 @@ def test_restores_a_backup_to_blank_hosts(cluster: LabCluster, ledger: Ledger, t
     assert app.send_task(ECHO, ["as before"]).get(timeout=WAIT_TIMEOUT) == "as before"
 
 
+@pytest.mark.long
 def test_takes_over_without_the_vault_password_or_the_cache(
     cluster: LabCluster, ledger: Ledger, tmp_path: Path
 ) -> None:
