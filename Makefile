@@ -36,13 +36,19 @@ only = $(if $(and $(filter 0,$(MAKELEVEL)),$(filter-out $(1) PYTHON,$(typed))),$
 yes = $(if $(and $(filter $(1),$(typed)),$(filter 1 yes true,$($(1)))),$(2))
 quoted = $(if $(filter $(1),$(typed)),$(foreach word,$(value $(1)),'$(subst ','\'',$(word))'))
 
-TEST_TARGETS := test test-component test-integration test-hosts test-release
 test: .venv/.ready-dev ## Run the quick tests: units, delivery, and one local cluster [TESTS=].
+	$(call only,TESTS)@.venv/bin/python tests/run.py $@
+
 test-component: .venv/.ready-dev ## Test each part with the programs that it drives; installs system packages [TESTS=].
+	$(call only,TESTS)@.venv/bin/python tests/run.py $@
+
 test-integration: .venv/.ready-dev ## Test the guarantees on local clusters; installs system packages [TESTS=].
+	$(call only,TESTS)@.venv/bin/python tests/run.py $@
+
 test-hosts: .venv/.ready-dev ## Run the tests on a lab, Compose and pytest-celery; needs Docker [TESTS=].
+	$(call only,TESTS)@.venv/bin/python tests/run.py $@
+
 test-release: .venv/.ready-dev ## Run the long tests that a release needs; resumes after an interruption [TESTS=].
-$(TEST_TARGETS):
 	$(call only,TESTS)@.venv/bin/python tests/run.py $@
 
 test-long: .venv/.ready-dev ## Run all tests that CI leaves out, or a part such as SHARD=2/8 [TESTS= SHARD=].
