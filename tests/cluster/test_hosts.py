@@ -215,6 +215,7 @@ def test_tasks_run_and_the_standby_scheduler_takes_over_while_a_host_is_lost(
         )
     assert values[:8] == [1, 1, 2, 3, 5, 8, 13, 21]
     cluster.healthy()
+    cluster.up()  # later tests expect a converged cluster, but the host is back without queue leaders
 
 
 def _lock_acquired(cluster: LabCluster, host: str) -> float:

@@ -1,5 +1,5 @@
 ---
-- name: Enable feature flags, and give each queue a member on every node
+- name: Enable feature flags, give each queue a member on every node, and spread the leaders
   rabbitmq_queues:
     commands: "{{ service_home }}/bin"
     timeout: "{{ rabbitmq_start_timeout }}"
