@@ -34,6 +34,7 @@ class CompileError(ReleaseError):
     """Some dependencies have no wheel and cannot be built from source. ``names`` lists them."""
 
     def __init__(self, reasons: Mapping[str, str], target: Target) -> None:
+        self.reasons = reasons
         self.names = {line.partition("==")[0] for line in reasons}
         summary = f"no wheel for Python {target.python} on {target.machine}: {', '.join(reasons)}"
         super().__init__("\n".join([summary, *reasons.values()]), next_step=COMPILER_ADVICE)

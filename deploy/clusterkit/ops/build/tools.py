@@ -40,6 +40,15 @@ class ToolError(ReleaseError):
         super().__init__(message, next_step=_NOTHING_CHANGED)
 
 
+def cause_of(output: str) -> str:
+    """Return the line of a failed build's ``output`` that most likely names the cause."""
+    if compiler := _COMPILER_ERROR.search(output):
+        return compiler[0].strip()
+    lines = [line.strip() for line in output.strip().splitlines()]
+    causes = [line for line in lines if re.match(r"[\w.]*(Error|Exception): ", line)]
+    return (causes or [line for line in lines if line.startswith("error")] or lines)[-1]
+
+
 def run(command: list[str], action: str, folder: Path | None = None) -> str:
     """Run ``command`` in ``folder`` and return its output.
 
