@@ -147,6 +147,18 @@ def with_groups(app: App, groups: tuple[str, ...]) -> App:
     return replace(app, groups=groups)
 
 
+def noting_packed(app: App, env_files: list[Path]) -> App:
+    """Return ``app`` with a remark for each of the ``env_files`` that its wheel contains."""
+    with zipfile.ZipFile(app.wheel) as archive:
+        packed = {PurePosixPath(name).name for name in archive.namelist()}
+    remarks = [
+        f"every user on the hosts can read {file.name} in the release: start its name with .env"
+        for file in env_files
+        if file.name in packed
+    ]
+    return replace(app, remarks=(*app.remarks, *remarks))
+
+
 def _check_extras(extras: str, requirements: Path | None) -> None:
     if extras and not (requirements and requirements.name == "pyproject.toml"):
         raise ReleaseError(

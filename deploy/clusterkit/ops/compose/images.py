@@ -152,7 +152,7 @@ def manifest(cluster: Cluster, image: str, release: str, environment: AppEnviron
         )
     except DeployError as error:
         raise routes.import_failure(
-            "the app cannot be imported; the running release was not changed:", str(error)
+            "the app cannot be imported; the running release was not changed:", str(error), cluster
         ) from error
     found: Manifest = json.loads(output)
     return found
