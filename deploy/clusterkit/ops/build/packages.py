@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.build import interpreter, project, wheels
-from clusterkit.ops.build.tools import COMPILER_ADVICE, ToolError, run
+from clusterkit.ops.build.tools import BACKEND_FAILURE, COMPILER_ADVICE, ToolError, run
 from clusterkit.ops.common.errors import ReleaseError
 
 if TYPE_CHECKING:
@@ -144,8 +144,11 @@ class Fetcher:
         with self._scratch() as scratch:
             try:
                 self._make_wheel(package, scratch)
-            except ToolError as error:
-                return str(error)
+            except ReleaseError as error:
+                # A wheel also avoids the network errors of a build's own downloads, such as Rust crates.
+                if isinstance(error, ToolError) or BACKEND_FAILURE in str(error):
+                    return str(error)
+                raise
             wheel = next(scratch.glob("*.whl"))
             if not self.target.takes(wheel):
                 return f"this machine built {wheel.name}, which the hosts cannot install"

@@ -201,7 +201,7 @@ def test_reports_every_package_that_fails_to_compile(tmp_path: Path, kit: Path) 
 
 
 def test_an_old_pin_leads_with_the_python_or_the_version_that_has_a_wheel(tmp_path: Path, kit: Path) -> None:
-    sdist(tmp_path, "paint", "1", "raise KeyError('__version__')")
+    sdist(tmp_path, "paint", "1", "raise OSError('Could not resolve host')")
     wheel(tmp_path / "index", "paint", "2")
     with pytest.raises(ReleaseError, match=r'^set `dependency_overrides: \["paint==2"\]`'):
         pack(tmp_path, kit, shop(tmp_path, "paint==1"))
@@ -211,7 +211,7 @@ def test_an_old_pin_leads_with_the_python_or_the_version_that_has_a_wheel(tmp_pa
     built.rename(built.with_name(f"paint-1-cp3{minor}-cp3{minor}-manylinux2014_{platform.machine()}.whl"))
     with pytest.raises(ReleaseError, match=f'^set `python: "3.{minor}"`') as refused:
         pack(tmp_path, kit, shop(tmp_path, "paint==1"))
-    assert str(refused.value).splitlines()[1:] == ["  paint==1: KeyError: '__version__'"]
+    assert str(refused.value).splitlines()[1:] == ["  paint==1: OSError: Could not resolve host"]
 
 
 def test_falls_back_to_a_version_with_a_wheel_unless_the_version_is_locked(tmp_path: Path, kit: Path) -> None:
