@@ -240,8 +240,10 @@ def _link_repository(folder: Path, copy: Path) -> None:
         for file in (folder / own).glob(pattern):
             shutil.copy2(file, copy / ".git")
     (copy / ".git" / "modules").symlink_to(folder / own / "modules")
-    inventories = filter(None, git(folder, "ls-files", "-z", str(CLUSTERS)).split("\0"))
-    git(copy, "update-index", "--skip-worktree", "--", *inventories)
+    records = filter(None, git(folder, "ls-files", "-z", f"*/{project.EXPORT_RECORD}").split("\0"))
+    exports = (str(Path(record).parent) for record in records)
+    left_out = filter(None, git(folder, "ls-files", "-z", str(CLUSTERS), *exports).split("\0"))
+    git(copy, "update-index", "--skip-worktree", "--", *left_out)
 
 
 def _check_private(folder: Path, wheel: Path) -> None:
@@ -252,7 +254,8 @@ def _check_private(folder: Path, wheel: Path) -> None:
         raise ReleaseError(
             f"app_source: the app's wheel contains {found[0]}, a private file from a cluster's inventory"
             " or state; deploying the wheel would let every user on the hosts read that file",
-            next_step=f"exclude {CLUSTERS} and .cluster from the wheel in {folder / 'pyproject.toml'}",
+            next_step=f"exclude {CLUSTERS}, .cluster and any Compose export from the wheel"
+            f" in {folder / 'pyproject.toml'}",
         )
 
 
