@@ -15,10 +15,15 @@ x-hardened: &hardened
   # A server must listen on its port. A worker must be connected to the broker, and the scheduler to the result store.
   # Looking for that socket is much cheaper than running RabbitMQ's or Celery's commands.
   healthcheck:
-    test: [CMD-SHELL, "printenv CLUSTERKIT_SOCKET | grep -qf - /proc/net/tcp /proc/net/tcp6"]
-    interval: 5s # each check costs the Docker engine more than the container
-    timeout: 5s
-    retries: 18
+    # The check waits for the socket, so that a service that is starting need not wait for the next check.
+    test:
+      - CMD-SHELL
+      - for _ in 1 2 3 4 5 6 7 8 9 10; do
+        printenv CLUSTERKIT_SOCKET | grep -qf - /proc/net/tcp /proc/net/tcp6 && exit; sleep 0.4;
+        done; exit 1
+    interval: 4s # each check costs the Docker engine more than the container
+    timeout: 10s
+    retries: 11
     start_period: 180s # a broker boots slowly on a busy machine
 
 services:

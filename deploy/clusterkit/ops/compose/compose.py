@@ -112,9 +112,8 @@ def up(
         progress.notify(*changes.remarks())
         memory = dict.fromkeys(cluster.hosts, compose_images.memory())
         progress.notify(*store_size.check(cluster, memory))
-        files = folder.contents(
-            project, plan.services(project, secrets, environment, debian, memory), sources, tags
-        )
+        planned = plan.services(project, secrets, environment, debian, memory)
+        files = folder.contents(project, planned, sources, tags)
         hooks = ReleaseHooks(
             cluster,
             record,
@@ -130,7 +129,8 @@ def up(
                 progress.notify(f"{project.folder / name} was edited, and has been replaced")
             cluster_files.write_here(cluster, secrets, manifest["tasks"])
             progress.start(_SERVERS)
-            _start_servers(compose, cluster, secrets, memory)
+            compose.up_servers(planned, tags)
+            _configure_servers(cluster, secrets, memory)
             progress.notify(*checks.priority_notes(cluster, manifest))
             progress.start(_WORKERS)
             compose.up()
@@ -143,14 +143,11 @@ def up(
             probes = checks.verify(_with_replicas(project), progress, lambda _: advice)
             checks.verify_scheduler(cluster, progress, advice)
             compose.remove_orphans()
-        shutil.rmtree(cluster.state_dir / "files", ignore_errors=True)  # the project of 1.0.0rc1
         return Up(progress.changes, progress.seconds, built.id, probes)
 
 
-def _start_servers(compose: _Compose, cluster: Cluster, secrets: Secrets, memory: dict[str, int]) -> None:
-    """Start the servers. Apply `result_memory` and the definitions, which they read only at start."""
-    compose.up_brokers()
-    compose.up(*cluster.group("results"))
+def _configure_servers(cluster: Cluster, secrets: Secrets, memory: dict[str, int]) -> None:
+    """Apply `result_memory` and the definitions, which the servers read only at start."""
     if cluster.own_store:
         with session.store(cluster) as store:
             store.config_set("maxmemory", f"{sizes.result_memory(cluster, memory)}mb")
@@ -380,7 +377,29 @@ class _Compose:
             )
         return has
 
-    def up_brokers(self) -> None:
+    def up_servers(self, planned: list[plan.Service], tags: dict[str, str]) -> None:
+        """Start or replace the brokers and the result store."""
+        cluster = self._project.cluster
+        if len(cluster.group("brokers")) > 1:
+            self._up_brokers()
+        wanted = {
+            service.name: {f"{key}={value}" for key, value in service.environment.items()}
+            for service in planned
+        }
+        outdated = {*cluster.group("brokers"), *cluster.group("results")}
+        # This saves a call of Compose after most edits. The call for all services finds other changes.
+        for container in _containers(self._project):
+            config = container["Config"]
+            name = config["Labels"][_SERVICE_LABEL]
+            is_current = (
+                name in outdated and config["Image"] in tags.values() and wanted[name] <= set(config["Env"])
+            )
+            if is_current and _service(name, name, container).state == "running":
+                outdated.remove(name)
+        if outdated:
+            self.up(*sorted(outdated))
+
+    def _up_brokers(self) -> None:
         """Start the brokers in an order that prevents any broker from forming a separate cluster.
 
         Running brokers are replaced one at a time, if needed. Stopped brokers start together, because each
@@ -409,6 +428,8 @@ class _Compose:
         """Remove the containers of services that are no longer defined. Call this after `up`."""
         if self._starts().keys() - set(self._project.services):
             self.run("up", "--detach", "--no-recreate", "--remove-orphans")
+        # No container mounts the files of 1.0.0rc1 any more.
+        shutil.rmtree(self._project.cluster.state_dir / "files", ignore_errors=True)
 
     def run(self, *arguments: str) -> None:
         """Run a Compose command. On failure, raise DeployError with the logs of unhealthy services."""

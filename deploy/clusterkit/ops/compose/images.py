@@ -44,8 +44,6 @@ CONTEXTS: Final = {"broker": "broker", "results": "results", "flower": "worker",
 APP_FOLDER: Final = "current"
 HELPERS_FOLDER: Final = "helpers"
 _PYTHON: Final = f"/opt/clusterkit/releases/{APP_FOLDER}/venv/bin/python"
-#: Label for finding and removing these images.
-LABEL: Final = "clusterkit.image"
 _DIGITS: Final = 12
 #: Timeout in seconds for building an image, including downloads. A build usually takes 5 to 20 s.
 _BUILD_DEADLINE: Final = 900
@@ -142,7 +140,7 @@ def ensure(sources: Sources, report: Report) -> dict[str, str]:
         tag = f"clusterkit-{name}:{debian}-{_digest(base, sources.arguments[name], files)}"
         if not images.docker("image", "ls", "--quiet", tag):
             report(f"building the image {name} on Debian {debian}")
-            options = [f"--tag={tag}", f"--target={name}", f"--label={LABEL}={name}"]
+            options = [f"--tag={tag}", f"--target={name}"]
             options += [f"--build-arg={key}={value}" for key, value in sources.arguments[name].items()]
             with tempfile.TemporaryDirectory() as folder:
                 write_files(Path(folder), files)
