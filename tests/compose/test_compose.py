@@ -156,6 +156,15 @@ def test_a_tasks_process_differs_from_a_plain_workers_only_as_listed(compose: An
     plainprocess.assert_differences_are_listed("Compose", facts, plain)
 
 
+def test_task_search_finds_a_task_by_its_argument(compose: Any) -> None:
+    def is_found() -> bool:
+        compose.client("submit.py", "tasks.probes.echo", '["sought"]', "--wait")
+        command = [ROOT / ".venv/bin/clusterkit", "task", "search", "sought", "--cluster", compose.directory]
+        return "SUCCESS" in subprocess.check_output(command, cwd=ROOT, env=ENVIRONMENT, text=True)
+
+    eventually(is_found, what="the history has the task")
+
+
 def test_containers_are_confined_and_reachable_on_loopback_only(compose: Any) -> None:
     for service in ("broker1", "store", "worker-io", "scheduler", "flower"):
         container = compose.container(service)
