@@ -47,6 +47,7 @@ _PLUGINS: Final = {
 _VALKEY: Final = {
     "maxmemory": "use `result_memory`",
     "maxmemory-policy *-ignore-maxmemory": "results, chords and the schedule must never be evicted",
+    "proto-max-bulk-len client-query-buffer-limit": "workers rely on this limit when they store a result",
     "appendonly appendfilename appenddirname no-appendfsync-on-rewrite aof-load-truncated"
     " *-ignore-disk-write-errors": "results must survive a crash of the host",
     "min-replicas-* min-slaves-* *-read-only": "a server must refuse writes that a failover would lose",

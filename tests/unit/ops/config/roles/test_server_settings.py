@@ -75,6 +75,8 @@ def test_the_servers_of_a_check_get_no_settings_of_the_hosts(inventory: Inventor
     [
         ("valkey_settings: {maxmemory: 2gb}", "maxmemory is not allowed: use `result_memory`"),
         ("valkey_settings: {maxmemory-policy: allkeys-lru}", "maxmemory-policy is not allowed"),
+        ("valkey_settings: {proto-max-bulk-len: 1gb}", "proto-max-bulk-len is not allowed"),
+        ("valkey_settings: {client-query-buffer-limit: 2gb}", "client-query-buffer-limit is not allowed"),
         ("valkey_settings: {AppendOnly: no}", "'AppendOnly' is not a name"),
         ("valkey_settings: {min-slaves-to-write: 0}", "min-slaves-to-write is not allowed"),
         ("valkey_settings: {appendfsync: no}", "appendfsync must be always or everysec"),
