@@ -147,21 +147,10 @@ def test_rolling_release_leaves_no_gap_in_capacity(cluster: LabCluster) -> None:
     cluster.healthy()
 
 
-def changed_steps(cluster: LabCluster) -> list[str]:
-    """Return the steps of the last deployment that changed something, other than moving queue leaders.
-
-    Elections decide where the leaders are, and a busy queue may keep its leader in a rebalance.
-    """
-    log = (cluster.model.state_dir / "ansible" / "deployment.log").read_text()
-    steps = re.findall(r"  (changed|ok) +(h\d: .*)", log)
-    assert steps, log
-    return [step for outcome, step in steps if outcome == "changed" and "spread the leaders" not in step]
-
-
 def test_up_changes_nothing_after_a_release(cluster: LabCluster) -> None:
     result = up_result(cluster.make("cluster-up", "JSON=1"))
     MEASUREMENTS.append(f"no change: {result['seconds']} s")
-    assert changed_steps(cluster) == []
+    assert result["changes"] == 0, result
 
 
 def test_up_loads_the_certificates_that_a_failed_run_has_only_written(cluster: LabCluster) -> None:
@@ -184,7 +173,7 @@ def test_up_loads_the_certificates_that_a_failed_run_has_only_written(cluster: L
     assert f"RabbitMQ 4.0.5 {warning}" in done.stderr, "from the preflight"
     result = up_result(done)
     MEASUREMENTS.append(f"no change, every step: {result['seconds']} s")
-    assert changed_steps(cluster) == []
+    assert result["changes"] == 0, result
     eventually(lambda: served() == wanted, what="both servers have the deployed certificate")
 
 
