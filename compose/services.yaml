@@ -1,5 +1,4 @@
-# Base services that compose.yaml and the variants extend. `clusterkit compose up` renders their files, environment and
-# commands from the inventory deploy/clusters/compose and the Ansible roles into .cluster/compose.
+# The base of each service in compose.yaml. Commands, variables and configuration files are in secrets/.
 x-hardened: &hardened
   restart: unless-stopped
   # Limit each container's log to 100 MB; Docker's default is unlimited.
@@ -11,54 +10,39 @@ x-hardened: &hardened
   read_only: true
   # Up to half of the memory. Some libraries unpack or compile programs there.
   tmpfs: ["/tmp:mode=1777,exec"]
-  pull_policy: never
+  # `clusterkit compose status` finds the containers by this label, in whichever project includes them.
+  labels: [clusterkit.service=true]
+  # A server must listen on its port. A worker must be connected to the broker, and the scheduler to the result store.
+  # Looking for that socket is much cheaper than running RabbitMQ's or Celery's commands.
+  healthcheck:
+    # The check waits for the socket, so that a service that is starting need not wait for the next check.
+    test:
+      - CMD-SHELL
+      - for _ in 1 2 3 4 5 6 7 8 9 10; do
+        printenv CLUSTERKIT_SOCKET | grep -qf - /proc/net/tcp /proc/net/tcp6 && exit; sleep 0.4;
+        done; exit 1
+    interval: 4s # each check costs the Docker engine more than the container
+    timeout: 10s
+    retries: 11
+    start_period: 180s # a broker boots slowly on a busy machine
 
 services:
   broker:
     <<: *hardened
-    image: ${BROKER_IMAGE}
-    stop_grace_period: ${BROKER_STOP}
-    # The AMQP port opens last during boot. Checking it is much cheaper than running RabbitMQ's CLI tools.
-    healthcheck: &listening
-      test: [CMD-SHELL, 'grep -qi ":$$(printf %04x ${AMQP_PORT}) [0-9A-F]*:0000 0A" /proc/net/tcp /proc/net/tcp6']
-      interval: 5s # each check costs the Docker engine more than the container
-      timeout: 5s
-      retries: 18
-      start_period: 180s # a broker boots slowly on a busy machine
+    user: clusterkit-broker
 
   store:
     <<: *hardened
-    image: ${RESULTS_IMAGE}
-    stop_grace_period: ${STORE_STOP}
-    healthcheck:
-      <<: *listening
-      test: [CMD-SHELL, 'grep -qi ":$$(printf %04x ${RESULTS_PORT}) [0-9A-F]*:0000 0A" /proc/net/tcp /proc/net/tcp6']
+    user: clusterkit-results
 
   worker:
     <<: *hardened
-    image: ${WORKER_IMAGE}
     user: clusterkit-worker
-    stop_grace_period: ${WORKER_STOP}
-    # Checks only the broker connection. `clusterkit compose up` also runs a test task on each node.
-    healthcheck: &connected
-      <<: *listening
-      test: [CMD-SHELL, 'grep -qi ":$$(printf %04x ${AMQP_PORT}) 01" /proc/net/tcp /proc/net/tcp6']
 
   scheduler:
     <<: *hardened
-    image: ${WORKER_IMAGE}
     user: clusterkit-scheduler
-    stop_grace_period: ${SCHEDULER_STOP}
-    # Checks the connection to the result store, which holds the schedule and the scheduler's lock.
-    healthcheck:
-      <<: *listening
-      test: [CMD-SHELL, 'grep -qi ":$$(printf %04x ${RESULTS_PORT}) 01" /proc/net/tcp /proc/net/tcp6']
 
   flower:
     <<: *hardened
-    image: ${WORKER_IMAGE}
     user: clusterkit-flower
-    stop_grace_period: ${FLOWER_STOP}
-    healthcheck:
-      <<: *listening
-      test: [CMD-SHELL, 'grep -qi ":$$(printf %04x ${FLOWER_PORT}) [0-9A-F]*:0000 0A" /proc/net/tcp /proc/net/tcp6']

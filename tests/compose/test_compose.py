@@ -8,7 +8,6 @@ import time
 from pathlib import Path
 from typing import Any
 
-import plainprocess
 import pytest
 from harness import ENVIRONMENT, ROOT, WAIT_TIMEOUT, eventually
 from maketargets import MAKE
@@ -18,6 +17,8 @@ from clusterkit.ops.common.errors import DeployError
 from clusterkit.ops.compose import images
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.state import audit
+
+pytestmark = pytest.mark.long  # CI runs the same files in test_export.py
 
 LICENCES = Path("/usr/share/common-licenses")
 
@@ -35,7 +36,6 @@ def assert_result_survives_down(compose: Any, brokers: str) -> None:
     assert "6765" in compose.client("result.py", result, "--wait")
 
 
-@pytest.mark.long
 def test_a_second_up_changes_nothing(compose: Any) -> None:
     before = start_times(compose)
     again = compose.up()
@@ -47,7 +47,6 @@ def test_a_second_up_changes_nothing(compose: Any) -> None:
     assert start_times(compose) == before
 
 
-@pytest.mark.long
 def test_up_refuses_a_release_that_lacks_a_task(compose: Any) -> None:
     before, record = start_times(compose), compose.home / "releases.json"
     content = record.read_text()
@@ -61,7 +60,6 @@ def test_up_refuses_a_release_that_lacks_a_task(compose: Any) -> None:
     assert start_times(compose) == before
 
 
-@pytest.mark.long
 def test_status_shows_containers_nodes_and_queues(compose: Any) -> None:
     status = compose.status()
     assert status["healthy"], status["problems"]
@@ -74,14 +72,12 @@ def test_status_shows_containers_nodes_and_queues(compose: Any) -> None:
     assert "healthy" in output
 
 
-@pytest.mark.long
 def test_failed_list_works_on_a_compose_cluster(compose: Any) -> None:
     command = [*MAKE, "failed-list", "DEAD=1", f"CLUSTER={compose.directory}", "JSON=1"]
     done = subprocess.run(command, cwd=ROOT, env=ENVIRONMENT, capture_output=True, check=True)
     assert json.loads(done.stdout)["failed"] == []
 
 
-@pytest.mark.long
 def test_metrics_cover_every_worker_node(compose: Any) -> None:
     def up() -> set[str]:
         command = [*MAKE, "cluster-metrics", f"CLUSTER={compose.directory}", "JSON=1"]
@@ -112,7 +108,6 @@ def test_clients_run_unchanged(compose: Any) -> None:
     assert words == int(done.stdout)
 
 
-@pytest.mark.long
 def test_delayed_task_runs_after_its_countdown(compose: Any) -> None:
     started = time.monotonic()
     compose.client("submit.py", "tasks.probes.echo", '["later"]', "--countdown", "2", "--wait")
@@ -147,29 +142,13 @@ def test_a_worker_node_has_its_secret_file(compose: Any) -> None:
     assert docker("exec", compose.container("worker-io")["Id"], "sh", "-c", script).strip() == "a key"
 
 
-def test_a_tasks_process_differs_from_a_plain_workers_only_as_listed(compose: Any) -> None:
-    facts = json.loads(compose.client("submit.py", plainprocess.TASK, "--wait"))
-    del facts["variable KEY"]  # the inventory's secret
-    image = compose.container("worker-default")["Image"]
-    script = plainprocess.script("/opt/clusterkit/releases/*/venv")
-    plain = docker("run", "--rm", "--entrypoint=sh", image, "-c", script)
-    plainprocess.assert_differences_are_listed("Compose", facts, plain)
+def test_up_returns_a_scaled_node_to_one_replica(compose: Any) -> None:
+    command = [*images.compose_command(ROOT, lambda _: None), f"--env-file={compose.home}/compose.env"]
+    subprocess.run([*command, "up", "--wait", "--scale", "worker-io=2"], check=True)
+    assert {"io@worker", "io@worker-2"} <= {node["name"] for node in compose.status()["nodes"]}
+    assert len(compose.up()["probes_ms"]["io"]) == 1
 
 
-def test_containers_are_confined_and_reachable_on_loopback_only(compose: Any) -> None:
-    for service in ("broker1", "store", "worker-io", "scheduler", "flower"):
-        container = compose.container(service)
-        host = container["HostConfig"]
-        assert host["ReadonlyRootfs"], service
-        assert host["CapDrop"] == ["ALL"], service
-        assert container["Config"]["User"].startswith("clusterkit-"), service
-        published = [
-            binding for many in container["NetworkSettings"]["Ports"].values() for binding in many or ()
-        ]
-        assert {binding["HostIp"] for binding in published} <= {"127.0.0.1"}, service
-
-
-@pytest.mark.long
 def test_killed_service_is_restarted(compose: Any) -> None:
     def restarts() -> int:
         count: int = compose.container("worker-io")["RestartCount"]
@@ -190,11 +169,10 @@ def test_killed_service_is_restarted(compose: Any) -> None:
     )
 
 
-@pytest.mark.long
 def test_container_stops_when_its_sidecar_exits(compose: Any) -> None:
     service = "import signal; signal.signal(signal.SIGTERM, lambda *_: exit(5)); signal.pause()"
     environment = {
-        "CLUSTERKIT_BESIDE": "false",
+        "CLUSTERKIT_BESIDE": "false; sleep infinity",
         "CLUSTERKIT_COMMAND": f"python3 -c '{service}'",
         "CLUSTERKIT_DIRECTORY": "/opt/clusterkit/worker",
     }
@@ -204,7 +182,6 @@ def test_container_stops_when_its_sidecar_exits(compose: Any) -> None:
     assert process.returncode == 5
 
 
-@pytest.mark.long
 def test_variant_changes_the_pool_and_restarts_only_that_node(compose: Any) -> None:
     before = start_times(compose)
     compose.up("--variant", "gevent")
@@ -217,7 +194,6 @@ def test_variant_changes_the_pool_and_restarts_only_that_node(compose: Any) -> N
     compose.up()
 
 
-@pytest.mark.long
 @pytest.mark.usefixtures("compose")
 def test_reports_an_image_build_that_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(images, "_BUILD_DEADLINE", 0)
@@ -225,13 +201,11 @@ def test_reports_an_image_build_that_times_out(tmp_path: Path, monkeypatch: pyte
         images._build([str(tmp_path)], "worker")
 
 
-@pytest.mark.long
 def test_down_keeps_messages_and_results(compose: Any) -> None:
     """Must run before the next test: a project with three brokers cannot return to one."""
     assert_result_survives_down(compose, brokers="1")
 
 
-@pytest.mark.long
 def test_cluster_survives_stopping_one_of_three_brokers(compose: Any) -> None:
     compose.up("--brokers", "3")
     status = compose.status()
@@ -247,12 +221,10 @@ def test_cluster_survives_stopping_one_of_three_brokers(compose: Any) -> None:
     assert "broker2 and broker3" in compose.command("up", code=4).stderr
 
 
-@pytest.mark.long
 def test_down_keeps_messages_and_results_of_three_brokers(compose: Any) -> None:
     assert_result_survives_down(compose, brokers="3")
 
 
-@pytest.mark.long
 def test_debian_14_brokers_join_and_restart_with_existing_data(compose: Any) -> None:
     compose.command("down", "--volumes")
     compose.up("--debian", "forky")

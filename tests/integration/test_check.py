@@ -77,6 +77,7 @@ def catch_up(sender, **_):
         ship.apply_async(queue=queue)
         sender.add_task_queue(queue)
     note("sent")
+    pathlib.Path(__file__).with_name("depot.log").touch()
 
 @signals.worker_process_init.connect
 def open_the_database(**_):
@@ -115,12 +116,13 @@ def checking(folder: Path, **settings: Any) -> Iterator[subprocess.Popen[str]]:
     settings |= {
         "celery_app": "depot",
         "app_source": str(source),
-        "environment": {"NOTES": str(folder)},
+        "env_file": str(folder / ".env"),
         "secrets": {"TOKEN": {"command": "echo s3cret-token"}},
         "canary": {"start_timeout": int(WAIT_TIMEOUT)},
     }
     hosts = {group: {"hosts": {"h1": {"ansible_host": "192.0.2.1"}}} for group in own}
     for path, text in {
+        folder / ".env": f"NOTES={folder}",
         source / "depot.py": APP,
         source / "depot_settings.py": SETTINGS_MODULE,
         source / "requirements.txt": (ROOT / "tests/apps/store/requirements.txt").read_text(),
@@ -173,6 +175,7 @@ def test_check_starts_each_role_and_runs_no_task(tmp_path: Path) -> None:
     assert 'app.backend.set("depot-test", "1")' in failures["producer-writer"]
     assert "No module named 'redbeat'" in failures["producer-borrower"]
     assert "`result_backend: app`" in fix
+    assert ["written at start-up: depot.log"] in [finding["subjects"] for finding in result["findings"]]
     assert "cluster_celery/libraries" in (tmp_path / "redis").read_text()
     assert (tmp_path / "sent").exists()
     assert not (tmp_path / "ran").exists()

@@ -1,6 +1,6 @@
 # Debian's RabbitMQ. The role `rabbitmq` supplies the configuration when the container starts.
 ARG DEBIAN=trixie
-FROM debian:${DEBIAN}-slim
+FROM debian:${DEBIAN}-slim AS broker
 
 # The package would start its own node; 101 forbids it (invoke-rc.d(8)).
 RUN printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d && chmod 0755 /usr/sbin/policy-rc.d \

@@ -1,6 +1,6 @@
 # Debian's Valkey. The role `valkey` supplies the configuration when the container starts.
 ARG DEBIAN=trixie
-FROM debian:${DEBIAN}-slim
+FROM debian:${DEBIAN}-slim AS results
 
 # The package would start a server of its own; 101 forbids it (invoke-rc.d(8)).
 RUN printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d && chmod 0755 /usr/sbin/policy-rc.d \

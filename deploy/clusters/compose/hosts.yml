@@ -1,5 +1,5 @@
-# One host per container; the worker containers share one. compose/compose.yaml decides which hosts run (broker2 and
-# broker3 only with --brokers 3). cluster_address is the address that clients on this machine connect to.
+# One host per container; the worker containers share one. broker2 and broker3 run only with --brokers 3.
+# cluster_address is where a container's ports are published, and where clients on this machine connect.
 brokers:
   hosts:
     broker1: {cluster_address: 127.0.0.1}

@@ -147,6 +147,18 @@ def with_groups(app: App, groups: tuple[str, ...]) -> App:
     return replace(app, groups=groups)
 
 
+def noting_packed(app: App, env_files: list[Path]) -> App:
+    """Return ``app`` with a remark for each of the ``env_files`` that its wheel contains."""
+    with zipfile.ZipFile(app.wheel) as archive:
+        packed = {PurePosixPath(name).name for name in archive.namelist()}
+    remarks = [
+        f"every user on the hosts can read {file.name} in the release: start its name with .env"
+        for file in env_files
+        if file.name in packed
+    ]
+    return replace(app, remarks=(*app.remarks, *remarks))
+
+
 def _check_extras(extras: str, requirements: Path | None) -> None:
     if extras and not (requirements and requirements.name == "pyproject.toml"):
         raise ReleaseError(
@@ -228,8 +240,10 @@ def _link_repository(folder: Path, copy: Path) -> None:
         for file in (folder / own).glob(pattern):
             shutil.copy2(file, copy / ".git")
     (copy / ".git" / "modules").symlink_to(folder / own / "modules")
-    inventories = filter(None, git(folder, "ls-files", "-z", str(CLUSTERS)).split("\0"))
-    git(copy, "update-index", "--skip-worktree", "--", *inventories)
+    records = filter(None, git(folder, "ls-files", "-z", f"*/{project.EXPORT_RECORD}").split("\0"))
+    exports = (str(Path(record).parent) for record in records)
+    left_out = filter(None, git(folder, "ls-files", "-z", str(CLUSTERS), *exports).split("\0"))
+    git(copy, "update-index", "--skip-worktree", "--", *left_out)
 
 
 def _check_private(folder: Path, wheel: Path) -> None:
@@ -240,7 +254,8 @@ def _check_private(folder: Path, wheel: Path) -> None:
         raise ReleaseError(
             f"app_source: the app's wheel contains {found[0]}, a private file from a cluster's inventory"
             " or state; deploying the wheel would let every user on the hosts read that file",
-            next_step=f"exclude {CLUSTERS} and .cluster from the wheel in {folder / 'pyproject.toml'}",
+            next_step=f"exclude {CLUSTERS}, .cluster and any Compose export from the wheel"
+            f" in {folder / 'pyproject.toml'}",
         )
 
 

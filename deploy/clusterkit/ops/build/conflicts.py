@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from packaging.utils import canonicalize_name
 
-from clusterkit.ops.build.tools import COMPILER_ADVICE, ToolError
+from clusterkit.ops.build.tools import BACKEND_FAILURE, COMPILER_ADVICE, ToolError
 from clusterkit.ops.build.wheels import name_of
 from clusterkit.ops.common.errors import ReleaseError
 
@@ -53,7 +53,7 @@ def explain(
     rerun uv without the packages ``names``, and raise `ToolError` if uv fails again.
     """
     if not is_conflict(error):
-        compiling = "The build backend returned an error" in error.output
+        compiling = BACKEND_FAILURE in error.output
         return ReleaseError(str(error), next_step=COMPILER_ADVICE) if compiling else error
     problems: list[str] = []
     fixes = []

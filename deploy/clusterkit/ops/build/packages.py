@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.build import interpreter, project, wheels
-from clusterkit.ops.build.tools import COMPILER_ADVICE, ToolError, run
+from clusterkit.ops.build.tools import BACKEND_FAILURE, COMPILER_ADVICE, ToolError, run
 from clusterkit.ops.common.errors import ReleaseError
 
 if TYPE_CHECKING:
@@ -34,6 +34,7 @@ class CompileError(ReleaseError):
     """Some dependencies have no wheel and cannot be built from source. ``names`` lists them."""
 
     def __init__(self, reasons: Mapping[str, str], target: Target) -> None:
+        self.reasons = reasons
         self.names = {line.partition("==")[0] for line in reasons}
         summary = f"no wheel for Python {target.python} on {target.machine}: {', '.join(reasons)}"
         super().__init__("\n".join([summary, *reasons.values()]), next_step=COMPILER_ADVICE)
@@ -143,8 +144,11 @@ class Fetcher:
         with self._scratch() as scratch:
             try:
                 self._make_wheel(package, scratch)
-            except ToolError as error:
-                return str(error)
+            except ReleaseError as error:
+                # A wheel also avoids the network errors of a build's own downloads, such as Rust crates.
+                if isinstance(error, ToolError) or BACKEND_FAILURE in str(error):
+                    return str(error)
+                raise
             wheel = next(scratch.glob("*.whl"))
             if not self.target.takes(wheel):
                 return f"this machine built {wheel.name}, which the hosts cannot install"

@@ -24,6 +24,8 @@ _ARTIFACTS: Final = {
     *(".mypy_cache", ".ruff_cache", ".pytest_cache", ".hypothesis"),
 }
 _TOP_LEVEL_ARTIFACTS: Final = {"build", "dist", "venv"}
+#: Marks a folder that `clusterkit compose export` has written, which holds passwords and an earlier release.
+EXPORT_RECORD: Final = ".clusterkit-export"
 #: Folders that a wheel is expected to omit.
 _TESTS: Final = {"test", "tests"}
 _IMPORT: Final = re.compile(r"^[ \t]*(?:lazy[ \t]+)?(?:from|import)[ \t]+(\w+)", re.MULTILINE)
@@ -32,8 +34,8 @@ _IMPORT: Final = re.compile(r"^[ \t]*(?:lazy[ \t]+)?(?:from|import)[ \t]+(\w+)",
 def excluded(folder: Path, names: Iterable[str], *, top: bool) -> set[str]:
     """Return the ``names`` in ``folder`` that must not be deployed. ``top`` is true in the project root.
 
-    These are build artifacts, virtual environments, Ansible inventories, and ``.env`` files, which hold local
-    settings and passwords.
+    These are build artifacts, virtual environments, Ansible inventories, exported Compose projects, and
+    ``.env`` files, which hold local settings and passwords.
     """
     known = _ARTIFACTS | _TOP_LEVEL_ARTIFACTS if top else _ARTIFACTS
     return {
@@ -43,6 +45,7 @@ def excluded(folder: Path, names: Iterable[str], *, top: bool) -> set[str]:
         or name.startswith(".env")
         or name.endswith((".pyc", ".egg-info"))
         or os.path.exists(folder / name / "pyvenv.cfg")  # noqa: PTH110 - Path raises for a private folder
+        or os.path.exists(folder / name / EXPORT_RECORD)  # noqa: PTH110 - as above
         or (name in CLUSTERS.parts and _holds_inventories(folder / name))
     }
 
@@ -59,8 +62,10 @@ def _holds_inventories(path: Path) -> bool:
 
 
 def is_private(folder: Path, name: str) -> bool:
-    """Return whether the path ``name``, relative to ``folder``, is inside an inventory or `.cluster/`."""
+    """Return whether ``name``, relative to ``folder``, is in an inventory, export or `.cluster/`."""
     path = Path(name)
+    if any((folder / parent / EXPORT_RECORD).exists() for parent in path.parents):
+        return True
     return STATE_DIRECTORY in path.parts or any(
         parent.name == CLUSTERS.name and _holds_inventories(folder / parent) for parent in path.parents
     )

@@ -106,6 +106,7 @@ def build_app(
         report(f"compiling the app for Python {target.python}")
         python = interpreter.executable(target.python)
         app = replace(app, wheel=app_wheel.build(app.folder, work / "compiled", python))
+    app = app_wheel.noting_packed(app, [cluster.root / file for file in cluster.env_file])
     return app_wheel.with_groups(app, cluster.dependency_groups), wanted
 
 

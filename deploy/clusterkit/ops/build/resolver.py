@@ -8,6 +8,7 @@ clusterkit itself requires only the version ranges in its runtime library's ``py
 from __future__ import annotations
 
 import contextlib
+import json
 import re
 import sys
 import tempfile
@@ -22,15 +23,15 @@ from packaging.utils import canonicalize_name
 from packaging.version import Version
 
 from clusterkit.ops.build import conflicts, plain_folder
-from clusterkit.ops.build.tools import ToolError, run
-from clusterkit.ops.build.wheels import GLIBC, name_of, version_of
+from clusterkit.ops.build.tools import ToolError, cause_of, run
+from clusterkit.ops.build.wheels import GLIBC, Target, name_of, version_of
 from clusterkit.ops.common.errors import ReleaseError
+from clusterkit.ops.inventory.model.fields import PYTHONS
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
 
     from clusterkit.ops.build.app_wheel import App
-    from clusterkit.ops.build.wheels import Target
 
 #: Celery series -> the libraries that it was released with. Celery's own limits admit later series too.
 _RELEASED_WITH: Final = {
@@ -109,12 +110,49 @@ class Resolver:
         try:
             return self._with_celerys_libraries(self._app_first(request), request)
         except ToolError as error:
-            raise conflicts.explain(
+            explained = conflicts.explain(
                 error,
                 lambda names: self._compile(replace(request, excluded=(*request.excluded, *names))),
                 self.target,
                 self._app,
-            ) from None
+            )
+            # uv builds a package that has no wheel, to read its requirements.
+            unbuilt = re.findall(r"Failed to build `([\w.-]+==[^`]+)`", error.output)
+            raise self.with_cure(explained, dict.fromkeys(unbuilt, str(error))) from None
+
+    def with_cure(self, error: ReleaseError, failures: Mapping[str, str]) -> ReleaseError:
+        """Return an error that starts with an inventory line that avoids a failed build, or else ``error``.
+
+        ``failures`` maps requirements, such as `pillow==10.1.0`, to the output of their builds.
+        """
+        versions = pins(failures)
+        cure = self._cure(versions) if versions and len(versions) == len(failures) else ""
+        if not cure:
+            return error
+        summary = f"set `{cure}` in the inventory: builds failed for Python {self.target.python}:"
+        causes = (f"  {requirement}: {cause_of(output)}" for requirement, output in failures.items())
+        return ReleaseError(
+            "\n".join([summary, *causes]),
+            next_step=f"set `{cure}`, with which these packages have wheels. To build them instead, install a"
+            " compiler and their headers on this machine",
+        )
+
+    def _cure(self, versions: Mapping[str, str]) -> str:
+        """Find another Python with wheels of these ``versions``, or else newer versions that have some."""
+        options = tuple(f"--only-binary={name}" for name in versions)
+        request = _Request(self.locked, excluded=self._additions.excluded, options=options)
+        others = [Target(python, self.target.machine) for python in PYTHONS if python != self.target.python]
+        for target in sorted(others, key=lambda other: abs(other.version[1] - self.target.version[1])):
+            resolver = Resolver(self._app, self._runtime, self.kit, target, self._additions)
+            with contextlib.suppress(ReleaseError):
+                resolver._compile(replace(request, constraints=_exactly(versions)))
+                return f'python: "{target.python}"'
+        with contextlib.suppress(ReleaseError):
+            newer = tuple(f"{name}>{version}" for name, version in versions.items())
+            chosen = pins(self._compile(replace(request, overrides=newer)))
+            overrides = _exactly({name: chosen[name] for name in versions if name in chosen})
+            return f"dependency_overrides: {json.dumps([*self._additions.overrides, *overrides])}"
+        return ""
 
     def added(self, lines: list[str]) -> list[str]:
         """Return the packages among the resolved ``lines`` that the app itself does not require."""

@@ -25,6 +25,8 @@ _NETWORK: Final = re.compile(
 )
 #: An error of gcc or clang. A build may print many more lines after it.
 _COMPILER_ERROR: Final = re.compile(r"^ *\S+:\d+: (fatal )?error: .*", re.MULTILINE)
+#: uv's words for a failure in a package's own build.
+BACKEND_FAILURE: Final = "The build backend returned an error"
 COMPILER_ADVICE: Final = (
     "install the compiler and the headers that the output names on this machine (build-essential,"
     " python3-dev, lib...-dev), and list the matching libraries in system_packages. Or choose a version that"
@@ -38,6 +40,19 @@ class ToolError(ReleaseError):
     def __init__(self, message: str, output: str) -> None:
         self.output = output
         super().__init__(message, next_step=_NOTHING_CHANGED)
+
+
+def cause_of(output: str) -> str:
+    """Return the line of a failed build's ``output`` that most likely names the cause."""
+    if compiler := _COMPILER_ERROR.search(output):
+        return compiler[0].strip()
+    lines = [line.strip() for line in output.strip().splitlines()]
+    causes = [line for line in lines if re.match(r"[\w.]+(Error|Exception): ", line)]
+    return (
+        causes[-1]
+        if causes
+        else next((line for line in lines if line.lower().startswith("error")), lines[-1])
+    )
 
 
 def run(command: list[str], action: str, folder: Path | None = None) -> str:

@@ -84,11 +84,11 @@ def pack(archive: Path, inputs: Inputs, kit: Path, target: Target) -> Resolved:
         return _pack(archive, inputs, resolver, lines)
     except CompileError as error:
         if not error.names <= pins(lines).keys() - resolver.locked.keys():
-            raise
+            raise resolver.with_cure(error, error.reasons) from None
         try:
             lines = resolver.resolve(wheels_only=error.names)
         except ReleaseError:
-            raise error from None
+            raise resolver.with_cure(error, error.reasons) from None
         names = ", ".join(sorted(error.names))
     resolved = _pack(archive, inputs, resolver, lines)
     remark = f"{names} could not be built from source, so the release has an older version that has a wheel"

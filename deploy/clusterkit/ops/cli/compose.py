@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import shlex
-from typing import TYPE_CHECKING, Annotated
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
@@ -60,10 +61,13 @@ def up(
     from clusterkit.ops.compose import compose, plan
 
     loaded = _load(cluster)
-    if brokers not in plan.BROKER_VARIANTS:
+    if brokers not in plan.BROKER_COUNTS:
         raise BadInputError(f"unsupported number of brokers: {brokers}", next_step="use 1 or 3")
-    variants = [name for name in (plan.BROKER_VARIANTS[brokers], variant) if name]
-    project = plan.project(loaded, variants)
+    if loaded.root != resources.KIT and (loaded.root / "compose/images/start").exists():
+        print_warnings(
+            "of your copy of clusterkit's compose/ folder, only variants/ is used: delete the rest"
+        )
+    project = plan.project(loaded, [variant], brokers)
     done = compose.up(project, debian, stderr, allow_missing=allow_missing)
     if as_json:
         print_json(
@@ -81,6 +85,56 @@ def up(
     changes = f"{counted(done.changes, 'container')} started" if done.changes else "no change"
     summary = f"{changes}, {done.seconds:.0f} s, release {done.release}"
     views.show_up(project.cluster, summary, "compose status", stdout)
+
+
+@commands.command()
+@locking
+def export(
+    directory: Annotated[Path, typer.Argument(help="A new folder, or that of an earlier export.")],
+    debian: Annotated[
+        ComposeRelease | None,
+        typer.Option(help=f"Debian release. Default: that of the earlier export, or {COMPOSE_RELEASES[0]}."),
+    ] = None,
+    arch: Annotated[
+        Literal["x86_64", "aarch64"] | None,
+        typer.Option(help="CPU of the machine that will run the project. Default: this machine's."),
+    ] = None,
+    force: Annotated[
+        bool, typer.Option("--force", help="Replace edited files, other passwords or another Debian release.")
+    ] = False,
+    cluster: OwnClusterName = DEFAULT_CLUSTER,
+    as_json: Json = False,
+) -> None:
+    """Write a Compose project that runs without clusterkit.
+
+    Start it with `docker compose up --build`, or include it in your app's Compose file. Export again after
+    a change to the app or the inventory; passwords and data are kept. Exits with 4 if that would replace a
+    file that you have edited.
+
+    \b
+    Examples:
+      clusterkit compose export cluster
+      clusterkit compose export /tmp/cluster --arch aarch64
+    """
+    from clusterkit.ops.compose import export
+
+    loaded = _load(cluster)
+    done = export.export(loaded, directory, stderr, debian=debian, machine=arch, force=force)
+    if as_json:
+        print_json({"cluster": loaded.name, "directory": str(directory.resolve()), **vars(done)})
+        return
+    start = shlex.join(["docker", "compose", "-f", str(directory / "compose.yaml"), "up", "--build"])
+    lines = {
+        "exported": f"release {done.release} to {directory}",
+        "services": ", ".join(done.services),
+        "edited": ", ".join(f"{name} (kept)" for name in done.kept),
+        "flower": f"http://127.0.0.1:{loaded.ports.flower}; login in {directory / export.FLOWER_LOGIN}",
+        "secrets": f"{directory / 'secrets'}; Git ignores it, and your own .dockerignore must too",
+        "next": f"{start}, or include that file: docs/howto/compose.md",
+    }
+    for label, line in lines.items():
+        if line:
+            print_line(f"{label:10}{line}")
 
 
 @commands.command()

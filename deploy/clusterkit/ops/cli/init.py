@@ -23,7 +23,7 @@ def init(
         Path, typer.Argument(exists=True, file_okay=False, help="The app's repository.")
     ] = Path(),
     app: Annotated[
-        str, typer.Option("--app", "-A", help="The app, as for celery -A. Default: search the code.")
+        str, typer.Option("--app", "-A", help="The app, as for celery -A. Default: detect it.")
     ] = "",
     package: Annotated[
         str, typer.Option(metavar="NAME==VERSION", help="Install the app from PyPI. Needs --app.")
@@ -34,9 +34,10 @@ def init(
     ] = "",
     as_json: Json = False,
 ) -> None:
-    """Add local and production inventories to an app's repository.
+    """Add local, Compose and production inventories to an app's repository.
 
-    Finds the Celery app, its queues and its Python version without running any code. Never overwrites a file.
+    Reads the app, its workers, variables and Python version from the Compose files or the Procfile, or else
+    from the code. Runs none of them, and never overwrites a file.
 
     \b
     Examples:
@@ -52,22 +53,28 @@ def init(
     done = scaffold.init(root, app, github=github, existing=existing_servers, package=package)
     files = {os.path.relpath(path, root): action for path, action in done.files.items()}
     details: dict[str, str | list[str]] = {}
+    sources: dict[str, list[str]] = {}
     if detected := done.found:
+        sources = {"taken": detected.declared.taken, "omitted": detected.declared.omitted}
         details = {
             "app": detected.app,
-            "queues": sorted(detected.queues + detected.sent_to),
+            "queues": detected.all_queues(),
             "python": detected.python_note,
         }
-    print_warnings(*done.warnings)
     if as_json:
-        print_json({**details, "files": files, "warnings": done.warnings})
+        print_warnings(*done.warnings)
+        print_json({**details, **sources, "files": files, "warnings": done.warnings})
         return
     no_queues = "found when the app is imported" if package else "only the default queue"
     for label, value in details.items():
         text = value if isinstance(value, str) else ", ".join(value) or no_queues
         print_line(f"{label:10}{text}")
+    for label, lines in sources.items():
+        for line in lines:
+            print_line(f"{label:10}{line}")
     for name, action in files.items():
         print_line(f"{action:10}{name}")
+    print_warnings(*done.warnings)
     program = (
         "clusterkit" if resources.INSTALLED else quote(str(Path(sys.executable).with_name("clusterkit")))
     )

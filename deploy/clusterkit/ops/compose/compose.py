@@ -5,6 +5,8 @@ from __future__ import annotations
 import datetime as dt
 import functools
 import json
+import os
+import shutil
 import subprocess
 from dataclasses import dataclass, replace
 from operator import itemgetter
@@ -15,11 +17,11 @@ import httpx
 from clusterkit.ops.build import images, release
 from clusterkit.ops.common.errors import DeployError, PreflightError
 from clusterkit.ops.common.progress import Progress
+from clusterkit.ops.compose import folder, plan
 from clusterkit.ops.compose import images as compose_images
-from clusterkit.ops.compose import plan
 from clusterkit.ops.config import app_report, app_settings, cluster_files, routes, sizes, topology
 from clusterkit.ops.config.servers import Servers
-from clusterkit.ops.health import checks, status, store_size
+from clusterkit.ops.health import checks, store_size
 from clusterkit.ops.health.models import Hosts, ServiceStatus
 from clusterkit.ops.operations.release import compatibility
 from clusterkit.ops.operations.release.compatibility import Interface
@@ -36,13 +38,10 @@ from clusterkit.runtime._config.capabilities import fitted
 from clusterkit.runtime.errors import NoClusterError
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from rich.console import Console
 
     from clusterkit.ops.build.images import ComposeRelease
     from clusterkit.ops.compose.plan import Project
-    from clusterkit.ops.health.models import NodeStatus
     from clusterkit.ops.health.probes import Probes
     from clusterkit.ops.health.status import Status
     from clusterkit.ops.inventory.model import Cluster
@@ -66,7 +65,6 @@ class Up:
     changes: int
     seconds: float
     release: str
-    nodes: tuple[NodeStatus, ...]
     probes: Probes
 
 
@@ -93,14 +91,16 @@ def up(
         progress.start(_BUILD)
         images.ensure_engine(cluster.root / ".cluster" / "dockerd.log", progress.doing)
         compose = _Compose(project, compose_images.compose_command(cluster.root, progress.doing), progress)
+        _refuse_running_export(project)
         compose.check_no_broker_is_dropped()
         debian = compose.release(debian)
         secrets = secret_store.of(cluster)
         built = release.build(cluster, {compose_images.target(debian)}, progress.doing)
         progress.notify(*built.remarks)
         progress.start(_IMAGES)
-        tags = compose_images.ensure(cluster, built, debian, progress.doing)
-        manifest = compose_images.manifest(cluster, tags["worker"], built.id, environment)
+        sources = compose_images.sources(cluster, built, debian)
+        tags = compose_images.ensure(sources, progress.doing)
+        manifest = compose_images.manifest(cluster, tags["worker"], environment)
         cluster = app_settings.adopted(routes.derived(cluster, manifest, progress.notify), manifest)
         project = replace(project, cluster=cluster)
         record = releases.Record.load(cluster)
@@ -112,27 +112,25 @@ def up(
         progress.notify(*changes.remarks())
         memory = dict.fromkeys(cluster.hosts, compose_images.memory())
         progress.notify(*store_size.check(cluster, memory))
-        planned = plan.services(
-            project, secrets, environment, built.id, compose_images.cores(), memory=memory
-        )
+        planned = plan.services(project, secrets, environment, debian, memory)
+        files = folder.contents(project, planned, sources, tags)
         hooks = ReleaseHooks(
             cluster,
             record,
             "up",
             built.id,
             environment,
-            plan.cluster_files(cluster, secrets)["worker"],
+            cluster_files.cluster_file(plan.from_inside(cluster), secrets, "worker").to_json(),
             progress,
-            functools.partial(compose_images.run_hook, f"{project.name}_default", tags["worker"], built.id),
+            functools.partial(compose_images.run_hook, f"{project.name}_default", tags["worker"]),
         )
         with hooks.around():
-            plan.write(project, planned, tags)
+            for name in folder.write_own(project, files, debian):
+                progress.notify(f"{project.folder / name} was edited, and has been replaced")
             cluster_files.write_here(cluster, secrets, manifest["tasks"])
             progress.start(_SERVERS)
-            compose.up_brokers()
-            _start_store(compose, cluster, memory)
-            _apply_definitions(cluster, secrets)
-            _wait_for_members(cluster)
+            compose.up_servers(planned, tags)
+            _configure_servers(cluster, secrets, memory)
             progress.notify(*checks.priority_notes(cluster, manifest))
             progress.start(_WORKERS)
             compose.up()
@@ -142,20 +140,20 @@ def up(
             record.deployed(built.id, "up", cluster.app_source, manifest["tasks"])
             record.update_tasks(manifest["tasks"], manifest["signatures"], report.marks())
             advice = f"clusterkit compose status; {compose.command_line('logs')}"
-            probes = checks.verify(cluster, progress, lambda _: advice)
+            probes = checks.verify(_with_replicas(project), progress, lambda _: advice)
             checks.verify_scheduler(cluster, progress, advice)
             compose.remove_orphans()
-        nodes = status.nodes(cluster, session.operator_app(cluster))
-        return Up(progress.changes, progress.seconds, built.id, nodes, probes)
+        return Up(progress.changes, progress.seconds, built.id, probes)
 
 
-def _start_store(compose: _Compose, cluster: Cluster, memory: dict[str, int]) -> None:
-    """Start the result store, and apply `result_memory`, which a running container does not read again."""
-    compose.up(*cluster.group("results"))
+def _configure_servers(cluster: Cluster, secrets: Secrets, memory: dict[str, int]) -> None:
+    """Apply `result_memory` and the definitions, which the servers read only at start."""
     if cluster.own_store:
         with session.store(cluster) as store:
             store.config_set("maxmemory", f"{sizes.result_memory(cluster, memory)}mb")
     store_size.require_fit(cluster)
+    _apply_definitions(cluster, secrets)
+    _wait_for_members(cluster)
 
 
 def down(cluster: Cluster, console: Console, *, volumes: bool) -> None:
@@ -164,9 +162,9 @@ def down(cluster: Cluster, console: Console, *, volumes: bool) -> None:
     Raises:
         NoClusterError: The project has never been started.
     """
-    _environment_file(cluster)
-    # The environment file of the last `up` defines the project, even if the inventory has changed since.
-    project = plan.Project(cluster, (), ())
+    _require_started(cluster)
+    project = plan.Project(cluster)
+    _refuse_running_export(project)
     with cluster_lock(cluster), Progress(f"{project.name}: down", ["Stop"], console) as progress:
         progress.start("Stop")
         compose = _Compose(project, compose_images.compose_command(cluster.root, progress.doing), progress)
@@ -184,33 +182,62 @@ def status_of(cluster: Cluster) -> Status:
 
 
 def current(cluster: Cluster) -> Project:
-    """Return the Compose project as it was last started, with the same override files.
+    """Return the Compose project as it was last started: with its variants, brokers and replicas.
 
     Raises:
         NoClusterError: The project has never been started.
     """
-    return plan.project(cluster, plan.variants_in(_environment_file(cluster)))
+    _require_started(cluster)
+    own = plan.Project(cluster)
+    if _export_containers(own) or not own.environment_file.exists():
+        project = plan.project(cluster, [])
+    else:
+        brokers = len(_with_data(own).intersection(cluster.group("brokers")))
+        project = plan.project(cluster, plan.variants_in(own.environment_file), brokers or 1)
+    return replace(project, cluster=_with_replicas(project))
 
 
-def _environment_file(cluster: Cluster) -> Path:
-    file = plan.Project(cluster, (), ()).environment_file
-    if not file.exists():
+def _with_replicas(project: Project) -> Cluster:
+    """Return the project's cluster, in which each worker node has a host for each of its containers."""
+    statuses = services(project)
+    nodes = []
+    for node in project.cluster.worker_nodes:
+        hosts = tuple(service.host for service in statuses if service.name == f"worker-{node.name}")
+        nodes.append(node.model_copy(update={"hosts": hosts}))
+    return project.cluster.model_copy(update={"worker_nodes": tuple(nodes)})
+
+
+def _require_started(cluster: Cluster) -> None:
+    if not (plan.Project(cluster).environment_file.exists() or cluster.operator_file.exists()):
         raise NoClusterError(
             f"the Compose project of cluster {cluster.name!r} has never been started from this checkout",
             next_step="clusterkit compose up",
         )
-    return file
+
+
+def _refuse_running_export(project: Project) -> None:
+    for container in _export_containers(project):
+        labels = container["Config"]["Labels"]
+        raise PreflightError(
+            f"an export of cluster {project.cluster.name!r} has containers in the Compose project"
+            f" {labels[_PROJECT_LABEL]!r}",
+            next_step=f"use `docker compose up` or `down` in {labels[f'{_PROJECT_LABEL}.working_dir']}",
+        )
 
 
 def services(project: Project) -> tuple[ServiceStatus, ...]:
-    """Return the status of each Compose service. A service without a container has the state `missing`."""
-    found = {container["Config"]["Labels"][_SERVICE_LABEL]: container for container in _containers(project)}
-    return tuple(
-        _service(name, _host(project, name), found[name])
-        if name in found
-        else ServiceStatus(_host(project, name), name, "missing", 0, 0)
-        for name in project.services
-    )
+    """Return the status of each container. A service without a container has the state `missing`."""
+    containers = sorted(_containers(project), key=_replica)
+    statuses = []
+    for name in project.services:
+        host = _host(project, name)
+        own = [container for container in containers if container["Config"]["Labels"][_SERVICE_LABEL] == name]
+        for container in own:
+            replica = _replica(container) if name.startswith("worker-") else ""
+            statuses.append(_service(name, host + replica, container))
+        if not own:
+            statuses.append(ServiceStatus(host, name, "missing", 0, 0))
+    return tuple(statuses)
 
 
 def read_logs(
@@ -221,27 +248,28 @@ def read_logs(
     Raises:
         NoClusterError: The project has never been started.
     """
-    _environment_file(cluster)
+    _require_started(cluster)
     results: dict[str, dict[str, Any]] = {}
     failures = []
-    for container in _containers(plan.Project(cluster, (), ())):
+    for container in _containers(plan.Project(cluster)):
         name = container["Config"]["Labels"][_SERVICE_LABEL]
-        results[name] = {"services": [name], "logs": []}
+        host = name + _replica(container)
+        results[host] = {"services": [name], "logs": []}
         if service not in {"", name}:
             continue
-        cursor = cursors.get(name, {}).get(name, "")
+        cursor = cursors.get(host, {}).get(host, "")
         limits = [*(() if task_id else (f"--tail={lines}",)), *((f"--since={cursor}",) if cursor else ())]
         command = ["docker", "logs", "--timestamps", *limits, container["Id"]]
         done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
         if done.returncode:
-            failures.append(Failure("docker logs", name, {"msg": done.stderr.strip()}))
+            failures.append(Failure("docker logs", host, {"msg": done.stderr.strip()}))
             continue
         # The timestamps have a fixed width, so they sort as text. `--since` includes its own.
         stamped = (line.partition(" ")[::2] for out in (done.stdout, done.stderr) for line in out.split("\n"))
         new = sorted((item for item in stamped if item[0] > cursor), key=itemgetter(0))
         texts = [text for _, text in new]
         log: dict[str, Any] = {"entries": entries_of(task_id, texts, lines)} if task_id else {"lines": texts}
-        results[name]["logs"].append({"service": name, "cursor": new[-1][0] if new else cursor, **log})
+        results[host]["logs"].append({"service": host, "cursor": new[-1][0] if new else cursor, **log})
     return Outcome({Task.READ_LOGS: results}, failures)
 
 
@@ -250,10 +278,36 @@ _PROJECT_LABEL: Final = "com.docker.compose.project"
 
 
 def _containers(project: Project) -> list[dict[str, Any]]:
+    """Return `docker inspect` of the containers of `compose up`, or else of those of an export."""
+    return _with_label(f"{_PROJECT_LABEL}={project.name}") or _export_containers(project)
+
+
+def _export_containers(project: Project) -> list[dict[str, Any]]:
+    return [
+        container
+        for container in _with_label("clusterkit.service")
+        if f"{plan.PROJECT_VARIABLE}={project.name}" in container["Config"]["Env"]
+        and container["Config"]["Labels"][_PROJECT_LABEL] != project.name
+    ]
+
+
+def _with_label(label: str) -> list[dict[str, Any]]:
+    filters = (f"--filter=label={label}", "--filter=label=com.docker.compose.oneoff=False")
+    ids = images.docker("ps", "--all", "--quiet", *filters).split()
+    containers: list[dict[str, Any]] = json.loads(images.docker("inspect", *ids)) if ids else []
+    return containers
+
+
+def _with_data(project: Project) -> set[str]:
     label = f"label={_PROJECT_LABEL}={project.name}"
-    ids = images.docker("ps", "--all", "--quiet", "--filter", label).split()
-    found: list[dict[str, Any]] = json.loads(images.docker("inspect", *ids)) if ids else []
-    return found
+    volumes = images.docker("volume", "ls", "--quiet", "--filter", label).split()
+    return {volume.removeprefix(f"{project.name}_") for volume in volumes}
+
+
+def _replica(container: dict[str, Any]) -> str:
+    """Return the suffix of a container's host name, as compose/images/start does: "", "-2", "-3", ..."""
+    number = container["Config"]["Labels"].get("com.docker.compose.container-number", "1")
+    return "" if number == "1" else f"-{number}"
 
 
 def _host(project: Project, service: str) -> str:
@@ -287,7 +341,7 @@ class _Compose:
         """
         left_out = sorted(
             name
-            for name in self._with_data()
+            for name in _with_data(self._project)
             if name.startswith("broker") and name not in self._project.services
         )
         if left_out:
@@ -305,16 +359,15 @@ class _Compose:
             PreflightError: The project has data and ``requested`` is another Debian release, whose RabbitMQ
                 and Valkey versions may be unable to read the data (see docs/howto/brokers.md).
         """
-        file = self._project.environment_file
-        if not self._with_data():
-            image = None
-        elif file.exists():
-            image = plan.broker_image_in(file)
-        else:  # `.cluster` was deleted, but the containers still record their image.
-            image = next((container["Config"]["Image"] for container in _containers(self._project)), None)
-        if image is None:
+        project = self._project
+        has = folder.debian_of(project.folder)
+        if not has and project.environment_file.exists():  # 1.0.0rc1 had the images' tags there
+            has = compose_images.release_in(project.environment_file.read_text(encoding="utf-8"))
+        if not has:  # if `.cluster` was deleted, the containers still record their image
+            tags = (container["Config"]["Image"] for container in _containers(project))
+            has = compose_images.release_in(" ".join(tags))
+        if not has or not _with_data(project):
             return requested or images.COMPOSE_RELEASES[0]
-        has = compose_images.release_of(image)
         if requested not in {None, has}:
             raise PreflightError(
                 f"cannot switch the containers to Debian {requested}: the stored RabbitMQ and result store"
@@ -324,14 +377,36 @@ class _Compose:
             )
         return has
 
-    def up_brokers(self) -> None:
+    def up_servers(self, planned: list[plan.Service], tags: dict[str, str]) -> None:
+        """Start or replace the brokers and the result store."""
+        cluster = self._project.cluster
+        if len(cluster.group("brokers")) > 1:
+            self._up_brokers()
+        wanted = {
+            service.name: {f"{key}={value}" for key, value in service.environment.items()}
+            for service in planned
+        }
+        outdated = {*cluster.group("brokers"), *cluster.group("results")}
+        # This saves a call of Compose after most edits. The call for all services finds other changes.
+        for container in _containers(self._project):
+            config = container["Config"]
+            name = config["Labels"][_SERVICE_LABEL]
+            is_current = (
+                name in outdated and config["Image"] in tags.values() and wanted[name] <= set(config["Env"])
+            )
+            if is_current and _service(name, name, container).state == "running":
+                outdated.remove(name)
+        if outdated:
+            self.up(*sorted(outdated))
+
+    def _up_brokers(self) -> None:
         """Start the brokers in an order that prevents any broker from forming a separate cluster.
 
         Running brokers are replaced one at a time, if needed. Stopped brokers start together, because each
         waits for the broker that stopped last. New brokers start last, when there is a cluster to join.
         """
         names = self._project.cluster.group("brokers")
-        with_data = self._with_data()
+        with_data = _with_data(self._project)
         running = [
             service.name for service in services(self._project) if service.pid and service.name in names
         ]
@@ -340,11 +415,6 @@ class _Compose:
         for together in (*([name] for name in running), stopped, new):
             if together:
                 self.up(*together)
-
-    def _with_data(self) -> set[str]:
-        label = f"label={_PROJECT_LABEL}={self._project.name}"
-        volumes = images.docker("volume", "ls", "--quiet", "--filter", label).split()
-        return {volume.removeprefix(f"{self._project.name}_") for volume in volumes}
 
     def up(self, *names: str) -> None:
         before = self._starts()
@@ -358,6 +428,8 @@ class _Compose:
         """Remove the containers of services that are no longer defined. Call this after `up`."""
         if self._starts().keys() - set(self._project.services):
             self.run("up", "--detach", "--no-recreate", "--remove-orphans")
+        # No container mounts the files of 1.0.0rc1 any more.
+        shutil.rmtree(self._project.cluster.state_dir / "files", ignore_errors=True)
 
     def run(self, *arguments: str) -> None:
         """Run a Compose command. On failure, raise DeployError with the logs of unhealthy services."""
@@ -371,7 +443,7 @@ class _Compose:
             )
 
     def _next_step(self, output: str) -> str:
-        if "address already in use" in output:
+        if "address already in use" in output or "port is already allocated" in output:
             return f"a port is in use: change port_base at {self._project.cluster.ports_place}"
         return f"check the logs, then run the command again: {self.command_line('logs')}"
 
@@ -379,8 +451,11 @@ class _Compose:
         return f"{' '.join(self._command)} --env-file {self._project.environment_file} {verb}"
 
     def _call(self, *arguments: str) -> subprocess.CompletedProcess[str]:
+        # Without files, Compose finds everything by its labels, even the volumes of removed services.
+        files = [f"--env-file={self._project.environment_file}"] if arguments[0] == "up" else []
         return subprocess.run(
-            [*self._command, "--ansi=never", "--env-file", str(self._project.environment_file), *arguments],
+            [*self._command, "--ansi=never", f"--project-name={self._project.name}", *files, *arguments],
+            env={name: value for name, value in os.environ.items() if name != plan.FILES_VARIABLE},
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
@@ -399,7 +474,7 @@ class _Compose:
 
 
 def _apply_definitions(cluster: Cluster, secrets: Secrets) -> None:
-    """Import users, queues and policies into RabbitMQ, which loads them by itself only on first boot.
+    """Import users, queues and policies into RabbitMQ, which loads them by itself only at boot.
 
     Then delete the obsolete bindings, which an import keeps.
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-import shutil
 import subprocess
+import tarfile
 import tempfile
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -22,7 +23,7 @@ from clusterkit.runtime._config.app_choices import SCHEDULER_VARIABLE
 from clusterkit.runtime._deploy.environment import VARIABLE
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
     from clusterkit.ops.build.images import ComposeRelease
     from clusterkit.ops.build.release import Release
@@ -36,8 +37,13 @@ if TYPE_CHECKING:
 _PYTHONS: Final[dict[ComposeRelease, str]] = {"trixie": "3.13", "forky": "3.14"}
 #: The Debian release to fetch Compose from. Its binary also runs on the other releases.
 _DEBIAN_OF_COMPOSE: Final = "trixie"
-#: Label for finding and removing these images.
-LABEL: Final = "clusterkit.image"
+#: Image, which is also a stage of its Dockerfile -> its build context in `compose/images/`.
+CONTEXTS: Final = {"broker": "broker", "results": "results", "flower": "worker", "worker": "worker"}
+#: The folders below `releases` with the app's and Flower's environments. They are not named after the
+#: release, so that releases share the layer with the dependencies.
+APP_FOLDER: Final = "current"
+HELPERS_FOLDER: Final = "helpers"
+_PYTHON: Final = f"/opt/clusterkit/releases/{APP_FOLDER}/venv/bin/python"
 _DIGITS: Final = 12
 #: Timeout in seconds for building an image, including downloads. A build usually takes 5 to 20 s.
 _BUILD_DEADLINE: Final = 900
@@ -47,14 +53,10 @@ _IMPORT_DEADLINE: Final = 300
 _TAIL: Final = 25
 
 
-def target(debian: ComposeRelease) -> Target:
-    """Return the Python version and CPU architecture of containers that run the given Debian release."""
-    return Target(_PYTHONS[debian], images.docker("info", "--format", "{{.Architecture}}").strip())
-
-
-def cores() -> int:
-    """Return the number of CPU cores available to containers."""
-    return int(images.docker("info", "--format", "{{.NCPU}}"))
+def target(debian: ComposeRelease, machine: str = "") -> Target:
+    """Return the platform of containers with a Debian release. ``machine`` defaults to the engine's CPU."""
+    machine = machine or images.docker("info", "--format", "{{.Architecture}}").strip()
+    return Target(_PYTHONS[debian], "aarch64" if machine == "arm64" else machine)  # macOS's name
 
 
 def memory() -> int:
@@ -62,8 +64,62 @@ def memory() -> int:
     return int(images.docker("info", "--format", "{{.MemTotal}}")) // (1024 * 1024)
 
 
-def ensure(cluster: Cluster, release: Release, debian: ComposeRelease, report: Report) -> dict[str, str]:
-    """Build the broker, result store and worker images that are missing. Return all their tags by name.
+@dataclass(frozen=True)
+class Sources:
+    """What the images are built from: ``files`` by `CONTEXT/PATH`, and the build ``arguments`` by image."""
+
+    debian: ComposeRelease
+    files: dict[str, bytes]
+    arguments: dict[str, dict[str, str]]
+
+
+def sources(cluster: Cluster, release: Release, debian: ComposeRelease) -> Sources:
+    """Return the build contexts for ``release``, which was built for one platform."""
+    folder = resources.KIT / "compose" / "images"
+    files = {
+        f"{context}/{file.name}": file.read_bytes()
+        for context in CONTEXTS.values()
+        for file in (*(folder / context).iterdir(), folder / "start")
+    }
+    (archive,) = release.archives.values()
+    with tarfile.open(archive) as tar:
+        members = {member.name: file.read() for member in tar if (file := tar.extractfile(member))}
+    app = members["app.txt"].decode().strip()
+    files[f"worker/wheels/app/{app}"] = members.pop(app)
+    files["worker/wheels/app/release"] = f"{release.id}\n".encode()
+    for name, content in members.items():
+        if name.startswith("helpers/"):
+            files[f"worker/wheels/{name}"] = content
+        elif not name.endswith(".txt"):  # those lists change with the app's version
+            files[f"worker/wheels/dependencies/{name}"] = content
+    server: dict[str, str] = {"DEBIAN": debian}
+    flower = server | {"SYSTEM_PACKAGES": " ".join(cluster.system_packages)}
+    worker = flower | {"WRITABLE": " ".join(writable(cluster))}
+    return Sources(debian, files, {"broker": server, "results": server, "flower": flower, "worker": worker})
+
+
+def writable(cluster: Cluster) -> list[str]:
+    """Return the directories that any worker node may write to."""
+    return sorted({path for node in cluster.worker_nodes for path in cluster.writable_by(node)})
+
+
+def write_files(folder: Path, files: Mapping[str, bytes]) -> None:
+    """Write each of ``files`` atomically, unless it is unchanged. Any user of a container can read them."""
+    for name, content in files.items():
+        path = folder / name
+        for parent in reversed(path.parents):
+            if not parent.exists():
+                parent.mkdir()
+                parent.chmod(0o755)
+        if not path.exists() or path.read_bytes() != content:
+            temporary = path.with_name(f"{path.name}.part")
+            temporary.write_bytes(content)
+            temporary.rename(path)
+        path.chmod(0o755 if content.startswith(b"#!") else 0o644)
+
+
+def ensure(sources: Sources, report: Report) -> dict[str, str]:
+    """Build the images that are missing. Return all their tags by name.
 
     Each tag contains a digest of the build inputs, so an image is rebuilt only when its inputs change.
 
@@ -72,48 +128,47 @@ def ensure(cluster: Cluster, release: Release, debian: ComposeRelease, report: R
         ReleaseError: The app cannot be installed in the worker image.
         DeployError: The broker or result store image cannot be built.
     """
-    base = images.docker(
-        "image", "inspect", "--format", "{{.Id}}", images.ensure_base(debian, report)
-    ).strip()
-    folder = resources.KIT / "compose" / "images"
+    debian = sources.debian
+    base = images.docker("image", "inspect", "--format", "{{.Id}}", images.ensure_base(debian, report))
 
-    def image(name: str, extra_files: dict[str, Path], **arguments: str) -> str:
-        files = {file.name: file for file in (*(folder / name).iterdir(), folder / "start")} | extra_files
-        tag = f"clusterkit-{name}:{debian}-{_digest(base, arguments, files)}"
+    def image(name: str, *unused: str) -> str:
+        files = {
+            path: content
+            for path, content in sources.files.items()
+            if path.startswith(f"{CONTEXTS[name]}/") and not path.startswith(unused)
+        }
+        tag = f"clusterkit-{name}:{debian}-{_digest(base, sources.arguments[name], files)}"
         if not images.docker("image", "ls", "--quiet", tag):
             report(f"building the image {name} on Debian {debian}")
-            with tempfile.TemporaryDirectory() as context:
-                for file_name, file in files.items():
-                    shutil.copy(file, Path(context) / file_name)
-                options = (
-                    f"--build-arg={key}={value}" for key, value in {"DEBIAN": debian, **arguments}.items()
-                )
-                _build(["--tag", tag, "--label", f"{LABEL}={name}", *options, context], name)
+            options = [f"--tag={tag}", f"--target={name}"]
+            options += [f"--build-arg={key}={value}" for key, value in sources.arguments[name].items()]
+            with tempfile.TemporaryDirectory() as folder:
+                write_files(Path(folder), files)
+                _build([*options, f"{folder}/{CONTEXTS[name]}"], name)
         return tag
 
-    tags = {name: image(name, {}) for name in ("broker", "results")}
-    archive = {"release.tar": release.archives[target(debian)]}
-    packages = " ".join(cluster.system_packages)
+    tags = {name: image(name) for name in ("broker", "results")}
     try:
-        return {**tags, "worker": image("worker", archive, RELEASE=release.id, SYSTEM_PACKAGES=packages)}
+        tags["worker"] = image("worker")
     except DeployError as error:
         raise ReleaseError(
             f"the app cannot be installed in the image; the running release was not changed:\n{error}",
             next_step="fix the app, app_source or system_packages and run the command again",
         ) from error
+    return tags | {"flower": image("flower", "worker/wheels/app/", "worker/wheels/dependencies/")}
 
 
-def release_of(tag: str) -> ComposeRelease:
-    """Return the Debian release that the image ``tag`` is based on."""
-    return next(debian for debian in images.COMPOSE_RELEASES if f":{debian}-" in tag)
+def release_in(text: str) -> ComposeRelease | None:
+    """Return the Debian release of the image tags in ``text``, or None if it has no such tag."""
+    return next((debian for debian in images.COMPOSE_RELEASES if f":{debian}-" in text), None)
 
 
-def _digest(base: str, arguments: dict[str, str], files: dict[str, Path]) -> str:
+def _digest(base: str, arguments: dict[str, str], files: dict[str, bytes]) -> str:
     """Return a digest of an image's inputs: the base image's id, build arguments and build context."""
     digest = hashlib.sha256(f"{base} {sorted(arguments.items())}".encode())
-    for name, file in sorted(files.items()):
-        digest.update(f"{name} {file.stat().st_mode & 0o111:o} {file.stat().st_size}\n".encode())
-        digest.update(file.read_bytes())
+    for name, content in sorted(files.items()):
+        digest.update(f"{name} {len(content)}\n".encode())
+        digest.update(content)
     return digest.hexdigest()[:_DIGITS]
 
 
@@ -129,7 +184,7 @@ def _build(options: list[str], name: str) -> None:
         )
 
 
-def manifest(cluster: Cluster, image: str, release: str, environment: AppEnvironment) -> Manifest:
+def manifest(cluster: Cluster, image: str, environment: AppEnvironment) -> Manifest:
     """Import the Celery app in a container of ``image``, and return a description of the app and its tasks.
 
     The import is not part of the image build, because the image would retain the app's environment variables.
@@ -137,10 +192,9 @@ def manifest(cluster: Cluster, image: str, release: str, environment: AppEnviron
     Raises:
         ReleaseError: The app cannot be imported.
     """
-    python = f"/opt/clusterkit/releases/{release}/venv/bin/python"
     given = environment.to_ansible()[app_environment.COMMON]
-    unpack = ["-I", "-m", "clusterkit.runtime._deploy.environment", python] if given else []
-    command = [f"--entrypoint={python}", image, *unpack, "-m", "clusterkit.runtime._deploy.manifest"]
+    unpack = ["-I", "-m", "clusterkit.runtime._deploy.environment", _PYTHON] if given else []
+    command = [f"--entrypoint={_PYTHON}", image, *unpack, "-m", "clusterkit.runtime._deploy.manifest"]
     command.insert(0, f"--env={SCHEDULER_VARIABLE}={cluster.app_scheduler}")
     arguments = [cluster.celery_app, *filter(None, [cluster.outbox])]
     try:
@@ -152,13 +206,13 @@ def manifest(cluster: Cluster, image: str, release: str, environment: AppEnviron
         )
     except DeployError as error:
         raise routes.import_failure(
-            "the app cannot be imported; the running release was not changed:", str(error)
+            "the app cannot be imported; the running release was not changed:", str(error), cluster
         ) from error
     found: Manifest = json.loads(output)
     return found
 
 
-def run_hook(network: str, image: str, release: str, order: str) -> str:
+def run_hook(network: str, image: str, order: str) -> str:
     """Run a deployment hook, such as a database migration, in a container of ``image``. Return its output.
 
     ``order`` describes the hook, and is passed to `clusterkit.runtime._deploy.hook` on stdin. If ``network``
@@ -169,7 +223,7 @@ def run_hook(network: str, image: str, release: str, order: str) -> str:
     return images.docker(
         *("run", "--rm", "--interactive", *hardened, f"--network={network if exists else 'bridge'}"),
         "--workdir=/opt/clusterkit/worker",
-        f"--entrypoint=/opt/clusterkit/releases/{release}/venv/bin/python",
+        f"--entrypoint={_PYTHON}",
         *(image, "-I", "-m", "clusterkit.runtime._deploy.hook"),
         deadline=None,  # Each hook command has its own timeout.
         stdin=order,

@@ -123,25 +123,30 @@ def texts(
     }
 
 
-def copy_libraries(producer: Producer, file: ClusterFile, folder: Path) -> list[Path]:
-    """Copy redis-py into the export in ``folder``, if ``producer`` reads the cluster's results.
+def libraries(producer: Producer, file: ClusterFile) -> dict[str, bytes]:
+    """Return a copy of redis-py by relative path, if ``producer`` reads the cluster's results.
 
-    An app that had another result backend, or none, lacks it. Return the new directory, if there is one.
+    An app that had another result backend, or none, lacks it.
     """
-    libraries = folder / _PACKAGE / "libraries"
-    if libraries.exists():
-        shutil.rmtree(libraries)
     if file.app_backend or not producer.results:
-        return []
-    for name in _LIBRARIES:
-        for path in metadata.files(name) or ():
-            if path.suffix != ".pyc":
-                (libraries / path).parent.mkdir(parents=True, exist_ok=True)
-                shutil.copyfile(path.locate(), libraries / path)
+        return {}
+    paths = (path for name in _LIBRARIES for path in metadata.files(name) or () if path.suffix != ".pyc")
+    files = {str(path): path.read_binary() for path in paths}
     # Before Python 3.11.3, as on Debian 12, redis-py imports this backport for its asyncio client.
-    (libraries / "async_timeout.py").write_text("from asyncio import timeout\n", encoding="utf-8")
-    (libraries / ".gitignore").write_text("*\n", encoding="utf-8")
-    return [libraries]
+    files["async_timeout.py"] = b"from asyncio import timeout\n"
+    files[".gitignore"] = b"*\n"
+    return {f"{_PACKAGE}/libraries/{name}": content for name, content in files.items()}
+
+
+def copy_libraries(producer: Producer, file: ClusterFile, folder: Path) -> list[Path]:
+    """Write `libraries` into the export in ``folder``. Return the new directory, if there is one."""
+    directory = folder / _PACKAGE / "libraries"
+    if directory.exists():
+        shutil.rmtree(directory)
+    for name, content in libraries(producer, file).items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(content)
+    return [directory] if directory.exists() else []
 
 
 def _broker(file: ClusterFile) -> dict[str, Any]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.common.errors import ReleaseError
@@ -27,13 +28,34 @@ _CORRECT_APP: Final = (
 _NEXT_STEP: Final = re.compile(r"\n[ \t]*next:  (.*)")
 
 
-def import_failure(title: str, output: str) -> ReleaseError:
+def import_failure(title: str, output: str, cluster: Cluster) -> ReleaseError:
     """Return the error for a failed import check that printed ``output``, with the check's own next step."""
     steps = _NEXT_STEP.findall(output)
-    return ReleaseError(
-        f"{title}\n{import_error.cause_first(_NEXT_STEP.sub('', output))}",
-        next_step=steps[-1] if steps else _CORRECT_APP,
-    )
+    details = import_error.cause_first(_NEXT_STEP.sub("", output))
+    if path := _left_out(details.strip().partition("\n")[0], cluster):
+        cure = (
+            f"add {path} to the app's wheel, or deploy the whole folder with `package = false` under"
+            " [tool.uv] in pyproject.toml"
+        )
+        return ReleaseError(
+            f"{title}\n{path} is in the project, but not in the release: {cure}\n{details}",
+            next_step=f"{cure}. Git must not ignore it (docs/howto/bring-your-own-app.md)",
+        )
+    return ReleaseError(f"{title}\n{details}", next_step=steps[-1] if steps else _CORRECT_APP)
+
+
+def _left_out(cause: str, cluster: Cluster) -> str:
+    """Return the project's file or folder with the module that the error ``cause`` misses, or ""."""
+    missing = re.search(r"No module named '(\w[\w.]*)'", cause)
+    if missing and cluster.app.kind == "path":
+        folder = Path(cluster.app.location)
+        module = missing[1].replace(".", "/")
+        for name in (module, f"src/{module}"):
+            if (folder / f"{name}.py").exists():
+                return f"{name}.py"
+            if any(folder.glob(f"{name}/*.py")):
+                return f"{name}/"
+    return ""
 
 
 def derived(cluster: Cluster, manifest: Manifest, notify: Callable[[str], None]) -> Cluster:

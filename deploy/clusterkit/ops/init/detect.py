@@ -6,20 +6,24 @@ The code is parsed, not imported: its dependencies are not installed, and an imp
 from __future__ import annotations
 
 import ast
+import os
 import re
 import warnings
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import product
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from pydantic import TypeAdapter, ValidationError
 
 from clusterkit.ops.build import plain_folder, project, python_version
+from clusterkit.ops.build.declared.services import Project
+from clusterkit.ops.init.translate import Translation, translate
 from clusterkit.ops.inventory.model.app import checked_source, locations
 from clusterkit.ops.inventory.model.fields import PYTHONS, AppName, queue_name
 from clusterkit.ops.inventory.paths import PROJECT_FILES
+from clusterkit.runtime._checks.rules import every
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
@@ -34,6 +38,7 @@ _LAZY: Final = re.compile(rb"^([ \t]*)lazy +(?=(from|import) )", re.MULTILINE)
 _QUEUE_SETTING: Final = re.compile(
     r"(celery_|task_)+(default_queue|queues|routes)|.*beat_schedule", re.IGNORECASE
 )
+_ADDRESS: Final = re.compile(r"://|host|server", re.IGNORECASE)
 _SENDERS: Final = {"apply_async", "apply_async_on_commit", "send_task", "signature", "set", "retry"}
 #: An image such as `python:3.13-slim` or `uv:python3.13-trixie`, or a build argument for its tag.
 _DOCKERFILE: Final = r"^(?:FROM .*\bpython:?|ARG +PYTHON_VER\w*=\W?)(3\.\d+)"
@@ -65,6 +70,28 @@ class Detected:
     """The value for `python`, or "" if each release should decide."""
     python_note: str
     """The Python version and where it was found, for the user."""
+    default_queue: str = "celery"
+    declared: Translation = field(default_factory=Translation)
+    """What the Compose files or the Procfile say."""
+    warnings: tuple[str, ...] = ()
+
+    def all_queues(self) -> list[str]:
+        """Return the queues that the code or a worker's command names."""
+        listed = (queue for node in self.declared.nodes for queue in node.get("queues", ()))
+        return sorted({*self.queues, *self.sent_to, *listed})
+
+    def nodes(self) -> list[dict[str, Any]]:
+        """Return the `worker_nodes`: the declared workers, and one for the queues that those leave out."""
+        nodes = self.declared.nodes or [{"name": "default"}]
+        remaining = list(self.sent_to)
+        if listed := {queue for node in nodes for queue in node.get("queues", ())}:
+            remaining = sorted({self.default_queue, *self.queues, *self.sent_to} - listed)
+            if not all("queues" in node for node in nodes):
+                # Unlike a worker without -Q, a node without `queues` would take the other nodes' tasks too.
+                queues = sorted({self.default_queue, *remaining})
+                return [node | {"queues": node.get("queues", queues)} for node in nodes]
+        extra = {"name": "extra", "pool": "prefork", "concurrency": 1, "queues": remaining}
+        return [*nodes, extra] if remaining else nodes
 
 
 def detect(root: Path, app: str = "") -> Detected:
@@ -80,11 +107,54 @@ def detect(root: Path, app: str = "") -> Detected:
         if path.suffix == ".py" and not _is_skipped(path.relative_to(root), root)
     )
     modules = {path: tree for path in files if (tree := _parse(path))}
-    app, folder = _named_app(app, files, root) if app else _only_app(modules, root)
+    services = Project(root)
+    declared = translate(services, app)
+    worker = declared.worker
+    if declared.app:
+        built = [path for path in files if worker and path.is_relative_to(worker.folder)]
+        app, folder = _named_app(declared.app, built or files, root)
+    else:
+        app, folder = _only_app(modules, root, services.warnings)
     nodes = [node for path, tree in modules.items() if path.is_relative_to(folder) for node in ast.walk(tree)]
     queues = _valid(queue for node in nodes for queue in _configured_queues(node))
     sent_to = _valid(queue for node in nodes for queue in _option(node, _SENDERS) if queue not in queues)
-    return Detected(app, folder, queues, sent_to, *_python(folder, root))
+    defaults = _valid(
+        queue
+        for node in nodes
+        for setting, value in _pairs(node)
+        if _QUEUE_SETTING.fullmatch(setting) and setting.lower().endswith("default_queue")
+        for queue in _strings([value])
+    )
+    if worker and worker.image.python:
+        python = _supported(worker.image.python, worker.image_place)
+    else:
+        python = _python(folder, root)
+    own_files = [path for path in files if path.is_relative_to(folder)]
+    problems = (*services.warnings, *_left_behind(services, declared, own_files))
+    return Detected(
+        app, folder, queues, sent_to, *python, min(defaults, default="celery"), declared, problems
+    )
+
+
+def _left_behind(services: Project, declared: Translation, files: list[Path]) -> Iterator[str]:
+    """Yield warnings about what the workers have only in Compose. ``files`` are the app's modules."""
+    if not declared.worker:
+        return
+    yield from dict.fromkeys(declared.worker.warnings)
+    values = {name: variable.value for name, variable in declared.worker.variables.items()}
+    uses = services.host_uses(values)
+    for path in files:
+        text = path.read_text(errors="replace") if services.hosts and os.access(path, os.R_OK) else ""
+        for number, line in enumerate(text.splitlines(), 1):
+            is_candidate = _ADDRESS.search(line) and not line.lstrip().startswith("#")
+            # A default in the code does not count if the line's variable is set.
+            if is_candidate and values.keys().isdisjoint(re.findall(r"""[(\[]["'](\w+)""", line)):
+                host = services.host_in(line)
+                uses += [f"{path.relative_to(services.root)}:{number} names the host {host}"] if host else []
+    rules = {rule.id: rule for rule in every()}
+    for name, subjects in (("compose-host", uses), ("shared-volume", list(services.shared_volumes()))):
+        if subjects:
+            yield "\n  ".join([f"{rules[name].title}:", *subjects, f"fix: {rules[name].fix}"])
 
 
 def of_package(root: Path, app: str, package: str) -> Detected:
@@ -132,11 +202,14 @@ def _named_app(app: str, files: list[Path], root: Path) -> tuple[str, Path]:
     except ValidationError as error:
         raise BadInputError(str(error.errors()[0]["ctx"]["error"])) from None
     module = app.partition(":")[0].replace(".", "/")
-    candidates = [path for path in files if path.match(f"{module}.py") or path.match(f"{module}/__init__.py")]
-    return app, _project_of(min(candidates, key=lambda path: len(path.parts)), root) if candidates else root
+    # The last part may be an attribute, as in `main.celery`.
+    for name in (module, module.rpartition("/")[0]):
+        if paths := [path for path in files if path.match(f"{name}.py") or path.match(f"{name}/__init__.py")]:
+            return app, _project_of(min(paths, key=lambda path: len(path.parts)), root)
+    return app, root
 
 
-def _only_app(modules: Modules, root: Path) -> tuple[str, Path]:
+def _only_app(modules: Modules, root: Path, unread: list[str]) -> tuple[str, Path]:
     nodes = [node for tree in modules.values() for node in ast.walk(tree)]
     makers = _makers(nodes)
     imports = [node for node in nodes if isinstance(node, ast.ImportFrom) and not node.level]
@@ -149,8 +222,9 @@ def _only_app(modules: Modules, root: Path) -> tuple[str, Path]:
     if len(found) == 1:
         return next(iter(found.values()))
     names = ", ".join(f"{name} ({path.relative_to(root)})" for (path, _), (name, _) in found.items())
+    problem = f"found several Celery apps: {names}" if found else f"found no Celery app in {root}"
     raise BadInputError(
-        f"found several Celery apps: {names}" if found else f"found no Celery app in {root}",
+        "\n  ".join([problem, *unread]),
         next_step="pass the name that you use with celery -A, as in --app mycompany.worker:app;"
         " for an app from PyPI, add --package NAME==VERSION",
     )
@@ -281,9 +355,15 @@ def _python(folder: Path, root: Path) -> tuple[str, str]:
         if len(found) > 1:
             return "", f"not set, because {' and '.join(sorted(found.values()))} name different versions"
         for version, name in found.items():
-            if version in PYTHONS:
-                return version, f"{version}, from {name}"
-            return "", f"each host's own, because {version} from {name} is not supported"
+            return _supported(version, name)
     if required := plain_folder.pyproject(folder).get("project", {}).get("requires-python"):
         return "", f"{required}, from pyproject.toml"
     return "", "each host's own"
+
+
+def _supported(version: str, place: str) -> tuple[str, str]:
+    if version in PYTHONS:
+        return version, f"{version}, from {place}"
+    # The closest version is the most likely to have wheels for the app's pins.
+    closest = min(PYTHONS, key=lambda other: abs(int(other[2:]) - int(version[2:])))
+    return closest, f"{closest}, because {version} from {place} is not supported"

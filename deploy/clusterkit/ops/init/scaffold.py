@@ -17,16 +17,19 @@ import jinja2
 import yaml
 
 from clusterkit.ops.build import app_wheel, plain_folder
+from clusterkit.ops.build.declared.services import Project
 from clusterkit.ops.build.tools import run
+from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.init.detect import Detected, detect, of_package
+from clusterkit.ops.init.translate import translate
 from clusterkit.ops.inventory import loader, project_root, schema
 from clusterkit.ops.inventory.model import PORT_OFFSETS
 from clusterkit.ops.inventory.model.existing import GUIDE
 from clusterkit.ops.inventory.project_root import CLUSTERS, SHARED_SETTINGS
 from clusterkit.runtime import __version__
 from clusterkit.runtime.contract.cluster_file import STATE_DIRECTORY
-from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.errors import BadInputError, ClusterkitError
 
 _CLUSTERS: Final = ("local", "production")
 _IGNORED: Final = (
@@ -77,15 +80,20 @@ def init(
         done = Initialized(None)
         if not loader.clusters(root):
             done.found = of_package(root, app, package) if package else detect(root, app)
-        new = _inventories(root, done.found, existing, package) if done.found else {}
+            done.warnings += done.found.warnings
+        new = _inventories(root, done.found, existing, package) if done.found else _missing_secrets(root)
         new |= schema.documents(root / CLUSTERS) | (_workflow(root) if github else {})
         additions = {root / ".gitignore": _ignore_lines(root / ".gitignore")}
+        worker = done.found.declared.worker if done.found else None
+        if (worker and worker.image_place) or any(root.glob("Dockerfile*")):  # for its `COPY . .`
+            additions[root / ".dockerignore"] = _ignore_lines(root / ".dockerignore")
         if not done.found:
             done.warnings.append(f"{CLUSTERS} already has inventories, which were left unchanged")
         elif not package:
             additions |= _packaging(root, done.found, done.warnings)
-        done.files |= {path: _create(path, text) for path, text in new.items()}
         done.files |= {path: _append(path, text) for path, text in additions.items()}
+        # After .gitignore, which must cover the secrets from the start.
+        done.files |= {path: _create(path, text) for path, text in new.items()}
     except OSError as error:
         raise BadInputError(
             f"cannot read or write {error.filename}: {error.strerror}",
@@ -98,6 +106,7 @@ def _create(path: Path, text: str) -> str:
     if os.path.lexists(path):
         return "kept"
     path.parent.mkdir(parents=True, exist_ok=True)
+    path.touch(0o600 if path.name == loader.SECRETS_FILE else 0o666)
     path.write_text(text, encoding="utf-8")
     return "created"
 
@@ -118,30 +127,70 @@ def _render(template: str, **values: Any) -> str:
         keep_trailing_newline=True,
     )
     environment.filters["yaml"] = lambda value: yaml.safe_dump(
-        value, default_flow_style=True, width=10_000
+        value, default_flow_style=True, width=10_000, sort_keys=False
     ).splitlines()[0]
+    environment.filters["quoted"] = lambda text: json.dumps(text, ensure_ascii=False)
     return environment.get_template(f"{template}.yml.j2").render(values)
 
 
 def _inventories(root: Path, found: Detected, existing: str, package: str) -> dict[Path, str]:
     source = [package] if package else os.path.relpath(found.folder, root / CLUSTERS / "local")
-    files = {root / SHARED_SETTINGS: _render("shared", found=found, source=source, version=__version__)}
-    for name in _CLUSTERS:
+    nodes = found.nodes()
+    # Compose cannot resize a node.
+    fixed = [
+        node | {"concurrency": node["concurrency"]["max"]}
+        if isinstance(node.get("concurrency"), dict)
+        else node
+        for node in nodes
+    ]
+    files = {
+        root / SHARED_SETTINGS: _render(
+            "shared", found=found, nodes=fixed, source=source, version=__version__
+        )
+    }
+    port_bases = {"local": _port_base(root)}
+    port_bases["compose"] = _port_base(root / "compose", taken=port_bases["local"])
+    for name in (*_CLUSTERS, "compose"):
         folder = root / CLUSTERS / name
         files[folder / "group_vars" / "all.yml"] = _render(
-            name, found=found, port_base=_port_base(root), existing=name == existing
+            name, found=found, nodes=nodes, port_base=port_bases.get(name), existing=name == existing
         )
-        files[folder / loader.HOSTS_FILE] = _render(f"{name}-hosts", existing=name == existing)
+        if name == "compose":
+            hosts = (resources.KIT / CLUSTERS / name / loader.HOSTS_FILE).read_text(encoding="utf-8")
+            files[folder / loader.HOSTS_FILE] = (
+                f"# yaml-language-server: $schema=../hosts.schema.json\n{hosts}"
+            )
+        else:
+            files[folder / loader.HOSTS_FILE] = _render(f"{name}-hosts", existing=name == existing)
+        if found.declared.secrets and name != "production":
+            files[folder / loader.SECRETS_FILE] = yaml.safe_dump(found.declared.secrets)
     return files
 
 
-def _port_base(root: Path) -> int:
+def _missing_secrets(root: Path) -> dict[Path, str]:
+    """Return the secrets files that an earlier `init` took from the project, and that a new clone lacks."""
+    files = {}
+    for name in ("local", "compose"):
+        file = root / CLUSTERS / name / loader.SECRETS_FILE
+        with suppress(ClusterkitError):  # other commands report a missing or invalid inventory
+            cluster = loader.load(name, root)
+            wanted = [key for key, source in cluster.secrets.items() if source.file == file.name]
+            if wanted and not file.exists():
+                declared = translate(Project(root), cluster.celery_app).secrets
+                if values := {key: declared[key] for key in wanted if key in declared}:
+                    files[file] = yaml.safe_dump(values)
+    return files
+
+
+def _port_base(root: Path, taken: int = 0) -> int:
     """Choose `port_base`, the start of a local cluster's port range, from a hash of the path ``root``.
 
-    Ranges in which a port is already in use are skipped.
+    Ranges in which a port is already in use are skipped, and so is the base ``taken``.
     """
     start = zlib.crc32(bytes(root)) % len(PORT_BASES)
     for base in chain(PORT_BASES[start:], PORT_BASES[:start]):
+        if base == taken:
+            continue
         with suppress(OSError):
             for offset in PORT_OFFSETS.values():
                 socket.create_server(("127.0.0.1", base + offset)).close()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Annotated, Any, Final
 
-from pydantic import AfterValidator, BeforeValidator, model_validator
+from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
 from clusterkit.ops.inventory.strict import Model, none_as_empty
 from clusterkit.ops.inventory.yaml_source import describe_value
@@ -17,7 +17,7 @@ APP_VARIABLES: Final = ("environment", "secrets")
 SYSTEM_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 #: Set by clusterkit, or able to make a service load code from outside its release.
-_RESERVED_VARIABLES = re.compile(r"CLUSTERKIT_.*|PYTHONPATH|PYTHONHOME|NOTIFY_SOCKET")
+RESERVED_VARIABLES = re.compile(r"CLUSTERKIT_.*|PYTHONPATH|PYTHONHOME|NOTIFY_SOCKET")
 _NO_SOURCE: Final = (
     "must name the source of the secret, not its value. Use"
     " {file: secrets.yml}, {variable: NAME} or {command: pass show NAME}"
@@ -29,7 +29,7 @@ def _variable_name(value: str) -> str:
         raise ValueError(
             f"invalid variable name {value!r}: use letters, digits and _, not starting with a digit"
         )
-    if _RESERVED_VARIABLES.fullmatch(value):
+    if RESERVED_VARIABLES.fullmatch(value):
         raise ValueError(f"{value} is reserved by clusterkit: choose another name")
     return value
 
@@ -130,6 +130,13 @@ VariableValue = Annotated[
 ]
 Environment = Annotated[
     dict[VariableName, VariableValue], BeforeValidator(none_as_empty), AfterValidator(_expand_path)
+]
+EnvFiles = Annotated[
+    tuple[Annotated[str, Field(min_length=1)], ...],
+    Field(strict=False),
+    BeforeValidator(
+        lambda value: [value] if isinstance(value, str) else value, json_schema_input_type=str | list[str]
+    ),
 ]
 Umask = Annotated[str, BeforeValidator(_umask)]
 Secret = Annotated[SecretSource, BeforeValidator(_secret_source)]

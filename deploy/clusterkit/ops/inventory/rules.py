@@ -89,6 +89,12 @@ def problems(written: RawSettings) -> Iterator[Finding]:
         yield from rule(written)
 
 
+def node_problems(node: dict[str, Any]) -> list[Finding]:
+    """Return the conflicts among the keys of one entry of `worker_nodes`."""
+    written = RawSettings({"worker_nodes": [node]}, {}, (), Path(), Path())
+    return [*_options_suit_the_pool(written), *_soft_limit_is_lower(written)]
+
+
 def warnings(written: RawSettings) -> Iterator[Finding]:
     """Yield warnings about settings that have no effect, lose tasks or are deprecated."""
     if written.raw.get("celery_settings") == "stock":
@@ -101,6 +107,11 @@ def warnings(written: RawSettings) -> Iterator[Finding]:
             yield (key,), "has a password, which is committed with this file: use {file: secrets.yml} instead"
     for path, node in written.nodes():
         pool = _pool(node)
+        if node.get("external") and written.raw.get("env_file"):
+            yield (
+                (*path, "external"),
+                "an export omits `env_file`: pass those files where the node is started",
+            )
         if pool == "eventlet":
             yield (*path, "pool"), _EVENTLET
         for key in ("time_limit", "soft_time_limit"):

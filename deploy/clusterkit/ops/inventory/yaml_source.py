@@ -60,10 +60,11 @@ class Document:
     encrypted: bool = False
 
 
-def read(file: Path) -> Document:
+def read(file: Path, *, as_text: bool = False) -> Document:
     """Parse ``file``. Errors are returned in ``Document.problems`` instead of being raised.
 
     An Ansible Vault file is not decrypted: its document has no data and ``encrypted`` is true.
+    With ``as_text``, every scalar but null stays a string, and custom tags and duplicate keys are ignored.
     """
     try:
         text = file.read_text(encoding="utf-8")
@@ -79,7 +80,7 @@ def read(file: Path) -> Document:
         return Document(file, problems=(_syntax_problem(file, error),))
     finally:
         loader.dispose()
-    builder = _Builder(file)
+    builder = _Builder(file, as_text=as_text)
     builder.positions[()] = Position(file)
     data = None if node is None else builder.build(node, ())
     return Document(file, data, builder.positions, tuple(builder.problems))
@@ -120,8 +121,9 @@ def _other_base(written: str, value: float) -> str:
 
 
 class _Builder:
-    def __init__(self, file: Path) -> None:
+    def __init__(self, file: Path, *, as_text: bool) -> None:
         self.file = file
+        self._as_text = as_text
         self.positions: dict[KeyPath, Position] = {}
         self.problems: list[Problem] = []
         self._scalars = yaml.constructor.SafeConstructor()
@@ -139,12 +141,17 @@ class _Builder:
             self._open.pop()
 
     def _value(self, node: yaml.Node, path: KeyPath) -> Any:
-        if not node.tag.startswith(_STANDARD_TAGS):
+        if not self._as_text and not node.tag.startswith(_STANDARD_TAGS):
             return Tagged(node.tag)
         if isinstance(node, yaml.MappingNode):
             return self._mapping(node, path)
         if isinstance(node, yaml.SequenceNode):
             return [self.build(item, (*path, index)) for index, item in enumerate(node.value)]
+        return self._scalar(node, path)
+
+    def _scalar(self, node: yaml.Node, path: KeyPath) -> Any:
+        if self._as_text:
+            return None if node.tag in {f"{_STANDARD_TAGS}null", "!reset"} else node.value
         try:
             value = self._scalars.construct_object(node)
         except (yaml.YAMLError, ValueError) as error:  # such as the date 2025-02-30
@@ -156,7 +163,8 @@ class _Builder:
         return value
 
     def _mapping(self, node: yaml.MappingNode, path: KeyPath) -> dict[str, Any]:
-        self._find_duplicates(node, path)
+        if not self._as_text:  # an anchor that overrides a merged key would count when it is used again
+            self._find_duplicates(node, path)
         result: dict[str, Any] = {}
         try:
             self._scalars.flatten_mapping(node)  # resolves `<<: *anchor`; own keys come after merged ones
@@ -170,7 +178,9 @@ class _Builder:
 
     def _entries(self, node: yaml.MappingNode, path: KeyPath) -> Iterator[tuple[str, yaml.Node, yaml.Node]]:
         for key_node, value_node in node.value:
-            if isinstance(key_node, yaml.ScalarNode) and key_node.tag == f"{_STANDARD_TAGS}str":
+            if isinstance(key_node, yaml.ScalarNode) and (
+                self._as_text or key_node.tag == f"{_STANDARD_TAGS}str"
+            ):
                 yield key_node.value, key_node, value_node
             else:
                 key = f"the key {key_node.value}" if isinstance(key_node, yaml.ScalarNode) else "a key"

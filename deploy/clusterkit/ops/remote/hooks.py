@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.common.output import end_of
 from clusterkit.ops.state import audit, lock
-from clusterkit.ops.state.credentials.app_environment import COMMON
+from clusterkit.ops.state.credentials.app_environment import COMMON, secret_names
 from clusterkit.runtime._config.app_setup import UMASK_VARIABLE
 from clusterkit.runtime._deploy.hook import CommandResult, HookOrder
 from clusterkit.runtime.errors import ClusterkitError, InterruptedByUserError
@@ -122,7 +122,7 @@ class ReleaseHooks:
             time_limit=self.cluster.hooks.time_limit,
             cluster_file=json.dumps(self.cluster_file),
             variables={**self.environment.services[COMMON], **variables, UMASK_VARIABLE: self.cluster.umask},
-            secrets=list(self.cluster.secrets),
+            secrets=secret_names(self.cluster, self.environment.services[COMMON]),
         )
         self.progress.start_step(hook, " && ".join(commands))
         try:

@@ -30,6 +30,7 @@ from clusterkit.ops.remote import orphans, stopping
 from clusterkit.ops.remote.timings import TaskRun
 from clusterkit.ops.state import identity, lock
 from clusterkit.ops.state.credentials import existing
+from clusterkit.ops.state.credentials.app_environment import secret_names
 from clusterkit.ops.state.sharing import shared
 from clusterkit.runtime._deploy.environment import text_of, unpacked
 from clusterkit.runtime._util.redaction import redacted
@@ -574,15 +575,8 @@ class _Listener:
 
 def app_secrets(cluster: Cluster, variables: dict[str, Any]) -> list[str]:
     """Return the app's secrets in ``variables`` and the existing servers' passwords, for redaction."""
-    names = {
-        name
-        for secrets in (cluster.secrets, *(node.secrets for node in cluster.worker_nodes))
-        for name in secrets
-    }
-    services = variables.get("cluster_app_environments", {}).values()
-    values = [
-        text_of(value) for service in services for name, value in unpacked(service).items() if name in names
-    ]
+    services = map(unpacked, variables.get("cluster_app_environments", {}).values())
+    values = [text_of(service[name]) for service in services for name in secret_names(cluster, service)]
     return [*values, *(cluster.existing or existing.recorded(cluster)).passwords]
 
 
@@ -633,6 +627,7 @@ def _error(cluster: Cluster, outcome: Outcome, runner: Any, playbook: str, secre
         return routes.import_failure(
             "the app failed to load, so the release was not activated:",
             redacted(str(outcome.failures[0]), secrets),
+            cluster,
         )
     return app_start_error(outcome, secrets) or PlaybookError(
         redacted("\n".join(map(str, deduplicate(outcome.failures))), secrets),

@@ -119,4 +119,7 @@ class Manifest(_Async, total=False):
     defaults_by_host: dict[str, dict[str, Any]]  # `defaults` on each host that has imported the app
     build_notes: list[str]
     dotenv_only: list[str]  # variables that a `.env` file sets, but not the inventory
+    compose_hosts: list[str]  # a description of each variable that names a service of the app's Compose file
+    shared_volumes: list[str]  # a description of each volume that a worker shares there
+    written: list[str]  # the paths in the release that the app wrote while `clusterkit check` started it
     start_failures: dict[str, str]  # a role that `clusterkit check` has started -> how it failed

@@ -17,9 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import pytest
 
-from clusterkit.runtime._config.capabilities import fitted
 from clusterkit.runtime._setup import configure, join
-from clusterkit.runtime._util.rabbitmq_api import HttpApi
 from clusterkit.runtime.client import ScriptApp
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.testing import _command
@@ -58,7 +56,7 @@ __all__ = [
 ]
 
 _AMQP, _MANAGEMENT, _RESULTS = "5672/tcp", "15672/tcp", "6379/tcp"
-#: Seconds to wait for a container or for the broker's HTTP API. Generous, because CI machines are busy.
+#: Seconds to wait for a container. Generous, because CI machines are busy.
 _TIMEOUT: Final = 300
 
 
@@ -143,13 +141,8 @@ _clusterkit_second_node = _node("second")
 
 
 @pytest.fixture
-def celery_broker_cluster(_clusterkit_images: dict[str, Any], celery_rabbitmq_broker: Any) -> Iterator[Any]:
+def celery_broker_cluster(celery_rabbitmq_broker: Any) -> Iterator[Any]:
     """Provide one RabbitMQ node with the inventory's users, queues and policies."""
-    host, port = celery_rabbitmq_broker.container.get_addr(_MANAGEMENT)
-    user, _, password = _clusterkit_images["login"].partition(":")
-    api = HttpApi(f"http://{host}:{port}", user, password, timeout=_TIMEOUT)
-    version = api.request("GET", "overview")["rabbitmq_version"]
-    api.request("POST", "definitions", fitted(_clusterkit_images["definitions"], version))
     cluster = pytest_celery.CeleryBrokerCluster(celery_rabbitmq_broker)
     yield cluster
     cluster.teardown()

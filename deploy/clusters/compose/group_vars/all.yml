@@ -14,7 +14,7 @@ queues:
   cpu: {}
   io: {}
 
-# Each node is the service worker-<name> in compose/compose.yaml. compose/variants/ has other pools for the io node.
+# Each node becomes the service worker-<name>. compose/variants/ has other pools for the io node.
 worker_nodes:
   - {name: cpu, pool: prefork, queues: [cpu], concurrency: auto}
   - {name: io, pool: prefork, queues: [io], concurrency: 4}

@@ -5,7 +5,9 @@ from __future__ import annotations
 import base64
 import functools
 import hashlib
+import platform
 import shutil
+import sys
 import tarfile
 import threading
 import zipfile
@@ -196,6 +198,20 @@ def test_reports_every_package_that_fails_to_compile(tmp_path: Path, kit: Path) 
     with pytest.raises(ReleaseError, match=r"(?s)no wheel .*paint\.h.*varnish\.h") as refused:
         pack(tmp_path, kit, shop(tmp_path, "paint", "varnish"))
     assert "install the compiler" in refused.value.next_step
+
+
+def test_an_old_pin_leads_with_the_python_or_the_version_that_has_a_wheel(tmp_path: Path, kit: Path) -> None:
+    sdist(tmp_path, "paint", "1", "raise OSError('Could not resolve host')")
+    wheel(tmp_path / "index", "paint", "2")
+    with pytest.raises(ReleaseError, match=r'^set `dependency_overrides: \["paint==2"\]`'):
+        pack(tmp_path, kit, shop(tmp_path, "paint==1"))
+
+    minor = 13 if sys.version_info[:2] == (3, 12) else 12
+    built = wheel(tmp_path / "index", "paint", "1")
+    built.rename(built.with_name(f"paint-1-cp3{minor}-cp3{minor}-manylinux2014_{platform.machine()}.whl"))
+    with pytest.raises(ReleaseError, match=f'^set `python: "3.{minor}"`') as refused:
+        pack(tmp_path, kit, shop(tmp_path, "paint==1"))
+    assert str(refused.value).splitlines()[1:] == ["  paint==1: OSError: Could not resolve host"]
 
 
 def test_falls_back_to_a_version_with_a_wheel_unless_the_version_is_locked(tmp_path: Path, kit: Path) -> None:

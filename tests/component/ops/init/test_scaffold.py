@@ -43,7 +43,7 @@ def contents(folder: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
-@pytest.mark.parametrize("name", ["local", "production", "lab"])
+@pytest.mark.parametrize("name", ["local", "production", "compose", "lab"])
 def test_inventories_load_after_the_project_has_moved(shop: Path, name: str) -> None:
     assert scaffold.init(shop).warnings == []
     labs._write_inventory(Lab("lab", shop), {"h1": "192.0.2.1"})
@@ -68,7 +68,7 @@ def test_an_app_from_an_index_needs_no_code(tmp_path: Path) -> None:
 def test_files_and_their_commented_examples_match_the_schemas_that_they_name(shop: Path) -> None:
     scaffold.init(shop)
     files = list(shop.rglob("*.yml"))
-    assert len(files) == 5
+    assert len(files) == 7
     for file in files:
         text = re.sub(r"^# ([a-z_]+: )", r"\1", file.read_text(), flags=re.MULTILINE)
         file.write_text(re.sub(r"(?m)^rabbitmq_.*", "", text))  # these keys exclude broker_url

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import ipaddress
-import shutil
+import json
 import stat
+import subprocess
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -13,11 +15,12 @@ import pytest
 import yaml
 from rich.console import Console
 
+from clusterkit.ops.build import project as app_project
 from clusterkit.ops.build.images import ComposeRelease
 from clusterkit.ops.cli import compose as cli
-from clusterkit.ops.common.errors import InventoryError, PreflightError
+from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.common.progress import Progress
-from clusterkit.ops.compose import compose
+from clusterkit.ops.compose import compose, export, folder, images
 from clusterkit.ops.compose import plan as composeplan
 from clusterkit.ops.compose.plan import Project, Service
 from clusterkit.ops.inventory import loader
@@ -29,9 +32,7 @@ from clusterkit.runtime.errors import BadInputError, NoClusterError
 
 ROOT = Path(__file__).resolve().parents[4]
 FOLDER = ROOT / "compose"
-VARIANTS = sorted(path.stem for path in (FOLDER / "variants").glob("*.yaml"))
-CORES = 4
-IMAGES = {"broker": "broker:1", "results": "results:1", "worker": "worker:1"}
+SOURCES = images.Sources("trixie", {"worker/wheels/app/a.whl": b""}, {name: {} for name in images.CONTEXTS})
 
 
 @pytest.fixture(scope="module")
@@ -49,21 +50,24 @@ def planned(cluster: Cluster, passwords: Secrets) -> dict[str, Service]:
     return plan(cluster, passwords)
 
 
-def plan(cluster: Cluster, passwords: Secrets, *variants: str) -> dict[str, Service]:
-    project = composeplan.project(cluster, list(variants))
-    return {
-        service.name: service
-        for service in composeplan.services(project, passwords, app_environment.load(cluster), "r1", CORES)
-    }
+def plan(cluster: Cluster, passwords: Secrets, *variants: str, brokers: int = 1) -> dict[str, Service]:
+    project = composeplan.project(cluster, list(variants), brokers)
+    services = composeplan.services(project, passwords, app_environment.load(cluster), "trixie")
+    return {service.name: service for service in services}
 
 
-def compose_services(*variants: str) -> dict[str, dict[str, Any]]:
-    files = [FOLDER / "compose.yaml", *(FOLDER / "variants" / f"{name}.yaml" for name in variants)]
-    merged: dict[str, dict[str, Any]] = {}
-    for file in files:
-        for name, service in yaml.safe_load(file.read_text())["services"].items():
-            merged.setdefault(name, {}).update(service)
-    return merged
+def files_of(project: Project, passwords: Secrets) -> dict[str, bytes]:
+    planned = composeplan.services(project, passwords, app_environment.load(project.cluster), "trixie")
+    return folder.contents(project, planned, SOURCES, {})
+
+
+def exported(cluster: Cluster, passwords: Secrets) -> dict[str, bytes]:
+    return files_of(replace(composeplan.project(cluster, []), exported=True), passwords)
+
+
+def compose_services(cluster: Cluster, brokers: int = 1) -> dict[str, dict[str, Any]]:
+    files = files_of(composeplan.project(cluster, [], brokers), secrets.generate())
+    return dict(yaml.safe_load(files["compose.yaml"])["services"])
 
 
 def test_default_project_has_one_broker_and_the_inventory_nodes(cluster: Cluster) -> None:
@@ -89,9 +93,9 @@ def test_variant_changes_only_the_pool_of_the_io_node(pool: str, cluster: Cluste
 
 
 def test_three_brokers_are_known_to_clients_and_services(cluster: Cluster, passwords: Secrets) -> None:
-    project = composeplan.project(cluster, ["brokers-3"])
+    project = composeplan.project(cluster, [], 3)
     assert project.cluster.group("brokers") == ("broker1", "broker2", "broker3")
-    services = plan(cluster, passwords, "brokers-3")
+    services = plan(cluster, passwords, brokers=3)
     for name in ("broker1", "broker2", "broker3"):
         members = services[name].files["rabbitmq/conf.d/members.conf"]
         assert all(f"@{broker}.compose.internal" in members for broker in ("broker1", "broker2", "broker3"))
@@ -102,36 +106,32 @@ def test_unknown_variant_suggests_a_known_one(cluster: Cluster) -> None:
         composeplan.project(cluster, ["gvent"])
 
 
-def test_reports_node_without_a_compose_service(cluster: Cluster) -> None:
-    more = cluster.worker_nodes[0].model_copy(update={"name": "gpu"})
-    changed = cluster.model_copy(update={"worker_nodes": (*cluster.worker_nodes[1:], more)})
-    with pytest.raises(InventoryError) as caught:
-        composeplan.project(changed, [])
-    assert caught.value.problems == (
-        "compose/compose.yaml has no service worker-gpu",
-        "service worker-cpu: the inventory has no such worker node",
-    )
+def test_each_node_of_the_inventory_becomes_a_service(cluster: Cluster) -> None:
+    node = cluster.worker_nodes[0].model_copy(update={"name": "mail"})
+    changed = cluster.model_copy(update={"worker_nodes": (node,)})
+    assert list(compose_services(changed)) == ["broker1", "store", "worker-mail", "scheduler", "flower"]
+    with pytest.raises(BadInputError, match="worker-io, but the inventory has no such worker node"):
+        composeplan.project(changed, ["gevent"])
 
 
-@pytest.mark.parametrize("variants", [(), ("brokers-3",)])
-def test_publishes_inventory_ports_on_loopback(variants: tuple[str, ...], cluster: Cluster) -> None:
-    for name, service in compose_services(*variants).items():
+def test_publishes_inventory_ports_on_loopback(cluster: Cluster) -> None:
+    for name, service in compose_services(cluster, 3).items():
         for port in service.get("ports", ()):
             address = port.split(":")[0]
             assert ipaddress.ip_address(address).is_loopback
             assert address == cluster.listen_address(name)
 
 
-def test_services_run_with_least_privilege() -> None:
+def test_services_run_with_least_privilege(cluster: Cluster) -> None:
     common = yaml.safe_load((FOLDER / "services.yaml").read_text())["services"]
-    for name, service in compose_services("brokers-3").items():
+    for name, service in compose_services(cluster, 3).items():
         inherited = common[service["extends"]["service"]]
         assert (inherited["read_only"], inherited["cap_drop"]) == (True, ["ALL"]), name
         assert inherited["security_opt"] == ["no-new-privileges:true"], name
         assert inherited["restart"] == "unless-stopped", name
         assert inherited["logging"] == {"driver": "local"}, f"{name} may fill the disk with its log"
         assert inherited["healthcheck"], name
-        assert inherited["stop_grace_period"], name
+        assert service["stop_grace_period"], name
         assert not {"privileged", "cap_add", "network_mode", "pid"} & service.keys(), name
 
 
@@ -142,23 +142,20 @@ def test_no_image_runs_as_root(image: str) -> None:
         for line in (FOLDER / "images" / image / "Dockerfile").read_text().splitlines()
         if line.startswith("USER")
     ]
-    assert len(users) == 1
-    assert users[0].startswith("clusterkit-")
+    assert len(users) == list(images.CONTEXTS.values()).count(image)
+    assert all(user.startswith("clusterkit-") for user in users)
 
 
 def test_services_get_files_and_command_from_their_role(planned: dict[str, Service]) -> None:
-    assert planned.keys() == compose_services().keys()
     broker, store = planned["broker1"], planned["store"]
     assert broker.environment["CLUSTERKIT_COMMAND"].endswith("/rabbitmq-server")
     assert broker.environment["CLUSTERKIT_BESIDE"].startswith("/usr/bin/epmd")
     assert "listeners.tcp.1 = 0.0.0.0:26672" in broker.files["rabbitmq/rabbitmq.conf"]
     assert "port 26379" in store.files["valkey/settings.conf"]
     command = planned["worker-cpu"].environment["CLUSTERKIT_COMMAND"]
-    assert command.startswith("/opt/clusterkit/releases/r1/venv/bin/clusterkit-worker run ")
-    assert (
-        "--hostname cpu@worker --pool ${CLUSTERKIT_POOL} --concurrency ${CLUSTERKIT_CONCURRENCY}" in command
-    )
-    assert planned["worker-cpu"].environment["CLUSTERKIT_CONCURRENCY"] == str(CORES)
+    assert command.startswith("/opt/clusterkit/releases/current/venv/bin/clusterkit-worker run ")
+    assert "--hostname cpu@worker$(replica) --pool $CLUSTERKIT_POOL" in command
+    assert planned["worker-cpu"].environment["CLUSTERKIT_CONCURRENCY"] == "1 * cores + 0"
     assert "/clusterkit-worker run --pidfile= " in planned["scheduler"].environment["CLUSTERKIT_COMMAND"]
     assert " flower " in planned["flower"].environment["CLUSTERKIT_COMMAND"]
 
@@ -212,58 +209,84 @@ def test_fingerprint_covers_all_files_except_the_definitions(
     assert fingerprint(nodes) != fingerprint(planned)  # consumer_timeout follows the longest task
 
 
+def test_an_export_restarts_the_broker_to_apply_a_changed_policy(
+    cluster: Cluster, passwords: Secrets
+) -> None:
+    limit = cluster.queues["cpu"].model_copy(update={"delivery_limit": 5})
+    changed = exported(cluster.model_copy(update={"queues": {**cluster.queues, "cpu": limit}}), passwords)
+    assert changed["secrets/broker1.env"] != exported(cluster, passwords)["secrets/broker1.env"]
+
+
+@pytest.mark.parametrize("brokers", [1, 3])
+def test_only_a_single_broker_declares_queues_at_boot(
+    brokers: int, cluster: Cluster, passwords: Secrets
+) -> None:
+    imported = json.loads(plan(cluster, passwords, brokers=brokers)["broker1"].files["rabbitmq/users.json"])
+    assert ("queues" in imported) == (brokers == 1)
+
+
 def test_generated_files_are_readable_only_by_containers_and_owner(
-    cluster: Cluster, planned: dict[str, Service], tmp_path: Path
+    cluster: Cluster, passwords: Secrets, tmp_path: Path
 ) -> None:
-    project = composeplan.project(cluster, ["gevent"])
-    moved = Project(cluster.model_copy(update={"root": tmp_path}), project.files, project.services)
-    composeplan.write(moved, list(planned.values()), IMAGES)
-    assert stat.S_IMODE(moved.folder.stat().st_mode) == 0o700
-    cookie = moved.folder / "broker1" / "rabbitmq" / ".erlang.cookie"
-    assert stat.S_IMODE(cookie.stat().st_mode) == 0o644
-    assert stat.S_IMODE((moved.folder / "worker-io.env").stat().st_mode) == 0o600
-    text = moved.environment_file.read_text()
-    assert "WORKER_IMAGE='worker:1'" in text
-    assert "DOMAIN='compose.internal'" in text
-    assert "WORKER_STOP='60s'" in text
-    assert composeplan.variants_in(moved.environment_file) == ["gevent"]
+    project = composeplan.project(cluster.model_copy(update={"root": tmp_path}), ["gevent"])
+    folder.write_own(project, files_of(project, passwords), "trixie")
+    assert stat.S_IMODE((project.folder / "secrets").stat().st_mode) == 0o700
+    assert stat.S_IMODE((project.folder / "secrets/broker1/rabbitmq/.erlang.cookie").stat().st_mode) == 0o644
+    assert composeplan.variants_in(project.environment_file) == ["gevent"]
 
 
-def test_mounts_writable_directories(cluster: Cluster, planned: dict[str, Service], tmp_path: Path) -> None:
-    project = composeplan.project(cluster, [])
+def test_mounts_writable_directories(cluster: Cluster, tmp_path: Path) -> None:
     own = cluster.worker_nodes[0].model_copy(update={"writable": ("/srv/reports",)})
-    changes = {"root": tmp_path, "worker_nodes": (own, *cluster.worker_nodes[1:])}
-    moved = Project(cluster.model_copy(update=changes), project.files, project.services)
-    composeplan.write(moved, list(planned.values()), IMAGES)
-    here = moved.cluster.state_dir / "data" / "srv" / "reports"
-    assert stat.S_IMODE(here.stat().st_mode) == 0o777
-    mounted = {
-        name: service["volumes"]
-        for name, service in yaml.safe_load(moved.mounts_file.read_text())["services"].items()
-    }
-    assert mounted == {"worker-cpu": [f"{here}:/srv/reports"], "worker-io": [], "worker-default": []}
-    assert str(moved.mounts_file) in moved.environment_file.read_text()
+    moved = cluster.model_copy(update={"root": tmp_path, "worker_nodes": (own, *cluster.worker_nodes[1:])})
+    folder.write_own(Project(moved), {}, "trixie")
+    assert stat.S_IMODE((moved.state_dir / "data/srv/reports").stat().st_mode) == 0o777
+    services = compose_services(moved)
+    assert services["worker-cpu"]["volumes"][2:] == ["../data/srv/reports:/srv/reports"]
+    assert services["worker-io"]["volumes"][2:] == []
 
 
-def test_defines_every_variable_in_the_compose_files(
-    cluster: Cluster, planned: dict[str, Service], tmp_path: Path
+def test_no_password_or_local_path_of_an_export_reaches_git_or_a_release(
+    cluster: Cluster, passwords: Secrets, tmp_path: Path
 ) -> None:
-    project = composeplan.project(cluster, ["brokers-3"])
-    moved = Project(cluster.model_copy(update={"root": tmp_path}), project.files, project.services)
-    composeplan.write(moved, list(planned.values()), IMAGES)
-    given = {line.partition("=")[0] for line in moved.environment_file.read_text().splitlines()}
-    for file in (FOLDER / "services.yaml", *FOLDER.glob("*.yaml"), *FOLDER.glob("variants/*.yaml")):
-        used = {part.split("}")[0].split(":")[0] for part in file.read_text().split("${")[1:]}
-        assert used <= given, file.name
+    folder.write(tmp_path / "cluster", exported(cluster, passwords), "trixie")
+    assert list(app_project.files(tmp_path)) == []
+    staged = subprocess.check_output(
+        ["sh", "-c", "git init -q && git add . && git diff --cached"], cwd=tmp_path
+    )
+    assert b"worker-cpu" in staged
+    for text in (*passwords.broker.values(), *passwords.results.values(), str(ROOT), str(tmp_path), ".whl"):
+        assert text.encode() not in staged
 
 
-def test_rejects_value_that_compose_cannot_parse(
-    cluster: Cluster, planned: dict[str, Service], tmp_path: Path
+def test_a_second_export_keeps_an_edit_or_refuses_to_replace_it(tmp_path: Path) -> None:
+    files = {"compose.yaml": b"1", "secrets/a.env": b"1"}
+    folder.write(tmp_path, files | {"obsolete": b""}, "trixie")
+    for name in (*files, "own"):
+        (tmp_path / name).write_text("edited")
+    folder.write(tmp_path, files, "trixie", export._edits_to_keep(tmp_path, files))
+    assert {(tmp_path / name).read_text() for name in (*files, "own")} == {"edited"}
+    assert not (tmp_path / "obsolete").exists()
+    with pytest.raises(PreflightError) as caught:
+        export._edits_to_keep(tmp_path, {"compose.yaml": b"2", "own": b"2"})
+    assert set(caught.value.problems) == {str(tmp_path / name) for name in (*files, "own")}
+
+
+def test_export_refuses_a_folder_with_other_files_passwords_or_debian(
+    cluster: Cluster, passwords: Secrets, tmp_path: Path
 ) -> None:
-    quoted = Service("worker-io", {}, {"CLUSTERKIT_COMMAND": "it's"}, 1)
-    moved = Project(cluster.model_copy(update={"root": tmp_path}), (), ())
+    folder.write(tmp_path / "cluster", exported(cluster, passwords), "trixie")
+    moved = cluster.model_copy(update={"root": tmp_path})
+    with pytest.raises(BadInputError, match="not from an earlier export"):
+        export.export(moved, tmp_path, Console(quiet=True))
+    with pytest.raises(PreflightError, match="other passwords"):
+        export.export(moved, tmp_path / "cluster", Console(quiet=True))
+    with pytest.raises(PreflightError, match="uses Debian trixie"):
+        export.export(moved, tmp_path / "cluster", Console(quiet=True), debian="forky")
+
+
+def test_rejects_value_that_compose_cannot_parse() -> None:
     with pytest.raises(BadInputError, match="CLUSTERKIT_COMMAND"):
-        composeplan.write(moved, [quoted], IMAGES)
+        folder._env_file({"CLUSTERKIT_COMMAND": "it's"})
 
 
 @pytest.fixture
@@ -276,13 +299,15 @@ def project_with_data(
     """
 
     def project(data: str) -> compose._Compose:
-        moved = Project(cluster.model_copy(update={"root": tmp_path}), (), ())
+        moved = Project(cluster.model_copy(update={"root": tmp_path}))
         containers = [{"Config": {"Image": "clusterkit-worker:forky-0123456789ab"}}]
         monkeypatch.setattr(compose, "_containers", lambda _: containers if "containers" in data else [])
         if data in {"", "trixie", "forky"}:
-            tags = {name: f"clusterkit-{name}:{data or 'forky'}-0123456789ab" for name in IMAGES}
-            composeplan.write(moved, [], tags)
-        monkeypatch.setattr(compose._Compose, "_with_data", lambda _: {"store"} if data else set())
+            folder.write_own(moved, {}, data or "forky")
+        if "1.0.0rc1" in data:
+            moved.cluster.state_dir.mkdir(parents=True)
+            moved.environment_file.write_text("BROKER_IMAGE='clusterkit-broker:forky-0123456789ab'\n")
+        monkeypatch.setattr(compose, "_with_data", lambda _: {"store"} if data else set())
         return compose._Compose(moved, [], Progress("", [], Console(quiet=True)))
 
     return project
@@ -294,6 +319,7 @@ def project_with_data(
         ("", None, "trixie"),
         ("", "forky", "forky"),
         ("forky", None, "forky"),
+        ("forky, by 1.0.0rc1", None, "forky"),
         ("forky", "forky", "forky"),
         ("forky, by its containers", None, "forky"),
         ("of nobody knows which", None, "trixie"),
@@ -321,7 +347,7 @@ def test_rejects_debian_release_that_differs_from_the_data(
 
 
 def test_two_checkouts_have_two_projects(cluster: Cluster, tmp_path: Path) -> None:
-    here, there = Project(cluster, (), ()), Project(cluster.model_copy(update={"root": tmp_path}), (), ())
+    here, there = Project(cluster), Project(cluster.model_copy(update={"root": tmp_path}))
     assert here.name.startswith("compose-")
     assert here.name != there.name
 
@@ -351,15 +377,11 @@ def test_service_is_running_only_when_its_container_is_healthy(
     assert found["broker1"].state == "missing"
 
 
-def test_project_can_have_its_own_compose_files(cluster: Cluster, tmp_path: Path) -> None:
-    renamed = cluster.worker_nodes[0].model_copy(update={"name": "mail"})
-    own = cluster.model_copy(update={"root": tmp_path, "worker_nodes": (renamed, *cluster.worker_nodes[1:])})
-    with pytest.raises(InventoryError) as caught:
-        composeplan.project(own, [])
-    assert caught.value.next_step.startswith(f"copy {ROOT}/compose to {tmp_path}/compose")
-    file = shutil.copytree(ROOT / "compose", tmp_path / "compose") / "compose.yaml"
-    file.write_text(file.read_text().replace("worker-cpu", "worker-mail"))
-    assert "worker-mail" in composeplan.project(own, []).services
+def test_project_can_have_its_own_variants(cluster: Cluster, tmp_path: Path) -> None:
+    own = tmp_path / "compose/variants/database.yaml"
+    own.parent.mkdir(parents=True)
+    own.write_text("services: {db: {image: postgres}}")
+    assert composeplan.project(cluster.model_copy(update={"root": tmp_path}), ["database"]).variants == (own,)
 
 
 def test_rejects_cluster_that_is_not_a_compose_project() -> None:

@@ -51,7 +51,7 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     monkeypatch.setattr(options, "ROOT", tmp_path)
     monkeypatch.setattr(keystore, "has_secrets", lambda _: True)
     found = loader.load("compose", tmp_path)
-    file = plan.Project(found, (), ()).environment_file
+    file = plan.Project(found).environment_file
     file.parent.mkdir(parents=True)
     file.touch()
     return found

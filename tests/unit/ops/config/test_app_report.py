@@ -16,6 +16,7 @@ from clusterkit.ops.cli import options
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.config import app_report
 from clusterkit.ops.operations.deploy import check
+from clusterkit.ops.state.credentials.app_environment import AppEnvironment
 from clusterkit.runtime._checks import review, rules
 from clusterkit.runtime._checks.report import Report
 from clusterkit.runtime.contract.cluster_file import ClusterFile
@@ -110,9 +111,10 @@ def test_names_the_variables_that_only_a_dotenv_file_sets(inventory: Inventory, 
     inventory.write(
         f"celery_app: shop\napp_source: {source}\nenvironment: {{A: a}}\nsecrets: {{B: {{variable: B}}}}"
     )
-    assert not check.dotenv_only(inventory.load())
+    environment = AppEnvironment({"scheduler": {"A": "a", "B": "b"}})
+    assert not check.dotenv_only(inventory.load(), environment)
     (source / ".env").write_text('A=1\nB=2\n# C=3\nexport VAT = 20\nKEY="first\nsecret=part"\nEMPTY=\n')
-    names = check.dotenv_only(inventory.load())
+    names = check.dotenv_only(inventory.load(), environment)
     assert subjects("dotenv-only", inventory.load(), {"dotenv_only": names}) == ["KEY, VAT"]
 
 

@@ -383,7 +383,7 @@ MISTAKES = {
         (
             "7: zzz: unknown key. Keys: celery_app, app_source, app_setup, dependency_groups,"
             " exclude_packages, dependency_overrides, python, environment,"
-            " secrets, system_packages,"
+            " secrets, env_file, system_packages,"
             " writable, umask, working_directory,"
             " hooks, canary, service_backend, home, bind_address, port_base, ports,"
             " broker_url, broker_api_url, broker_ca_file, result_url, result_ca_file, max_message_size,"

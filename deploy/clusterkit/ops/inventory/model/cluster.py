@@ -332,8 +332,8 @@ class Cluster(Settings):
     def expected_nodes(self, seen: Iterable[str] = ()) -> list[tuple[str, WorkerNode]]:
         """Return (`node@host`, node) for every Celery worker that should be running.
 
-        Only the workers know the names of an external node's replicas, so these are taken from the Celery
-        names ``seen``.
+        Only the workers know the names of the replicas of an external node or a Compose service, so these
+        are taken from the Celery names ``seen``.
         """
         hosted = [
             (f"{node.name}@{host}", node)
@@ -341,8 +341,10 @@ class Cluster(Settings):
             for host in node.hosts
             if host not in self.skipped
         ]
-        external, names = self.external, sorted(set(map(logical, seen)))
-        return hosted + [(name, node) for name in names if (node := external.get(name.partition("@")[0]))]
+        names = sorted(set(map(logical, seen)) - dict(hosted).keys())
+        is_compose = self.service_backend == "compose"
+        nodes = {node.name: node for node in self.worker_nodes if node.external or is_compose}
+        return hosted + [(name, node) for name in names if (node := nodes.get(name.partition("@")[0]))]
 
     def absent(self, seen: Iterable[str]) -> list[tuple[str, WorkerNode]]:
         """Return (`node@*`, node) for each external node that needs a replica and has none in ``seen``."""

@@ -9,6 +9,7 @@ from pydantic import BeforeValidator, Field, model_validator
 
 from clusterkit.ops.inventory.app_variables import (
     APP_VARIABLES,
+    EnvFiles,
     Environment,
     SecretSources,
     Umask,
@@ -99,6 +100,10 @@ class Settings(Model):
 
     secrets: SecretSources = Field(default={})
     """Secret environment variables for the app, as `NAME: source`, such as `TOKEN: {file: secrets.yml}`."""
+
+    env_file: EnvFiles = ()
+    """A file of `NAME=value` lines, such as `.env`, or a list of them, relative to the project root. Each
+    deployment reads them on the control machine. Later files, `environment` and `secrets` take precedence."""
 
     system_packages: Packages = ()
     """apt packages that the app needs, such as `libpq5` or `ffmpeg`. They are installed on every host that

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import contextlib
-import re
+import io
+import os
+import shutil
 import sys
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.build import plain_folder, release, wheelhouse
+from clusterkit.ops.build.declared.services import Project
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import app_report, app_settings, routes
@@ -19,6 +22,7 @@ from clusterkit.ops.operations.deploy import prepare, trial
 from clusterkit.ops.remote import playbook, session
 from clusterkit.ops.state.credentials import app_environment, secrets
 from clusterkit.ops.state.records.releases import Record
+from clusterkit.runtime._config.app_setup import APP_FOLDER
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
@@ -32,11 +36,6 @@ if TYPE_CHECKING:
     from clusterkit.runtime.contract.manifest import Manifest
 
 _IMPORT: Final = "Import"
-#: An assignment in a `.env` file. A quoted value may span lines, which must not be taken for names.
-_ASSIGNMENT: Final = re.compile(
-    r"""^[ \t]*(?:export[ \t]+)?(\w+)[ \t]*=[ \t]*(?:"(?:\\.|[^"\\])*"|'[^']*'|[^\s=])""",
-    re.MULTILINE | re.DOTALL,
-)
 
 
 @dataclass(frozen=True)
@@ -90,16 +89,20 @@ def check(cluster: Cluster, console: Console, *, static: bool = False) -> Checke
             progress.notify(*built.notes)  # a file that was left out may be the cause
             raise
         manifest["build_notes"] = list(built.notes)
-        manifest["dotenv_only"] = dotenv_only(cluster)
+        manifest["dotenv_only"] = dotenv_only(cluster, environment)
+        manifest.update(left_in_compose(cluster, environment))
+        releases = _here(cluster).state_dir / "releases"
         cluster = app_settings.adopted(routes.derived(cluster, manifest, lambda _: None), manifest)
         if static or app_report.of(cluster, {"": manifest}).errors:
             outcome = trial.Trial(untried=["starting the worker nodes, the scheduler and the producers"])
         else:
             app = App(cluster, secrets.generate(cluster.own_users), environment, built.id)
             (archive,) = built.archives.values()
-            releases = _here(cluster).state_dir / "releases"
             outcome = trial.run(app, releases, manifest["tasks"], wheelhouse.added(archive), progress)
     manifest["start_failures"] = outcome.failures
+    manifest["written"] = written_into(releases / built.id)
+    if manifest["written"]:  # the next check must start without these files
+        shutil.rmtree(releases / built.id)
     return Checked(
         cluster.name,
         built.id,
@@ -111,16 +114,43 @@ def check(cluster: Cluster, console: Console, *, static: bool = False) -> Checke
     )
 
 
-def dotenv_only(cluster: Cluster) -> list[str]:
-    """Return the names of the variables that the app's `.env` files set, and that the inventory does not."""
-    if cluster.app.kind in {"git", "index", "wheel"}:
-        return []
+def dotenv_only(cluster: Cluster, environment: AppEnvironment) -> list[str]:
+    """Return the names of the variables that the app's `.env` files set, and that no service gets."""
+    from dotenv.parser import parse_stream  # noqa: PLC0415 - other commands import this module too
+
+    paths = [cluster.root / Path(file).expanduser() for file in cluster.env_file]
+    if cluster.app.kind not in {"git", "index", "wheel"}:
+        paths += plain_folder.dotenv_paths(Path(cluster.app.location))
     names = set[str]()
-    for path in plain_folder.dotenv_paths(Path(cluster.app.location)):
+    for path in paths:
         with contextlib.suppress(PermissionError):
             if path.is_file():  # not a virtual environment, or a password manager's pipe
-                names.update(_ASSIGNMENT.findall(path.read_text(errors="replace")))
-    return sorted(names.difference(*app_environment.declared(cluster).values()))
+                lines = parse_stream(io.StringIO(path.read_text(errors="replace")))
+                names.update(line.key for line in lines if line.key and line.value)
+    return sorted(names.difference(*environment.services.values()))
+
+
+def left_in_compose(cluster: Cluster, environment: AppEnvironment) -> Manifest:
+    """Return the hosts and volumes that the workers have only in the app's Compose project."""
+    project = Project(cluster.root)
+    return {
+        "compose_hosts": [
+            use for variables in environment.services.values() for use in project.host_uses(variables)
+        ],
+        "shared_volumes": list(project.shared_volumes()),
+    }
+
+
+def written_into(installed: Path) -> list[str]:
+    """Return the files and empty folders in the release ``installed`` that are newer than the release."""
+    finished = (installed / "wheels.index").stat().st_mtime_ns  # the installer writes this file last
+    written = []
+    for folder, folders, files in os.walk(installed / "venv"):
+        paths = [f"{folder}/{name}" for name in files] if files or folders else [f"{folder}/"]
+        written += [
+            path for path in paths if "/__pycache__/" not in path and os.lstat(path).st_mtime_ns > finished
+        ]
+    return sorted(path.rpartition("/site-packages/")[2].removeprefix(f"{APP_FOLDER}/") for path in written)
 
 
 def _here(cluster: Cluster) -> Cluster:

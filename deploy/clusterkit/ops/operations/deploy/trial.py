@@ -181,10 +181,9 @@ def _start(app: App, service: Service, operator: Celery, outcome: Trial) -> str:
 
 def _secrets(app: App) -> list[str]:
     return [
-        environment.text_of(app.environment.of(service)[name])
-        for service, variables in app_environment.declared(app.cluster).items()
-        for name, value in variables.items()
-        if isinstance(value, app_environment.Origin)
+        environment.text_of(variables[name])
+        for variables in app.environment.services.values()
+        for name in app_environment.secret_names(app.cluster, variables)
     ]
 
 

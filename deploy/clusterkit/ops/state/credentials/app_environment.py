@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import yaml
 
 from clusterkit.ops.common.errors import PreflightError
+from clusterkit.ops.inventory import env_files
 from clusterkit.ops.inventory.app_variables import AppSecret, variable_value
 from clusterkit.ops.state.credentials import keystore
 from clusterkit.ops.state.credentials.vault import ENCRYPTED, VAULT_VARIABLE, from_environment
@@ -74,6 +75,20 @@ def _declared_in(settings: Settings | WorkerNode, path: str) -> dict[str, str | 
     return {**settings.environment, **secrets}
 
 
+def secret_names(cluster: Cluster, variables: Mapping[str, str]) -> list[str]:
+    """Return the names of a service's ``variables`` whose values must be redacted from output.
+
+    An `env_file` mixes secrets with values such as `1`, whose redaction would make a traceback unreadable.
+    """
+    places: list[Settings | WorkerNode] = [cluster, *cluster.worker_nodes]
+    secrets = {name for place in places for name in place.secrets}
+    return [
+        name
+        for name, value in variables.items()
+        if name in secrets or (cluster.env_file and env_files.looks_secret(name, value))
+    ]
+
+
 def load(cluster: Cluster) -> AppEnvironment:
     """Return the app's variables and secrets. A command that fetches a secret may prompt for input.
 
@@ -81,9 +96,10 @@ def load(cluster: Cluster) -> AppEnvironment:
         PreflightError: secrets cannot be read; each is listed with its inventory location and a fix.
     """
     reader = _Reader(cluster)
+    from_files = reader.env_file()
     resolved = AppEnvironment(
         {
-            service: {name: reader.value(name, variable) for name, variable in variables.items()}
+            service: from_files | {name: reader.value(name, variable) for name, variable in variables.items()}
             for service, variables in declared(cluster).items()
         },
         {
@@ -127,6 +143,16 @@ class _Reader:
         self._cluster = cluster
         self._files: dict[Path, dict[str, Any]] = {}
         self._secrets: dict[str, str] = {}
+
+    def env_file(self) -> dict[str, str]:
+        """Return the variables from the files in `env_file`."""
+        variables: dict[str, str] = {}
+        for file in self._cluster.env_file:
+            try:
+                variables |= env_files.read(self._cluster.root / Path(file).expanduser(), variables)
+            except ValueError as error:
+                self.problems.append(f"{self._cluster.secret_places['env_file']}: env_file: {error}")
+        return {name: value for name, value in variables.items() if env_files.is_passed(name)}
 
     def value(self, name: str, declaration: str | Origin) -> str:
         """Return the value of a variable. Each secret is read once, even if several services use it."""

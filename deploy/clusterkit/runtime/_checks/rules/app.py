@@ -176,10 +176,11 @@ def unknown_scheduled_task(_: Cluster, manifest: Manifest) -> Iterator[str]:
 @rule(
     "warning",
     "workers lack these variables, which only a `.env` file sets",
-    fix="add those that the app needs to `environment` or `secrets`, then accept this finding",
+    fix="name the file in `env_file`, or add those that the app needs to `environment` or `secrets` and"
+    " accept this finding",
 )
 def dotenv_only(_: Cluster, manifest: Manifest) -> Iterator[str]:
-    """`.env` files are not deployed, so the app uses its defaults. Only `clusterkit check` reads them."""
+    """`.env` files are not deployed. `env_file` passes their variables, except search paths like `PATH`."""
     if names := manifest.get("dotenv_only"):
         yield ", ".join(names)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import textwrap
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.runtime._checks.findings import Fix, rule
@@ -134,14 +135,46 @@ def no_migration_hook(cluster: Cluster, manifest: Manifest) -> Iterator[str]:
 @rule(
     "warning",
     "the app keeps data inside its release, which is read-only on hosts, so writes fail there",
-    fix="use a database server, or a path outside the app that the inventory's `writable` lists",
+    fix="use a database server, or a path outside the app that the inventory's `writable` lists; for a"
+    " relative path, set `working_directory: state`",
 )
 def data_in_release(_: Cluster, manifest: Manifest) -> Iterator[str]:
     """Tasks would not see your web process's data. Locally, the next release replaces the data.
 
-    The check reads Django's `DATABASES`, `MEDIA_ROOT` and the log files in `LOGGING`.
+    The check reads Django's `DATABASES`, `MEDIA_ROOT` and the log files in `LOGGING`. For any app,
+    `clusterkit check` also lists the files that were written while the app started.
     """
     yield from manifest.get("source", {}).get("data", ())
+    if written := manifest.get("written"):
+        yield f"written at start-up: {textwrap.shorten(', '.join(written), 400)}"
+
+
+@rule(
+    "warning",
+    "these host names exist only inside the app's Compose project",
+    fix="if tasks use the service, set an address that the workers can reach in the cluster's `environment`"
+    " or `secrets`, or include `clusterkit compose export` in that project (docs/howto/compose.md)",
+)
+def compose_host(_: Cluster, manifest: Manifest) -> Iterator[str]:
+    """A variable names a Compose service, such as `db`. Only `clusterkit check` and `init` look for this.
+
+    `clusterkit compose up` has its own network too. Accept the finding if your project includes an export.
+    """
+    yield from manifest.get("compose_hosts", ())
+
+
+@rule(
+    "warning",
+    "on the cluster, tasks do not see the files that other services write to these volumes",
+    fix="if tasks exchange files there, such as uploads, move them to object storage or to a folder that"
+    " `writable` lists, or mount them in a `clusterkit compose export` (docs/howto/compose.md)",
+)
+def shared_volume(_: Cluster, manifest: Manifest) -> Iterator[str]:
+    """Workers run from a copy of the code, so opening such a file raises `FileNotFoundError`.
+
+    Only `clusterkit check` and `init` read the Compose files. Accept the finding if a volume holds only code.
+    """
+    yield from manifest.get("shared_volumes", ())
 
 
 @rule(

@@ -1,0 +1,1 @@
+"""Read how a project starts Celery, from its Compose files, Dockerfiles, scripts or Procfile. None is run."""

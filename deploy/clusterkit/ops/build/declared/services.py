@@ -1,0 +1,246 @@
+"""Work out what each service of a project runs, and what it needs that only Compose provides."""
+
+from __future__ import annotations
+
+import os
+import re
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from clusterkit.ops.build.declared import compose_file, dockerfile, shell
+from clusterkit.ops.inventory import env_files
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+#: Variables that describe an image or its build, not the app.
+_OF_THE_IMAGE: Final = re.compile(
+    r"(PYTHON|PIP|UV_|POETRY_|LC_|LANG(UAGE)?$|DEBIAN_|VIRTUAL_ENV).*|PATH|HOME|USER"
+)
+#: Names of the settings that the cluster replaces.
+_REPLACED: Final = re.compile(r"broker|(result|celery)_backend|backend *=", re.IGNORECASE)
+
+
+class Variable(NamedTuple):
+    """A variable's value, and where it is set. ``is_literal`` is false if other variables went into it."""
+
+    value: str
+    place: str
+    is_literal: bool = True
+
+
+class _Scope(NamedTuple):
+    """A Compose file's folder and its `.env`. The shell's variables are left out, since they do not last."""
+
+    folder: Path
+    dotenv: dict[str, str]
+
+    def expand(self, text: str) -> str:
+        return env_files.expand(text, {"PWD": ".", **self.dotenv})
+
+    def path(self, text: str) -> Path:
+        return Path(os.path.normpath(self.folder / self.expand(text).replace(env_files.UNKNOWN, "$VARIABLE")))
+
+
+@dataclass
+class Service:
+    """A Compose service, or a process of a Procfile. ``folder`` is its build context."""
+
+    name: str
+    folder: Path
+    image: dockerfile.Image
+    image_place: str = ""
+    commands: list[shell.Command] = field(default_factory=list)
+    places: dict[str, str] = field(default_factory=dict)
+    """`file:line` of each key of a Compose service."""
+    migrations: dict[str, str] = field(default_factory=dict)
+    variables: dict[str, Variable] = field(default_factory=dict)
+    env_files: dict[str, dict[str, str]] = field(default_factory=dict)
+    """The variables of each file, by its path from the project's root."""
+    volumes: dict[str, str] = field(default_factory=dict)
+    """Path in the container -> the volume's name, or the mounted folder."""
+    warnings: list[str] = field(default_factory=list)
+
+    @property
+    def is_worker(self) -> bool:
+        """Whether the service runs `celery worker`."""
+        return any(command.name == "worker" for command in self.commands)
+
+
+class Project:
+    """What the repository ``root`` declares. A file that cannot be used adds to ``warnings``."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        self.warnings: list[str] = []
+        #: The host names on Compose's network.
+        self.hosts: set[str] = set()
+        #: The services of each Compose file and of the Procfile, the preferred file first.
+        self.files = {self._name(files[0]): self._compose(files) for files in compose_file.find(root)}
+        if (root / "Procfile").is_file():
+            self.files["Procfile"] = list(self._procfile())
+
+    def host_in(self, setting: str) -> str:
+        """Return the Compose-only host that ``setting`` (`NAME=value`, or a line of code) names, or ""."""
+        if _REPLACED.search(setting.partition("://")[0]):
+            return ""
+        patterns = (
+            r"(?://|@)([\w.-]+)(?=[:/?,;\"']|$)",
+            r"[=,\"']([\w.-]+):\d\d",
+            r"(?i)(?:host|hostname|server|addr|address)\b(?:=|\W*(?:default=)?[\"'])([\w.-]+)(?=[\"' ]|$)",
+        )
+        setting = re.sub(r"//[^/\s]*@", "//", setting)  # the user is often named like the service
+        names = (name for pattern in patterns for name in re.findall(pattern, setting))
+        return next((name for name in names if name in self.hosts), "")
+
+    def host_uses(self, variables: Mapping[str, str]) -> list[str]:
+        """Describe the ``variables`` that name a Compose-only host, without their values."""
+        hosts = {name: self.host_in(f"{name}={value}") for name, value in variables.items()}
+        return [f"{name} names the host {host}" for name, host in hosts.items() if host]
+
+    def shared_volumes(self) -> Iterator[str]:
+        """Describe each volume or folder that a worker shares with a service that does not run Celery."""
+        for file, services in self.files.items():
+            mounts = {
+                source: path for each in services if each.is_worker for path, source in each.volumes.items()
+            }
+            for source, path in mounts.items():
+                users = [
+                    each.name for each in services if not each.commands and source in each.volumes.values()
+                ]
+                if users:
+                    yield f"{file}: a worker shares {source}:{path} with {', '.join(users)}"
+
+    def _name(self, path: Path) -> str:
+        return os.path.relpath(path, self.root)
+
+    def _procfile(self) -> Iterator[Service]:
+        for number, line in shell.lines((self.root / "Procfile").read_text(errors="replace")):
+            name, _, command = line.partition(":")
+            service = Service(name.strip(), self.root, dockerfile.Image(files=[("/", self.root)]))
+            if (self.root / ".env").is_file():  # as `heroku local` and foreman do
+                self._add_env_file(service, self.root / ".env")
+            self._scan(service, command, f"Procfile:{number}")
+            yield service
+
+    def _compose(self, files: list[Path]) -> list[Service]:
+        definitions: dict[str, compose_file.Definition] = {}
+        for file in files:
+            try:
+                for name, definition in compose_file.read(file, self.root).items():
+                    definitions[name] = definition.over(definitions.get(name))
+            except ValueError as error:
+                self.warnings.append(f"{error}; continuing without {self._name(file)}")
+        builds = {each.image: each.build for each in definitions.values() if each.image and each.build}
+        for name, definition in definitions.items():
+            definition.build = definition.build or builds.get(definition.image)
+            self.hosts |= {name, definition.container_name, definition.hostname, "host.docker.internal"}
+        self.hosts.discard("localhost")
+        services = [self._service(name, definition) for name, definition in definitions.items()]
+        # Services may share a script that has a branch for each. Their names then tell who runs which.
+        for role in ("worker", "beat", "flower", "celery"):
+            owners = [service for service in services if role in service.name.lower()]
+            owned = {
+                each.place for owner in owners for each in owner.commands if role in {each.name, "celery"}
+            }
+            for service in services:
+                if service not in owners and len(service.commands) > 1:
+                    service.commands = [each for each in service.commands if each.place not in owned]
+        return services
+
+    def _service(self, name: str, definition: compose_file.Definition) -> Service:
+        folder = definition.folder
+        places = definition.places
+        service = Service(
+            name, folder, dockerfile.Image(definition.image), places.get("image", ""), places=places
+        )
+        dotenv = self._read_env_file(service, folder / ".env") if (folder / ".env").is_file() else {}
+        scope = _Scope(folder, dotenv)
+        if build := definition.build:
+            service.folder = scope.path(build.context)
+            file = scope.path(f"{build.context}/{build.dockerfile}")
+            service.image_place = self._name(file)
+            arguments = {key: scope.expand(text) for key, text in build.args.items()}
+            arguments = {key: value for key, value in arguments.items() if value != env_files.UNKNOWN}
+            try:
+                service.image = dockerfile.read(file, service.folder, scope.expand(build.target), arguments)
+            except OSError as error:
+                service.warnings.append(f"{service.image_place} cannot be read: {error.strerror}")
+        self._add_variables(service, definition, scope)
+        image = service.image
+        for source, target, *_ in (f"{scope.expand(volume)}:".split(":") for volume in definition.volumes):
+            if source and target:
+                image.files.append((target, scope.path(source)))
+                if not os.path.isfile(scope.path(source)):  # noqa: PTH113 - Path raises for a private folder
+                    service.volumes[target] = source.rstrip("/").replace(env_files.UNKNOWN, "$VARIABLE")
+        image.workdir = scope.expand(definition.working_dir) or image.workdir
+        image.files.insert(0, (image.workdir, service.folder))  # for code that was copied from another stage
+        if definition.entrypoint is not None:
+            image.entrypoint = scope.expand(definition.entrypoint)
+            image.command = ""
+        command = image.command if definition.command is None else scope.expand(definition.command)
+        place = places.get("command") or places.get("entrypoint") or service.image_place
+        self._scan(service, f"{image.entrypoint} {command}", place)
+        return service
+
+    def _add_variables(self, service: Service, definition: compose_file.Definition, scope: _Scope) -> None:
+        arguments = " ".join(definition.build.args.values()) if definition.build else ""
+        private = {name: value for name, value in scope.dotenv.items() if name in arguments}
+        for name, value in service.image.variables.items():
+            if not _OF_THE_IMAGE.fullmatch(name):
+                service.variables[name] = Variable(value, service.image_place, _is_free_of(value, private))
+        inline = {
+            name: Variable(
+                scope.expand(text), definition.places[name], scope.expand(text) == env_files.expand(text, {})
+            )
+            for name, text in definition.environment.items()
+        }
+        # Unlike a copy of the value, the file follows later edits.
+        if any(not each.is_literal and each.value == scope.dotenv.get(name) for name, each in inline.items()):
+            self._add_env_file(service, scope.path(".env"))
+        for entry in definition.env_file:
+            if entry.required or scope.path(entry.path).exists():
+                self._add_env_file(service, scope.path(entry.path))
+        service.variables |= inline
+
+    def _read_env_file(self, service: Service, path: Path) -> dict[str, str]:
+        try:
+            return env_files.read(
+                path, {name: variable.value for name, variable in service.variables.items()}
+            )
+        except ValueError as error:
+            samples = [] if path.exists() else sorted(path.parent.glob(f"{path.name}*[sx]ample"))
+            service.warnings.append(f"{error}; copy {samples[0].name} to it" if samples else str(error))
+            return {}
+
+    def _add_env_file(self, service: Service, path: Path) -> None:
+        name = self._name(path)
+        service.env_files.pop(name, None)  # the last mention decides the order
+        service.env_files[name] = self._read_env_file(service, path)
+        for key, value in service.env_files[name].items():
+            service.variables[key] = Variable(value, name, is_literal=False)
+
+    def _scan(self, service: Service, command: str, place: str) -> None:
+        def script(word: str) -> tuple[str, str] | None:
+            file = service.image.source_of(word)
+            if not file or file.suffix not in {"", ".sh", ".bash"} or not os.access(file, os.R_OK):
+                return None
+            return self._name(file), file.read_text(errors="replace")
+
+        scanner = shell.Scanner(
+            {name: variable.value for name, variable in service.variables.items()}, script
+        )
+        private = {
+            name: variable.value for name, variable in service.variables.items() if not variable.is_literal
+        }
+        scanner.scan(command, place)
+        service.commands = scanner.commands
+        service.migrations = scanner.migrations
+        for name, (value, origin) in scanner.exported.items():
+            if not _OF_THE_IMAGE.fullmatch(name):
+                service.variables[name] = Variable(value, origin, _is_free_of(value, private))
+
+
+def _is_free_of(text: str, variables: Mapping[str, str]) -> bool:
+    return not any(value in text for value in variables.values() if not env_files.SWITCH.fullmatch(value))

@@ -1,0 +1,228 @@
+"""Translate the services that a project declares into inventory keys, and record each source and omission."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
+
+from pydantic import TypeAdapter
+
+from clusterkit.ops.build import plain_folder
+from clusterkit.ops.inventory import env_files, rules
+from clusterkit.ops.inventory.app_variables import Environment
+from clusterkit.ops.inventory.model.fields import AppName, Scheduler, queue_name
+from clusterkit.ops.inventory.model.workers import WorkerNode
+from clusterkit.runtime.errors import BadInputError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+    from clusterkit.ops.build.declared.services import Project, Service
+    from clusterkit.ops.build.declared.shell import Command
+
+
+def _bounds(autoscale: str) -> dict[str, int]:
+    sizes = [int(size) for size in autoscale.split(",")]
+    return {"min": max(min(sizes), 1) if len(sizes) > 1 else 1, "max": max(sizes)}
+
+
+#: An option of `celery worker` -> the worker node's key, and the conversion. Later ones depend on the pool.
+_KEYS: Final[dict[str, tuple[str, Callable[[str], Any]]]] = {
+    "queues": ("queues", lambda text: list(dict.fromkeys(map(queue_name, text.split(","))))),
+    "pool": ("pool", lambda text: text.replace("processes", "prefork")),
+    "concurrency": ("concurrency", lambda text: "auto" if text in {"auto", "0"} else int(text)),
+    "autoscale": ("concurrency", _bounds),
+    "max_memory_per_child": ("max_memory_per_child", "{}K".format),
+    **{
+        key: (key, int)
+        for key in ("prefetch_multiplier", "time_limit", "soft_time_limit", "max_tasks_per_child")
+    },
+}
+#: Options that are read elsewhere, or whose job the cluster does by itself.
+_COVERED: Final = {
+    "app",
+    "scheduler",
+    "beat",
+    "hostname",
+    "task_events",
+    "pidfile",
+    "broker",
+    "result_backend",
+}
+#: Keys of a Compose service that affect a worker, and are not translated.
+_UNREAD: Final = ("deploy", "scale", "cpus", "mem_limit", "gpus", "secrets", "configs", "volumes_from")
+#: The cluster's own scheduler does the job of these, and has more guarantees than a class that is named.
+_BUILT_IN: Final = re.compile(r"django|(celery\.beat|django_celery_beat|redbeat)[.:].*")
+
+
+@dataclass
+class Translation:
+    """The inventory keys that a project's files yield. ``worker`` is the first service that runs a worker."""
+
+    app: str = ""
+    worker: Service | None = None
+    nodes: list[dict[str, Any]] = field(default_factory=list)
+    scheduler: str = ""
+    env_files: list[str] = field(default_factory=list)
+    environment: dict[str, str] = field(default_factory=dict)
+    secrets: dict[str, str] = field(default_factory=dict, repr=False)
+    taken: list[str] = field(default_factory=list)
+    omitted: list[str] = field(default_factory=list)
+
+
+def translate(project: Project, app: str) -> Translation:
+    """Translate the first of the project's files that starts a worker. ``app`` is the user's choice, or "".
+
+    Raises:
+        BadInputError: the workers run several apps, and ``app`` is empty.
+    """
+    result = Translation(app)
+    files = [name for name, services in project.files.items() if any(each.is_worker for each in services)]
+    if not files:
+        result.omitted = [f"{name}: found no `celery worker` command" for name in project.files]
+        return result
+    result.omitted = [f"{name}: the workers come from {files[0]}" for name in files[1:]]
+    migrations = {
+        text: place for service in project.files[files[0]] for text, place in service.migrations.items()
+    }
+    result.omitted += [
+        f"{place}: `{text}`; run it yourself, or in `hooks`" for text, place in migrations.items()
+    ]
+    commands = [(service, command) for service in project.files[files[0]] for command in service.commands]
+    apps = {
+        _app(service, command): command.place for service, command in commands if command.name == "worker"
+    }
+    apps.pop("", None)
+    packages = {_package(name) for name in apps}
+    if apps and not app:
+        if len(packages) > 1:
+            names = ", ".join(f"{name} ({place})" for name, place in apps.items())
+            raise BadInputError(
+                f"the workers run several Celery apps: {names}", next_step="choose one with --app"
+            )
+        result.app = next(iter(apps))
+        result.taken.append(f"{apps[result.app]}: the app {result.app}")
+    services = []
+    for service, command in sorted(commands, key=lambda pair: pair[1].name != "worker"):
+        if len(packages) > 1 and _package(_app(service, command)) != _package(result.app):
+            result.omitted.append(f"{command.place}: {service.name} runs another app")
+        elif command.name != "flower":
+            _add_command(result, service, command)
+            services.append(service)
+            result.omitted += [f"{place}: `{key}`" for key, place in service.places.items() if key in _UNREAD]
+    if services:
+        result.worker = services[0]
+        _add_variables(result, services, project.root)
+    return result
+
+
+def _is_valid(kind: Any, value: object) -> bool:
+    try:
+        TypeAdapter(kind).validate_python(value)
+    except ValueError:
+        return False
+    return True
+
+
+def _app(service: Service, command: Command) -> str:
+    variable = service.variables.get("CELERY_APP")
+    name = command.options.get("app") or (variable.value if variable else "")
+    return name if _is_valid(AppName, name) else ""
+
+
+def _package(app: str) -> str:
+    return re.split("[.:]", app)[0]
+
+
+def _add_command(result: Translation, service: Service, command: Command) -> None:
+    options = command.options
+    unused = options.keys() - _COVERED
+    if str(options.get("loglevel")).lower() == "info":  # the level of the cluster's services
+        unused.remove("loglevel")
+    if scheduler := options.get("scheduler"):
+        if _BUILT_IN.fullmatch(scheduler):
+            result.taken.append(f"{command.place}: the scheduler {scheduler}, which needs no key")
+        elif _is_valid(Scheduler, scheduler):
+            result.scheduler = scheduler
+            result.taken.append(f"{command.place}: the scheduler {scheduler}")
+        else:
+            unused.add("scheduler")
+    if command.name == "worker":
+        name = re.sub(r"[^a-z0-9_-]", "-", service.name.lower()).lstrip("0123456789_-")[:36] or "worker"
+        node, used = _node(options)
+        namesakes = [other for other in result.nodes if other["name"] == name]
+        if any(other.get("queues") == node.get("queues") for other in namesakes):  # as in an `else` branch
+            result.omitted.append(f"{command.place}: another worker of {service.name} for the same queues")
+            return
+        unused -= used
+        name = f"{name}-{len(result.nodes) + 1}" if namesakes else name
+        result.nodes.append({"name": name, **node})
+        details = [f"{option.replace('_', ' ')} {options[option]}" for option in _KEYS if option in used]
+        result.taken.append(f"{command.place}: " + "; ".join([f"the worker node {name}", *details]))
+    if unused:
+        names = (
+            "options in a variable" if env_files.UNKNOWN in key else f"--{key.replace('_', '-')}"
+            for key in sorted(unused)
+        )
+        result.omitted.append(f"{command.place}: {', '.join(names)}")
+
+
+def _node(options: dict[str, Any]) -> tuple[dict[str, Any], set[str]]:
+    """Return a worker node's keys, and the ``options`` that they came from. Invalid values are left out."""
+    node: dict[str, Any] = {}
+    used = set()
+    for option, (key, convert) in _KEYS.items():
+        try:
+            candidate = node | {key: convert(options[option] or "")}
+        except (KeyError, ValueError):
+            continue
+        if _is_valid(WorkerNode, {"name": "node", **candidate}) and not rules.node_problems(candidate):
+            node = candidate
+            used.add(option)
+    return node, used
+
+
+def _add_variables(result: Translation, services: list[Service], root: Path) -> None:
+    worker = services[0]
+    result.env_files = list(worker.env_files)
+    result.taken += [
+        f"{name}: all its variables, through `env_file`; `environment` overrides them"
+        for name in worker.env_files
+    ]
+    in_files = {name: value for values in worker.env_files.values() for name, value in values.items()}
+    ignored = plain_folder.ignored(root)
+    taken: dict[str, list[str]] = {}
+    for name, (value, place, is_literal) in worker.variables.items():
+        if in_files.get(name) == value and env_files.is_passed(name):
+            continue
+        # Any of the service's files may have passed a value to its Dockerfile or to a script.
+        sources = [place] if name in worker.places else [place, *worker.places.values()]
+        files = [root / source.partition(":")[0] for source in sources]
+        is_public = is_literal and all(ignored.isdisjoint([file, *file.parents]) for file in files)
+        if env_files.UNKNOWN in value:
+            result.omitted.append(f"{place}: {name}, whose value is not known without running the project")
+        elif not (env_files.is_passed(name) and _is_valid(Environment, {name: value})):
+            result.omitted.append(f"{place}: {name}, which is reserved or invalid")
+        elif env_files.SWITCH.fullmatch(value) or (is_public and not env_files.looks_secret(name, value)):
+            result.environment[name] = value
+            taken.setdefault(place, []).append(name)
+        else:
+            result.secrets[name] = value
+            taken.setdefault(place, []).append(f"{name} (as a secret)")
+    result.taken += [f"{place}: {', '.join(names)}" for place, names in taken.items()]
+    common = {(name, variable.value) for name, variable in worker.variables.items()}
+    for service in services[1:]:
+        if names := [
+            name for name, variable in service.variables.items() if (name, variable.value) not in common
+        ]:
+            result.omitted.append(
+                f"{service.name}: its own values of {', '.join(names)}; set them in `environment`"
+            )
+    if worker.variables or worker.env_files:
+        result.omitted.append("the variables for `production`: only `local` and `compose` get these values")
+    if worker.image.installs_packages:
+        result.omitted.append(
+            f"{worker.image_place}: its packages; list those that tasks need in `system_packages`"
+        )

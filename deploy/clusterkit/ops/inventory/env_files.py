@@ -1,0 +1,86 @@
+"""Read the `.env` files that the inventory key `env_file` or a Compose service names."""
+
+from __future__ import annotations
+
+import io
+import os
+import re
+from typing import TYPE_CHECKING, Final
+
+from clusterkit.ops.inventory.app_variables import RESERVED_VARIABLES
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from pathlib import Path
+
+_SECRET_NAME: Final = re.compile(
+    r"SECRET|PASS|PWD|TOKEN|KEY|CREDENTIAL|PRIVATE|AUTH|SALT|DSN|HOOK", re.IGNORECASE
+)
+#: A URL with a login, a password in a connection string, or a long run of letters and digits.
+_SECRET_VALUE: Final = re.compile(r"://\S*@|(password|pwd|token|key)=|(?=[a-z]*\d)[a-z\d]{16}", re.IGNORECASE)
+#: Values that reveal nothing.
+SWITCH: Final = re.compile(r"\d{0,3}|true|false|yes|no|on|off", re.IGNORECASE)
+#: `$$`, `$NAME`, or `${NAME}` with an optional operator, whose argument may hold another reference.
+_REFERENCE: Final = re.compile(r"\$\$|\$([A-Za-z_]\w*)|\$\{(\w+)(?:(:?)([-=?])((?:[^{}]|\{[^{}]*\})*))?\}")
+#: Stands for a value that only running the project would reveal. No variable can contain this character.
+UNKNOWN: Final = "\0"
+
+
+def expand(text: str, variables: Mapping[str, str]) -> str:
+    """Replace the references to ``variables`` in ``text``. One that has no value becomes `UNKNOWN`."""
+
+    def value(match: re.Match[str]) -> str:
+        bare, braced, colon, operator, default = match.groups()
+        if match[0] == "$$":
+            return "$"
+        name = bare or braced
+        if name in variables and (variables[name] or not colon):
+            return variables[name]
+        return expand(default, variables) if operator in {"-", "="} else UNKNOWN
+
+    return _REFERENCE.sub(value, text)
+
+
+def read(path: Path, earlier: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables in the file ``path``.
+
+    As in Compose, `$NAME` outside single quotes comes from the lines above, ``earlier`` files or the shell.
+
+    Raises:
+        ValueError: the file cannot be read or has an invalid line. The message never quotes the content.
+    """
+    # `dotenv_values` would skip an invalid line, and does not expand as Compose does.
+    from dotenv import parser  # noqa: PLC0415 - most commands read no such file
+
+    try:
+        text = path.read_text(encoding="utf-8")
+    except (OSError, UnicodeDecodeError) as error:
+        raise ValueError(
+            f"{path} cannot be read: {getattr(error, 'strerror', 'it is not UTF-8 text')}"
+        ) from None
+    values: dict[str, str] = {}
+    for name, value, (source, line), is_invalid in parser.parse_stream(io.StringIO(text)):
+        number = line + source.removesuffix(source.lstrip()).count("\n")  # ``source`` starts with blank lines
+        if is_invalid or "\0" in source:
+            raise ValueError(f"{path}:{number}: invalid line: write NAME=value")
+        if name is None or value is None:
+            continue
+        if source.partition("=")[2].lstrip().startswith("'"):
+            values[name] = value
+        else:
+            values[name] = expand(value, {**os.environ, **earlier, **values})
+        if UNKNOWN in values[name]:  # Compose would drop that part of a password, and python-dotenv keep it
+            raise ValueError(
+                f"{path}:{number}: {name} refers to an unset variable: set it, or use single quotes for a `$`"
+            )
+    return values
+
+
+def is_passed(name: str) -> bool:
+    """Return whether the app gets the variable ``name`` from a file. A release has its own search paths."""
+    return name != "PATH" and not RESERVED_VARIABLES.fullmatch(name)
+
+
+def looks_secret(name: str, value: str) -> bool:
+    """Return whether a variable that nobody has classified may be a secret, by its name or its form."""
+    return bool(_SECRET_NAME.search(name) or _SECRET_VALUE.search(value)) and not SWITCH.fullmatch(value)

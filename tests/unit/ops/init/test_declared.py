@@ -1,0 +1,243 @@
+"""What `init` takes from Compose files and Procfiles, and what `check` says will not carry over."""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+from typing import Any
+
+import pytest
+from typer.testing import CliRunner
+
+from clusterkit.entry.main import app
+from clusterkit.ops.build.declared.services import Project
+from clusterkit.ops.build.tools import run
+from clusterkit.ops.common.errors import PreflightError
+from clusterkit.ops.config import app_report, routes
+from clusterkit.ops.init import scaffold
+from clusterkit.ops.init.detect import detect
+from clusterkit.ops.inventory import loader
+from clusterkit.ops.operations.deploy import check
+from clusterkit.ops.remote import playbook
+from clusterkit.ops.state.credentials import app_environment
+from clusterkit.runtime._deploy import import_error
+from clusterkit.runtime.errors import BadInputError
+from tests.unit.ops.build.test_app_wheel import git, write
+from tests.unit.ops.init.test_detect import APP
+
+COMPOSE = """\
+x-app: &app
+  build: {context: api, dockerfile: docker/Dockerfile, target: run}
+  env_file: .env
+  volumes: ["uploads:/srv/uploads"]
+  environment:
+    MAIL: no
+    DATABASE_URL: postgres://shop:hidden-1@db/shop
+    PARTNER: ${PARTNER_ID}
+    CELERY_BROKER_URL: redis://redis:6379
+    REGION: ${REGION}
+services:
+  db: {image: postgres, ports: [22:22]}
+  redis: {image: redis}
+  web: {<<: *app, command: gunicorn shop}
+  jobs: {<<: *app, command: /start}
+  mail:
+    extends: jobs
+    command: [celery, -A, shop.jobs, worker, -Q, mail, -P, gevent, -c, 50]
+  clock: {<<: *app, command: "celery -A shop.jobs beat -S shop:Clock"}
+"""
+DOCKERFILE = """\
+ARG VERSION=3.12
+FROM python:${VERSION}-slim AS base
+ENV PYTHONUNBUFFERED=1 \\
+    MODE=live
+FROM base AS run
+COPY --chown=app docker/start.sh /start
+FROM python:3.14 AS docs
+"""
+FILES = {
+    "compose.yaml": COMPOSE,
+    "compose.override.yaml": "services: {jobs: {environment: [MINE=hidden-2]}}",
+    ".env": "PARTNER_ID=hidden-3\nSIZE=8",
+    ".gitignore": ".env\ncompose.override.yaml",
+    "api/requirements.txt": "celery",
+    "api/shop.py": "jobs = build()\nCACHE = 'redis://redis:6379/1'",
+    "api/docker/Dockerfile": DOCKERFILE,
+    "api/docker/start.sh": 'export ACCOUNT="a/$PARTNER_ID"\n'
+    "exec celery -A shop.jobs \\\n  worker --autoscale=$SIZE,2",
+}
+
+
+@pytest.fixture
+def shop(tmp_path: Path) -> Path:
+    write(tmp_path, **FILES)
+    git(tmp_path, "init")
+    return tmp_path
+
+
+@pytest.mark.parametrize("name", ["local", "compose"])
+def test_the_inventory_follows_the_compose_project(shop: Path, name: str) -> None:
+    scaffold.init(shop)
+    cluster = loader.load(name, shop)
+    assert (cluster.celery_app, cluster.app.location) == ("shop.jobs", str(shop / "api"))
+    assert (cluster.python, cluster.beat_scheduler) == ("3.12", "shop:Clock")
+    jobs, mail = cluster.worker_nodes
+    assert (jobs.queues, getattr(jobs.concurrency, "max", jobs.concurrency)) == (("celery",), 8)
+    assert (mail.queues, mail.pool, mail.concurrency) == (("mail",), "gevent", 50)
+    assert app_environment.load(cluster).of("worker-jobs") == {
+        "ACCOUNT": "a/hidden-3",
+        "CELERY_BROKER_URL": "redis://redis:6379",
+        "DATABASE_URL": "postgres://shop:hidden-1@db/shop",
+        "MAIL": "no",
+        "MINE": "hidden-2",
+        "MODE": "live",
+        "PARTNER": "hidden-3",
+        "PARTNER_ID": "hidden-3",
+        "SIZE": "8",
+    }
+    assert not app_environment.load(loader.load("production", shop)).of("worker-jobs")
+
+
+def test_names_each_source_and_neither_prints_nor_commits_a_secret(shop: Path) -> None:
+    result = CliRunner().invoke(app, ["init", str(shop), "--json"])
+    report = json.loads(result.stdout)
+    assert "api/docker/start.sh:2: the worker node jobs; autoscale 8,2" in report["taken"]
+    assert any(line.startswith("compose.yaml:5: REGION") for line in report["omitted"])
+    assert "api/shop.py:2 names the host redis" in report["warnings"][0]
+    assert "hidden" not in result.output
+    assert run(["git", "grep", "--untracked", "-l", "hidden-[0-9]"], "", shop).split() == ["compose.yaml"]
+
+
+def test_check_names_hosts_and_volumes_that_only_compose_has(shop: Path) -> None:
+    def findings(name: str) -> dict[str, list[str]]:
+        cluster = loader.load(name, shop)
+        report = app_report.of(cluster, {"": check.left_in_compose(cluster, app_environment.load(cluster))})
+        return {finding["id"]: list(finding["subjects"]) for finding in report.to_json()}
+
+    scaffold.init(shop)
+    assert findings("local")["compose-host"] == ["DATABASE_URL names the host db"]
+    assert findings("local")["shared-volume"] == [
+        "compose.yaml: a worker shares uploads:/srv/uploads with web"
+    ]
+    secrets = shop / "deploy/clusters/local/secrets.yml"
+    secrets.write_text(secrets.read_text().replace("@db/", "@127.0.0.1/"))
+    assert "compose-host" not in findings("local")
+
+
+def test_a_new_clone_gets_its_secrets_again_and_no_image_gets_them(shop: Path) -> None:
+    scaffold.init(shop)
+    secrets = shop / "deploy/clusters/compose/secrets.yml"
+    before = secrets.read_text()
+    secrets.unlink()
+    scaffold.init(shop)
+    assert secrets.read_text() == before
+    assert {".cluster/", "deploy/clusters/*/secrets.yml"} < set((shop / ".dockerignore").read_text().split())
+
+
+def test_follows_an_include_and_an_anchor_that_overrides_a_key(tmp_path: Path) -> None:
+    jobs = "x-a: &a {N: 1}\nx-b: &b {<<: *a, N: 2}\n"
+    jobs += "services: {jobs: {environment: *b, command: celery -A shop worker -c $$N}}"
+    write(tmp_path, **{"compose.yaml": "include: [jobs.yaml]", "jobs.yaml": jobs})
+    assert detect(tmp_path).nodes() == [{"name": "jobs", "concurrency": 2}]
+
+
+def test_tells_a_host_from_a_user_or_database_of_that_name(shop: Path) -> None:
+    hosts = ["PGHOST=db", "CACHE=db:11211", "URL=x://db", '"HOST": "db",', 'env("DB_HOST", default="db")']
+    others = ["DB_USER=db", "URL=x://db:secret@example.org/db", "URL=x://db.example.org", "BROKER=x://db"]
+    assert list(filter(Project(shop).host_in, hosts + others)) == hosts
+
+
+@pytest.mark.parametrize(
+    ("command", "keys", "omitted"),
+    [
+        ("celery worker --app=shop -c4 # -c5", {"concurrency": 4}, ""),
+        ("sh -c 'sleep 1; python -m celery -A shop worker -Psolo 2>&1 | tee -c log'", {"pool": "solo"}, ""),
+        ("watchfiles celery.__main__.main --args '-A shop worker -c ${N:-3}'", {"concurrency": 3}, ""),
+        ("celery -A shop worker -c $(nproc) --time-limit 9", {"time_limit": 9}, "--concurrency"),
+        ("celery -A shop worker -P solo -c 2 --own=1", {"pool": "solo"}, "--concurrency, --own"),
+        (
+            "alembic upgrade head; celery -A shop worker",
+            {},
+            "`alembic upgrade`; run it yourself, or in `hooks`",
+        ),
+        ("echo celery -A other worker && celery -A shop worker $MORE", {}, "options in a variable"),
+    ],
+)
+def test_reads_a_procfile(tmp_path: Path, command: str, keys: dict[str, Any], omitted: str) -> None:
+    write(tmp_path, Procfile=f"web: touch {tmp_path}/ran\njobs: {command}")
+    found = detect(tmp_path)
+    assert (found.app, found.nodes()) == ("shop", [{"name": "jobs", **keys}])
+    assert found.declared.omitted == ([f"Procfile:2: {omitted}"] if omitted else [])
+    assert not (tmp_path / "ran").exists()
+
+
+def test_the_user_chooses_among_the_apps_of_several_workers(tmp_path: Path) -> None:
+    write(tmp_path, Procfile="a: celery -A shop worker\nb: celery -A blog worker -Q posts")
+    with pytest.raises(BadInputError, match=r"shop \(Procfile:1\), blog \(Procfile:2\)"):
+        detect(tmp_path)
+    nodes = detect(tmp_path, "blog").nodes()
+    assert [(node["name"], node["queues"]) for node in nodes] == [("b", ["posts"]), ("extra", ["celery"])]
+
+
+def test_a_script_with_a_branch_for_each_service_gives_one_node(tmp_path: Path) -> None:
+    services = "".join(f"  {name}: {{command: ./run {name}}}\n" for name in ("web", "worker", "beat"))
+    script = "case $1 in\n  worker) celery -A shop worker;;\n  beat) celery -A shop beat;;\nesac"
+    write(tmp_path, **{"compose.yaml": f"services:\n{services}", "run": script})
+    assert detect(tmp_path).nodes() == [{"name": "worker"}]
+
+
+@pytest.mark.parametrize(
+    "mistake", ["    command: a: b", "    environment: 3", "  web: text", "\tcommand: a"]
+)
+def test_warns_with_the_line_of_a_malformed_compose_file_and_goes_on(tmp_path: Path, mistake: str) -> None:
+    compose = f"services:\n  jobs:\n    entrypoint: 'celery -A other worker'\n{mistake}\n"
+    write(tmp_path, **{"compose.yaml": compose, "shop.py": APP, "requirements.txt": "celery"})
+    result = CliRunner().invoke(app, ["init", str(tmp_path)])
+    assert result.exit_code == 0
+    assert "compose.yaml:4: " in result.stderr
+    assert loader.load("local", tmp_path).celery_app == "shop:app"
+
+
+def test_env_files_yield_to_later_ones_and_to_the_inventory(tmp_path: Path) -> None:
+    first = "export A=1\nB=1\nC=1\nTOKEN='x${A}y'\nPYTHONPATH=/app"
+    write(tmp_path, **{"shop.py": APP, ".env": first, "more.env": 'B="$A\n${NONE-2}"'})
+    scaffold.init(tmp_path)
+    with (tmp_path / "deploy/clusters/shared.yml").open("a") as shared:
+        shared.write("env_file: [.env, more.env]\nenvironment: {C: own}")
+    cluster = loader.load("production", tmp_path)
+    environment = app_environment.load(cluster)
+    assert environment.of("scheduler") == {"A": "1", "B": "1\n2", "C": "own", "TOKEN": "x${A}y"}
+    assert set(playbook.app_secrets(cluster, {"cluster_app_environments": environment.to_ansible()})) == {
+        "x${A}y"
+    }
+    assert check.dotenv_only(cluster, environment) == ["PYTHONPATH"]
+
+    (tmp_path / ".env").write_text("A=1\n\nTOKEN hidden")
+    (tmp_path / "more.env").unlink()
+    with pytest.raises(
+        PreflightError, match=r"(?s)shared.yml:\d+: .*\.env:3: .*more.env cannot be"
+    ) as refused:
+        app_environment.load(cluster)
+    assert "hidden" not in str(refused.value)
+    (tmp_path / ".env").write_text("TOKEN=a$hidden")
+    with pytest.raises(PreflightError, match="TOKEN refers to an unset variable"):
+        app_environment.load(cluster)
+
+
+def test_lists_what_the_app_wrote_into_its_release(tmp_path: Path) -> None:
+    packages = tmp_path / "venv/lib/site-packages"
+    write(packages, **{"shop/old.py": "", "shop/new.log": "", "shop/__pycache__/old.pyc": ""})
+    (packages / "shop/uploads").mkdir()
+    (tmp_path / "wheels.index").touch()
+    for installed in (packages / "shop/old.py", tmp_path / "wheels.index"):
+        os.utime(installed, (1, 1))
+    assert check.written_into(tmp_path) == ["shop/new.log", "shop/uploads/"]
+
+
+@pytest.mark.parametrize(("module", "advice"), [("settings", "add settings/ to"), ("redis", "fix the app")])
+def test_names_a_missing_module_that_the_project_has(tmp_path: Path, module: str, advice: str) -> None:
+    write(tmp_path, **{"shop.py": APP, "settings/main.py": "", "redis/redis.conf": ""})
+    scaffold.init(tmp_path)
+    output = f"h1: failed\n{import_error.summary(ModuleNotFoundError(f'No module named {module!r}'))}"
+    assert routes.import_failure("", output, loader.load("local", tmp_path)).next_step.startswith(advice)
