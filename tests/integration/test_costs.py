@@ -1,4 +1,4 @@
-"""The costs of tasks on an external prefork node and on a pool of threads, and the chart of their queues."""
+"""The costs of tasks on an external prefork node and on a pool of threads."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from clusterkit.ops.config.roles import worker
 from clusterkit.ops.inventory.model import WorkerNode
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.credentials import secrets
-from clusterkit.runtime._queues import costs, overview
+from clusterkit.runtime._queues import costs
 from clusterkit.runtime.contract import counters, node_file
 
 pytestmark = pytest.mark.live_services("flower")
@@ -95,20 +95,6 @@ def page(cluster: LiveCluster) -> Iterator[Page]:
         yield tab
 
 
-@pytest.mark.usefixtures("rows")
-def test_last_hour_includes_the_current_minute(cluster: LiveCluster) -> None:
-    broker, sent = session.monitor(cluster.model), sum(CALLS["default"].values())
-
-    def is_counted() -> bool:
-        queues = {queue["name"]: queue for queue in broker.get(f"queues/{broker.vhost}")}
-        return bool((queues["default"].get("message_stats") or {}).get("ack") == sent)
-
-    eventually(is_counted, what="RabbitMQ has counted all tasks", every=1)
-    with session.store(cluster.model) as store:
-        hour = overview.last_hour(broker.get, store, ["default"], broker.vhost)
-    assert sum(hour["default"]["processed"]) >= sent, "the test of the chart waits for the exact number"
-
-
 def test_traces_leaks_to_their_tasks_among_innocent_ones(rows: Rows) -> None:
     memory = {task: row["memory"] for (task, pool), row in rows.items() if pool == "prefork"}
     assert memory["resize"] == pytest.approx(LEAK, abs=LEAK / 5), memory
@@ -159,20 +145,3 @@ def test_page_and_command_show_the_same_sorted_table(cluster: LiveCluster, page:
     browser.check_layout(page, "costs")
     text = cluster.make("task-costs", "SORT=memory").stdout
     assert text.index("shop.resize") < text.index("shop.render") < text.index("Memory is unknown on threads")
-
-
-@pytest.mark.usefixtures("rows")
-def test_queues_page_charts_throughput_and_failures(page: Page) -> None:
-    def totals() -> dict[str, tuple[int, int]]:
-        charts = page.request.get("/queues?format=json").json()["charts"]
-        return {
-            name: (chart["processed"]["total"], chart["failed"]["total"]) for name, chart in charts.items()
-        }
-
-    expected = {queue: (sum(calls.values()), calls.get("charge", 0)) for queue, calls in CALLS.items()}
-    eventually(lambda: totals() == expected | {"cpu": (0, 0)}, what=f"the charts have {expected}", every=1)
-    page.goto("/queues")
-    row = page.get_by_role("row").filter(has_text="3 failed").filter(has_text="136 processed")
-    assert all(row.locator(f"path.kit-{colour}").get_attribute("d") for colour in ("green", "red"))
-    browser.check_layout(page, "queues-chart")
-    assert "no scheduler is active" in page.get_by_label("Problems").inner_text(), "not only those of queues"

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import time
 from dataclasses import asdict
-from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
@@ -24,8 +22,6 @@ NUMBERS: Final = {
     "ready": "ready", "running": "running", "unacknowledged": "unacked", "deferred": "deferred",
     "consumers": "consumers", "in_rate": "in/s", "out_rate": "out/s", "wait": "wait", "empty_in": "empty in",
 }  # fmt: skip
-#: The length of the series of `last_hour`.
-MINUTES: Final = 60
 _COLUMNS: Final = (
     "name,consumers,messages,messages_ready,messages_delayed,messages_unacknowledged,message_bytes,"
     "messages_details.avg_rate,message_stats.ack_details.avg_rate,effective_policy_definition"
@@ -65,40 +61,6 @@ def read(get: Callable[[str], Any], store: redis.Redis, names: Sequence[str], vh
             item.get("messages", 0) for name, item in items.items() if name.startswith(DELAY_PREFIX)
         ),
     }
-
-
-def last_hour(
-    get: Callable[[str], Any], store: redis.Redis, names: Sequence[str], vhost: str
-) -> dict[str, dict[str, list[int]]]:
-    """Return each queue's ``ready``, ``processed`` and ``failed`` tasks by minute, newest first.
-
-    ``processed`` counts acknowledgements. Like ``ready``, it is reset by a restart of the broker.
-    """
-    hour = "lengths_age=3600&lengths_incr=60&msg_rates_age=3600&msg_rates_incr=60"
-    columns = "name,messages_ready_details,message_stats.ack_details"
-    items = {item["name"]: item for item in get(f"queues/{quote(vhost, safe='')}?{hour}&columns={columns}")}
-    # With a range, RabbitMQ's total also ends at the last whole minute.
-    totals = {
-        item["name"]: (item.get("message_stats") or {}).get("ack", 0)
-        for item in get(f"queues/{quote(vhost, safe='')}?columns=name,message_stats.ack")
-    }
-    now = int(time.time() // 60)
-    minutes = range(now, now - MINUTES, -1)
-    found: dict[str, dict[str, list[int]]] = {}
-    for name in names:
-        item = items.get(name, {})
-        stats = item.get("message_stats") or {}  # RabbitMQ's empty object is []
-        acknowledged = [totals.get(name, 0), *_samples(stats, "ack_details")]
-        found[name] = {
-            "ready": _samples(item, "messages_ready_details"),
-            "processed": [max(later - earlier, 0) for later, earlier in pairwise(acknowledged)][:MINUTES],
-            "failed": counters.failures(store, name, minutes),
-        }
-    return found
-
-
-def _samples(item: dict[str, Any], key: str) -> list[int]:
-    return [sample["sample"] for sample in (item.get(key) or {}).get("samples", ())]
 
 
 def _served(store: redis.Redis, names: Sequence[str]) -> set[str]:

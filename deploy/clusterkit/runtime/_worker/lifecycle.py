@@ -437,8 +437,6 @@ class Request(KeptRequest):
         elif type == "task-failed":
             self.has_failed = True
             self._count("failed", fields.get("traceback") or fields.get("exception"))
-            tag = (self.message.delivery_info or {}).get("consumer_tag", "")
-            counters.failed_from(tag, named(self.delivery_info) or "")
         elif type == "task-retried":
             self._count("retried", fields.get("traceback"))
             counters.retried_from(self.type, named(self.delivery_info) or "")

@@ -19,7 +19,7 @@ from clusterkit.runtime.contract.headers import RELEASE
 from clusterkit.runtime.contract.store_keys import EXECUTIONS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     import redis
 
@@ -37,8 +37,6 @@ INDEX: Final = f"{EXECUTIONS}counts"
 PREFIX: Final = f"{INDEX}:"
 #: Key prefix of the dead-letter counters, followed by `queue:reason`.
 DIED: Final = f"{INDEX}:died:"
-#: Key prefix of the numbers of failed tasks, followed by `queue:minute` (Unix time), and their lifetime.
-_FAILURES, _FAILURES_KEPT = f"{INDEX}:failures:", 3_900
 #: Key prefix of what a solo node runs now (`replies.Running`), followed by its name.
 SOLO: Final = f"{INDEX}:solo:"
 #: The last report of a node in degraded mode (`Degraded`). It lasts for the default `failed_max_days`.
@@ -178,8 +176,6 @@ class Counters:
         self._returning: Counter[tuple[str, int]] = Counter()
         #: Task name -> when and why a message was last deferred for another release.
         self._incompatible: dict[str, tuple[float, str]] = {}
-        #: (AMQP consumer tag, routing key) -> the failures that the result store lacks so far.
-        self._unstored: Counter[tuple[str, str]] = Counter()
         #: Task name -> the queue, the number, and the first and last monotonic time of `Retrying`.
         self._retrying: dict[str, tuple[str, int, float, float]] = {}
         self._lock = threading.Lock()
@@ -255,24 +251,6 @@ class Counters:
                 else:
                     current[task] = Retrying(queue=queue, retries=retries, seconds=round(last - first))
         return current
-
-    def failed_from(self, tag: str, routing_key: str) -> None:
-        """Count a failure for the queue of the AMQP consumer ``tag``, or else that of ``routing_key``."""
-        with self._lock:
-            self._unstored[tag, routing_key] += 1
-
-    def store_failures(self, store: redis.Redis, queue_of: Callable[[str], str | None], now: float) -> None:
-        """Add the new failures to those of the minute of ``now``. ``queue_of`` takes a consumer tag."""
-        with self._lock:
-            unstored = self._unstored.copy()
-        with store.pipeline() as commands:
-            for (tag, routing_key), number in unstored.items():
-                key = f"{_FAILURES}{queue_of(tag) or routing_key}:{int(now // 60)}"
-                commands.incrby(key, number)
-                commands.expire(key, _FAILURES_KEPT)
-            commands.execute()
-        with self._lock:
-            self._unstored -= unstored
 
     def sent_by(self, sender: str | None, task: str, *outcomes: str, number: int = 1) -> None:
         """Count the ``outcomes`` of ``number`` runs once more, for their ``sender`` (`sender_of`)."""
@@ -499,9 +477,3 @@ def read(store: redis.Redis) -> dict[str, Report]:
         for node, encoded in zip(nodes, values, strict=True)
         if encoded
     }
-
-
-def failures(store: redis.Redis, queue: str, minutes: Iterable[int]) -> list[int]:
-    """Return the number of tasks of ``queue`` that failed in each of ``minutes`` (Unix time / 60)."""
-    values: Any = store.mget([f"{_FAILURES}{queue}:{minute}" for minute in minutes])
-    return [int(number or 0) for number in values]

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from redis.exceptions import RedisError
 from resultstore import Store, running
 
 from clusterkit.runtime._queues import overview, pausing
@@ -77,26 +76,6 @@ def test_adds_up_running_and_deferred_tasks(store: Store, monkeypatch: pytest.Mo
     both = counters.Report(busy=3, queues=("cpu", "io"), running={"cpu": 2, "io": 1}, **common)
     counters.write(worker, "both@h1", both)
     assert {"running": 5, "deferred": 2}.items() <= row(store, "io").items()
-
-
-def test_last_hour_has_each_failure_once_in_the_queue_that_delivered_it(store: Store) -> None:
-    counted, worker = counters.Counters(), store_client(store.file("worker"), retry_for=0)
-    flower = store_client(store.file("flower"), retry_for=0)
-    for tag, routing_key in (("tag", "an.alias"), ("tag", "hour"), ("forgotten", "hour"), ("other", "cpu")):
-        counted.failed_from(tag, routing_key)
-    with pytest.raises(RedisError):  # it may not write
-        counted.store_failures(flower, {"tag": "hour"}.get, time.time())
-    for _ in range(2):
-        counted.store_failures(worker, {"tag": "hour"}.get, time.time())
-
-    def get(path: str) -> list[dict[str, Any]]:
-        by_minute = {"ack": 30, "ack_details": {"samples": [{"sample": value} for value in (30, 30, 0)]}}
-        stats = by_minute if "msg_rates_incr=60" in path else {"ack": 50}
-        return [{"name": "hour", "message_stats": stats}, {"name": "new", "message_stats": []}]
-
-    found = overview.last_hour(get, flower, ["hour", "new", "missing"], "/")
-    assert (found["hour"]["processed"], sum(found["hour"]["failed"])) == ([20, 0, 30], 3)
-    assert found["new"] == found["missing"] == {"ready": [], "processed": [], "failed": [0] * 60}
 
 
 def test_the_pages_user_pauses_a_queue_once_and_only_with_a_reason(store: Store) -> None:

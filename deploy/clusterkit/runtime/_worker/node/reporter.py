@@ -96,7 +96,6 @@ class Reporter:
             alive = counts.write(self._store, self._consumer.hostname, report)
             name = logical(self._consumer.hostname).partition("@")[0]
             self.peers = {node for node in map(logical, alive) if node.partition("@")[0] == name}
-            counters.store_failures(self._store, self._queue_of, time.time() - (report.clock_ahead or 0))
             self._backoff.reset()
         except Exception as error:  # noqa: BLE001 - metrics must never affect tasks
             logger.warning(
@@ -104,10 +103,6 @@ class Reporter:
                 self._backoff.start(),
                 error,
             )
-
-    def _queue_of(self, tag: str) -> str | None:
-        tasks = self._consumer.task_consumer
-        return tasks.queue_of(tag) if tasks else None
 
     def _report(self, *, final: bool) -> Report:
         consumer = self._consumer

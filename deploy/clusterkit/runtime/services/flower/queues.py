@@ -16,12 +16,6 @@ from clusterkit.runtime.services.flower.page import Action, Page, UnconfirmedErr
 if TYPE_CHECKING:
     from clusterkit.runtime.contract.replies import PauseState
 
-#: The size of a chart's view box: one unit of width per minute.
-_MINUTES, _HEIGHT = overview.MINUTES, 20
-#: The least height of a bar, so that one failure among thousands of tasks is visible.
-_MIN_BAR: Final = 2
-#: Seconds for which the charts are reused.
-_CHARTS_FRESH: Final = 15
 _DETAILS: Final = {
     "pause": "Running tasks finish, and producers can still publish. The pause survives restarts.",
     "resume": "Its waiting tasks will start.",
@@ -35,12 +29,8 @@ class QueuesPage(Page):
     numbers, shown = overview.NUMBERS, staticmethod(overview.shown)
 
     async def contents(self, *_: str) -> dict[str, Any]:
-        """Return the queues, and a chart for each."""
-        overview = await asyncio.to_thread(self.site.cached, self.site.queues)
-        hours = await asyncio.to_thread(self.site.cached, self.site.last_hour, _CHARTS_FRESH)
-        return overview | {
-            "charts": {queue["name"]: _chart(queue, hours[queue["name"]]) for queue in overview["queues"]}
-        }
+        """Return `overview.read`."""
+        return await asyncio.to_thread(self.site.cached, self.site.queues)
 
     async def action(self, *_: str) -> Action:
         """Describe the pause or resume of a queue."""
@@ -89,18 +79,3 @@ def _problem(reply: PauseState | None, queue: str, *, paused: bool) -> str:
     if reply is None:
         return "has not confirmed this; a running node applies it within 10 s"
     return pausing.obstacle(reply | {"settling": []}, queue, paused=paused)  # the page shows that progress
-
-
-def _chart(queue: dict[str, Any], hour: dict[str, list[int]]) -> dict[str, Any]:
-    """Return a queue's `overview.last_hour` as SVG, with totals. The line has a scale of its own."""
-    ready = [queue["ready"] or 0, *hour["ready"]][: _MINUTES + 1]
-    top, busiest = max(*ready, 1), max(*hour["processed"], *hour["failed"], 1)
-    points = (f"{_MINUTES - age},{_HEIGHT * (1 - value / top):.1f}" for age, value in enumerate(ready))
-    chart: dict[str, Any] = {"points": " ".join(points) if any(ready) else "", "peak": max(ready)}
-    for name in ("processed", "failed"):
-        heights = {
-            age: max(_HEIGHT * value / busiest, _MIN_BAR) for age, value in enumerate(hour[name]) if value
-        }
-        bars = (f"M{_MINUTES - age},{_HEIGHT}v-{height:.1f}h-1V{_HEIGHT}z" for age, height in heights.items())
-        chart[name] = {"bars": "".join(bars), "total": sum(hour[name])}
-    return chart

@@ -105,10 +105,6 @@ class Site:
         """Return `overview.read` of the cluster's queues."""
         return overview.read(self._get, self.store, self.file.queues, self.file.vhost)
 
-    def last_hour(self) -> dict[str, dict[str, list[int]]]:
-        """Return `overview.last_hour` of the cluster's queues."""
-        return overview.last_hour(self._get, self.store, self.file.queues, self.file.vhost)
-
     def _get(self, path: str) -> Any:
         if not isinstance(items := self.broker.query(path), list):
             raise ClusterUnreachableError(
