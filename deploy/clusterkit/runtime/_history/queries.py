@@ -1,0 +1,216 @@
+"""Reads the history. Times are Unix seconds, durations are seconds, and a period excludes its end."""
+
+# ruff: noqa: S608 - statements are built from constants, and all values are parameters
+
+from __future__ import annotations
+
+import contextlib
+import math
+import re
+import sqlite3
+import time
+from dataclasses import asdict, dataclass
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from clusterkit.runtime._history import schema
+from clusterkit.runtime._history.tasks import IN_BROKER, UNFINISHED, text
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+    from pathlib import Path
+
+    from clusterkit.runtime._history.tasks import Task
+
+#: Seconds by which the recorder may be behind before that counts as a gap.
+MAX_LAG: Final = 30
+#: Seconds after which a query is cancelled. While it runs, SQLite cannot reuse its write-ahead log.
+_TIMEOUT: Final = 10
+_VIEWS: Final = {
+    "WAITING": f"state IN {IN_BROKER} AND coalesce(due, 0) <= :now",
+    "DELAYED": f"state IN {IN_BROKER} AND due > :now",
+}
+_CONDITIONS: Final = {
+    "name": "name = :name",
+    "queue": "queue = :queue",
+    "node": "node = :node",
+    "parent_id": "parent_id = :parent_id",
+    "since": "updated >= :since",
+    "until": "updated < :until",
+}
+_TOTALS: Final = """sum(succeeded), sum(failed), sum(retried),
+    1.0 * sum(wait_sum) / sum(waits), max(wait_max), 1.0 * sum(run_sum) / sum(runs), max(run_max)
+    FROM totals WHERE step = :rows AND time > :since - :rows AND time < :until AND :name IN ('', name)"""
+
+
+class HistoryError(Exception):
+    """The history is missing or damaged, or a query took too long."""
+
+
+@dataclass(frozen=True)
+class Filter:
+    """Conditions that a task must all meet. An empty value matches every task."""
+
+    text: str = ""
+    """An id, at least its first eight characters, or whole words of the name, arguments and error."""
+    name: str = ""
+    queue: str = ""
+    state: str = ""
+    """A `Task.state`; or WAITING or DELAYED, which divide the tasks in the broker by their due time."""
+    node: str = ""
+    parent_id: str = ""
+    since: float | None = None
+    """With `until`, the period of the task's latest event."""
+    until: float | None = None
+
+
+class Totals(NamedTuple):
+    """The attempts of a period. A mean is None if nothing was measured."""
+
+    succeeded: int = 0
+    failed: int = 0
+    retried: int = 0
+    wait_mean: float | None = None
+    wait_max: float = 0
+    run_mean: float | None = None
+    run_max: float = 0
+
+
+class Gap(NamedTuple):
+    """A period whose events may be missing."""
+
+    since: float
+    until: float
+    reason: str
+
+
+class Coverage(NamedTuple):
+    """The period that the history covers."""
+
+    since: float
+    """When recording began."""
+    until: float
+    """The recorder has read all events that the broker had at this time."""
+    oldest_task: float | None
+    """Older tasks were pruned. Their totals may remain."""
+
+
+@dataclass(frozen=True)
+class History:
+    """The history in the file ``path``. Any thread may call the methods, which raise `HistoryError`."""
+
+    path: Path
+
+    def task(self, task_id: str) -> Task | None:
+        """Return the task with exactly this id, or None."""
+        with self._connect() as database:
+            row = schema.find(database, text(task_id))
+        return self._tasks([row])[0] if row else None
+
+    def search(self, wanted: Filter, limit: int = 50, offset: int = 0) -> list[Task]:
+        """Return matching tasks, newest first: by their first event with a text, and else by their latest."""
+        source, values = _selection(wanted)
+        order = "words.rowid" if values["match"] else "updated"
+        query = f"SELECT tasks.* FROM {source} ORDER BY {order} DESC LIMIT :limit OFFSET :offset"
+        return self._tasks(self._rows(query, limit=limit, offset=offset, **values))
+
+    def count(self, wanted: Filter, limit: int = 10_000) -> int:
+        """Return the number of matching tasks, up to ``limit``; -1 counts all."""
+        source, values = _selection(wanted)
+        query = f"SELECT count(*) FROM (SELECT 1 FROM {source} LIMIT :limit)"
+        return int(self._rows(query, limit=limit, **values)[0][0])
+
+    def names(self) -> list[str]:
+        """Return the sorted names of the tasks that have run."""
+        query = f"SELECT DISTINCT name FROM totals WHERE step = {schema.HOUR} AND name != '' ORDER BY name"
+        return [name for (name,) in self._rows(query)]
+
+    def series(self, since: float, until: float, step: int, name: str = "") -> dict[int, Totals]:
+        """Return the totals of every ``step`` seconds by their start, which is a multiple of ``step``.
+
+        ``step`` is whole minutes for the last two days, or whole hours.
+        """
+        start = int(since - since % step)
+        query = f"SELECT time - time % :step, {_TOTALS} GROUP BY 1"
+        resolution = schema.MINUTE if step % schema.HOUR else schema.HOUR
+        rows = self._rows(query, step=step, rows=resolution, since=start, until=until, name=name)
+        empty = dict.fromkeys(range(start, math.ceil(until), step), Totals())
+        return empty | {row[0]: Totals(*row[1:]) for row in rows}
+
+    def by_name(self, since: float, until: float) -> dict[str, Totals]:
+        """Return the totals of each task name, for whole minutes, or whole hours beyond two days."""
+        resolution = schema.MINUTE if since > time.time() - schema.MINUTES_KEPT else schema.HOUR
+        rows = self._rows(
+            f"SELECT name, {_TOTALS} GROUP BY 1", rows=resolution, since=since, until=until, name=""
+        )
+        return {row[0]: Totals(*row[1:]) for row in rows}
+
+    def node_counts(self) -> dict[tuple[str, str], int]:
+        """Return the number of events by node and type, such as `("io@web1", "task-failed")`."""
+        return {(node, kind): count for node, kind, count, _ in self._rows("SELECT * FROM nodes")}
+
+    def releases(self, since: float = 0) -> list[tuple[float, str]]:
+        """Return when the first node of each release or rollback was seen, and the release; oldest first."""
+        return self._rows("SELECT * FROM releases WHERE time >= :since ORDER BY time", since=since)
+
+    def coverage(self) -> Coverage:
+        """Return the period that the history covers."""
+        return Coverage(*self._rows("SELECT since, until, (SELECT min(updated) FROM tasks) FROM progress")[0])
+
+    def gaps(self, since: float = 0) -> list[Gap]:
+        """Return the gaps that end after ``since``, oldest first. The last ends now if the recorder lags."""
+        rows = self._rows("SELECT * FROM gaps WHERE until > :since ORDER BY since", since=since)
+        recorded = self.coverage().until
+        if recorded < time.time() - MAX_LAG:
+            rows.append((recorded, time.time(), "the recorder is stopped or behind"))
+        return [Gap(*row) for row in rows]
+
+    def _tasks(self, rows: list[Sequence[Any]]) -> list[Task]:
+        tasks = [schema.from_row(row) for row in rows]
+        complete_since = max((gap.until for gap in self.gaps()), default=0)
+        for task in tasks:
+            has_expired = task.state in IN_BROKER and (task.expires or math.inf) < time.time()
+            is_before_gap = max(task.updated, task.due or 0) < complete_since
+            task.uncertain = task.state in UNFINISHED and (has_expired or is_before_gap)
+        return tasks
+
+    def _rows(self, query: str, **values: object) -> list[Any]:
+        with self._connect() as database:
+            return database.execute(query, values).fetchall()
+
+    @contextlib.contextmanager
+    def _connect(self) -> Iterator[sqlite3.Connection]:
+        """Open the file for one query, because the recorder replaces a damaged file."""
+        deadline = time.monotonic() + _TIMEOUT
+        try:
+            with contextlib.closing(
+                sqlite3.connect(f"{self.path.absolute().as_uri()}?mode=ro", uri=True)
+            ) as database:
+                database.set_progress_handler(lambda: time.monotonic() > deadline, 100_000)
+                yield database
+        except sqlite3.Error as error:
+            if time.monotonic() > deadline:
+                raise HistoryError(
+                    f"the search took more than {_TIMEOUT} s; choose a shorter period"
+                ) from error
+            raise HistoryError(f"cannot read the task history {self.path}: {error}") from error
+
+
+def _selection(wanted: Filter) -> tuple[str, dict[str, Any]]:
+    """Return the SQL after FROM, and its parameters."""
+    values = asdict(wanted) | {"now": time.time(), "text": text(wanted.text.strip())}
+    conditions = [condition for name, condition in _CONDITIONS.items() if values[name]]
+    if wanted.state:
+        conditions.append(_VIEWS.get(wanted.state, "state = :state"))
+    matches = [f"p{schema.id_word(text(wanted.parent_id))}"] if wanted.parent_id else []
+    if sought := values["text"]:
+        words = " ".join(f'"{word}"' for word in re.findall(r"[^\W_]+", sought)) or '""'
+        is_prefix = re.fullmatch("[0-9a-f]{8}[0-9a-f-]{0,27}", sought)
+        as_id = f"{schema.id_prefix(sought)}*" if is_prefix else schema.id_word(sought)
+        matches.append(f"({as_id} OR ({words}))")
+        # The index ignores the order of words, so it would find `ann@b.org, bo@a.org` for `ann@a.org`.
+        for index, term in enumerate(re.findall(r"\w+(?:[-.@/]\w+)+", sought)):
+            values[f"term{index}"] = term
+            conditions.append(f"instr(lower(id || name || args || kwargs || error), lower(:term{index}))")
+    values["match"] = " AND ".join(matches)
+    source = f"{schema.MATCHING} WHERE words MATCH :match" if matches else "tasks WHERE 1"
+    return " AND ".join([source, *conditions]), values

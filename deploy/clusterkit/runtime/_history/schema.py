@@ -1,0 +1,81 @@
+"""The history's tables, and the conversion between a task and its row."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import operator
+import re
+import zlib
+from typing import TYPE_CHECKING, Any, Final
+
+from clusterkit.runtime._history.tasks import Task
+
+if TYPE_CHECKING:
+    import sqlite3
+    from collections.abc import Sequence
+
+#: Seconds that a row of `totals` covers.
+MINUTE: Final = 60
+HOUR: Final = 3_600
+#: Seconds for which the rows of minutes are kept.
+MINUTES_KEPT: Final = 48 * HOUR
+_PLAIN: Final = [field.name for field in dataclasses.fields(Task)][:-2]
+_plain_values: Final = operator.attrgetter(*_PLAIN)
+_encode: Final = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
+_NOT_ALPHANUMERIC: Final = re.compile("[^0-9A-Za-z]")
+COLUMNS: Final = (*_PLAIN, "attempts")
+#: `words` also indexes the ids. It only appends and merges, whereas an ordinary index of random ids rewrites
+#: one page of the file for each task.
+TABLES: Final = f"""
+CREATE TABLE IF NOT EXISTS tasks (number INTEGER PRIMARY KEY, {", ".join(COLUMNS)});
+CREATE INDEX IF NOT EXISTS by_time ON tasks (updated);
+CREATE INDEX IF NOT EXISTS by_queue ON tasks (queue, updated);
+CREATE INDEX IF NOT EXISTS by_name ON tasks (name, updated);
+CREATE INDEX IF NOT EXISTS by_state ON tasks (state, updated);
+CREATE VIRTUAL TABLE IF NOT EXISTS words USING fts5 (text, content='', detail=none, columnsize=0);
+CREATE TABLE IF NOT EXISTS totals (
+    step, time, name, succeeded, failed, retried, waits, wait_sum, wait_max, runs, run_sum, run_max,
+    PRIMARY KEY (step, time, name)
+) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS nodes (node, type, count, updated, PRIMARY KEY (node, type)) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS releases (time, name);
+CREATE TABLE IF NOT EXISTS gaps (since PRIMARY KEY, until, reason);
+CREATE TABLE IF NOT EXISTS progress (since, until, digests);
+"""
+MATCHING: Final = "words CROSS JOIN tasks ON number = words.rowid"
+_FIND: Final = f"SELECT tasks.* FROM {MATCHING} WHERE words MATCH ? AND id = ?"  # noqa: S608 - constants
+
+
+def to_row(task: Task) -> tuple[Any, ...]:
+    """Return the values of `COLUMNS`."""
+    return (*_plain_values(task), _encode(task.attempts))
+
+
+def from_row(row: Sequence[Any]) -> Task:
+    """Return the task in a whole row of `tasks`."""
+    task = Task(*row[1:-1])
+    task.attempts = json.loads(row[-1])
+    return task
+
+
+def find(database: sqlite3.Connection, task_id: str) -> Sequence[Any] | None:
+    """Return the row of a task, or None."""
+    rows = database.execute(_FIND, (id_word(task_id), task_id)).fetchall()
+    return rows[0] if rows else None
+
+
+def id_prefix(task_id: str) -> str:
+    """Return the start of `id_word`, which depends only on the id's first eight characters."""
+    return "0i" + _NOT_ALPHANUMERIC.sub("", task_id[:8])
+
+
+def id_word(task_id: str) -> str:
+    """Return the single word under which an id is indexed."""
+    return f"{id_prefix(task_id)}{zlib.crc32(task_id.encode()):x}"
+
+
+def words(task: Task) -> str:
+    """Return a task's indexed text. Removing an entry needs the same text, so a change needs a new file."""
+    parent = f"p{id_word(task.parent_id)}" if task.parent_id else ""
+    return f"{id_word(task.id)} {parent} {task.name} {task.args} {task.kwargs} {task.error}"

@@ -1,0 +1,157 @@
+"""Writes events to the history's file, and keeps the file within its limits."""
+
+from __future__ import annotations
+
+import sqlite3
+import time
+from collections import Counter, defaultdict
+from typing import TYPE_CHECKING, Any, Final
+
+from clusterkit.runtime._history import schema
+from clusterkit.runtime._history.tasks import STATES, Task, number, text
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+    from pathlib import Path
+
+    from clusterkit.runtime._history.tasks import Attempt
+
+Event = dict[str, Any]
+_SAVE: Final = f"REPLACE INTO tasks VALUES (?{', ?' * len(schema.COLUMNS)})"  # noqa: S608 - constants
+_INDEX: Final = "INSERT INTO words (words, rowid, text) VALUES (?, ?, ?)"
+_ADD_TOTALS: Final = """
+INSERT INTO totals VALUES (:step, :time, :name, :SUCCESS, :FAILURE, :RETRY,
+    :waited, :waited_sum, :waited_max, :runtime, :runtime_sum, :runtime_max)
+ON CONFLICT (step, time, name) DO UPDATE SET
+    succeeded = succeeded + :SUCCESS, failed = failed + :FAILURE, retried = retried + :RETRY,
+    waits = waits + :waited, wait_sum = wait_sum + :waited_sum, wait_max = max(wait_max, :waited_max),
+    runs = runs + :runtime, run_sum = run_sum + :runtime_sum, run_max = max(run_max, :runtime_max)
+"""
+_ADD_COUNTS: Final = """
+INSERT INTO nodes VALUES (?, ?, ?, ?)
+ON CONFLICT (node, type) DO UPDATE SET count = count + excluded.count, updated = excluded.updated
+"""
+
+
+class Writer:
+    """The only connection that writes to the file ``path``. Methods raise `sqlite3.Error`.
+
+    The caller commits, with ``with writer.database``. Without ``arguments``, no argument or result is stored.
+    """
+
+    def __init__(self, path: Path, *, arguments: bool = True) -> None:
+        self._hidden = {} if arguments else dict.fromkeys(("args", "kwargs", "result"))
+        self._releases: dict[str, str] = {}
+        self.database = sqlite3.connect(path)
+        self.database.executescript(
+            "PRAGMA auto_vacuum = INCREMENTAL; PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL;"
+            f"BEGIN; {schema.TABLES} COMMIT;"
+        )
+        with self.database:
+            self.database.execute(
+                "INSERT OR IGNORE INTO progress (rowid, since, until) VALUES (1, :now, :now)",
+                {"now": time.time()},
+            )
+
+    def record(self, events: Iterable[Event], announced: Iterable[Event] = ()) -> None:
+        """Merge the workers' ``events``, and those that producers ``announced``.
+
+        Producers are not trusted: only their `task-sent` counts, and only for an id that is not yet known.
+        """
+        now = time.time()
+        batch = _Batch(self.database)
+        for event in announced:
+            if event.get("type") == "task-sent" and (task_id := text(event.get("uuid"))):
+                task = batch.task(task_id)
+                if not task.updated:
+                    task.apply(event | self._hidden, min(number(event.get("timestamp")) or now, now))
+                    task.resent = 0
+        for event in events:
+            kind = text(event.get("type"))
+            at = number(event.get("timestamp")) or now
+            if kind in STATES and (task_id := text(event.get("uuid"))):
+                task = batch.task(task_id)
+                attempt = task.apply(event | self._hidden if self._hidden else event, at)
+                if attempt:
+                    batch.count(kind, at, task.name, attempt)
+                    if release := self._releases.get(attempt["node"]):
+                        attempt.setdefault("release", release)
+            elif kind == "worker-offline":
+                self._releases.pop(text(event.get("hostname")), None)
+            elif release := text(event.get("release")):
+                self._note_release(text(event.get("hostname")), release, at, is_start=kind == "worker-online")
+        batch.save()
+
+    def _note_release(self, node: str, release: str, at: float, *, is_start: bool) -> None:
+        if self._releases.get(node) == release:
+            return
+        self._releases[node] = release
+        known = [name for (name,) in self.database.execute("SELECT name FROM releases ORDER BY rowid")]
+        if release not in known or (is_start and release != known[-1]):  # the latter is a rollback
+            self.database.execute("INSERT INTO releases VALUES (?, ?)", (at, release))
+
+    def add_gap(self, since: float, until: float, reason: str) -> None:
+        """Record that events between two Unix times may be missing. Adjacent gaps become one."""
+        (earlier,) = self.database.execute(
+            "SELECT min(since) FROM gaps WHERE until >= ?", (since,)
+        ).fetchone()
+        self.database.execute(
+            "REPLACE INTO gaps VALUES (?, ?, ?)", (min(earlier or since, since), until, reason)
+        )
+
+
+class _Batch:
+    """The changes of one transaction, so that a task's row is read and written once for all its events."""
+
+    def __init__(self, database: sqlite3.Connection) -> None:
+        self._database = database
+        self._tasks: dict[str, Task] = {}
+        #: The row number, the task, and its indexed text before this batch.
+        self._rows: list[tuple[int, Task, str]] = []
+        self._last_number = database.execute("SELECT max(number) FROM tasks").fetchone()[0] or 0
+        self._totals: dict[tuple[int, str], dict[str, Any]] = defaultdict(lambda: defaultdict(int))
+        self._counts: Counter[tuple[str, str]] = Counter()
+
+    def task(self, task_id: str) -> Task:
+        if task_id not in self._tasks:
+            if row := schema.find(self._database, task_id):
+                task = schema.from_row(row)
+                self._rows.append((row[0], task, schema.words(task)))
+            else:
+                task = Task(task_id)
+                self._last_number += 1
+                self._rows.append((self._last_number, task, ""))
+            self._tasks[task_id] = task
+        return self._tasks[task_id]
+
+    def count(self, kind: str, at: float, name: str, attempt: Attempt) -> None:
+        self._counts[attempt["node"], kind] += 1
+        state = STATES[kind]
+        if state not in {"STARTED", "SUCCESS", "FAILURE", "RETRY"}:
+            return
+        totals = self._totals[int(at - at % schema.MINUTE), name]
+        totals[state] += 1
+        measure = "waited" if state == "STARTED" else "runtime"
+        if (seconds := attempt.get(measure)) is not None:
+            totals[measure] += 1
+            totals[f"{measure}_sum"] += seconds
+            totals[f"{measure}_max"] = max(totals[f"{measure}_max"], seconds)
+
+    def save(self) -> None:
+        self._rows.sort()  # FTS5 starts a new segment whenever a row number is lower than the last
+        self._database.executemany(_SAVE, [(row, *schema.to_row(task)) for row, task, _ in self._rows])
+        entries: list[tuple[str | None, int, str]] = []
+        for row, task, old_words in self._rows:
+            words = schema.words(task)
+            if words != old_words:
+                if old_words:
+                    entries.append(("delete", row, old_words))
+                entries.append((None, row, words))
+        self._database.executemany(_INDEX, entries)
+        for (minute, name), totals in self._totals.items():
+            for step in (schema.MINUTE, schema.HOUR):
+                totals.update(step=step, time=minute - minute % step, name=name)
+                self._database.execute(_ADD_TOTALS, totals)
+        self._database.executemany(
+            _ADD_COUNTS, [(*key, count, time.time()) for key, count in self._counts.items()]
+        )
