@@ -67,6 +67,8 @@ def test_requires_the_password(login: tuple[str, str, str]) -> None:
     for path in (
         "/",
         "/workers",
+        "/workers?json=1",
+        "/worker/any",
         "/tasks",
         "/queues",
         "/schedule",
@@ -136,10 +138,9 @@ def test_probes_are_not_in_the_task_list(
 
 
 def test_the_workers_page_lists_every_node_as_online(page: Page) -> None:
-    page.goto("/workers")  # the page refreshes every second
+    page.goto("/workers")  # the page updates itself
     for name in ("cpu@localhost", "io@localhost", "default@localhost"):
         page.locator("tr", has_text=name).filter(has_text="Online").wait_for()
-    assert "RECEIVED" in page.locator("thead th").all_inner_texts(), "the column includes unfinished tasks"
 
 
 @pytest.fixture(scope="module")
@@ -198,7 +199,7 @@ def test_task_is_listed_and_its_page_shows_the_details(
 def test_queues_page_replaces_the_broker_page(page: Page, viewer: httpx.Client) -> None:
     page.goto("/broker")
     tabs = page.locator(".app-nav").first.get_by_role("link").all_inner_texts()
-    assert tabs == ["Workers", "Tasks", "Queues", "Schedule", "Failures", "Costs"]
+    assert tabs == ["Overview", "Workers", "Tasks", "Queues", "Schedule", "Failures", "Costs"]
     assert page.url.endswith("/queues")
     assert viewer.get("broker", follow_redirects=True).url.path == "/view/queues"
 
@@ -216,7 +217,7 @@ def test_the_api_reports_the_queue_lengths(login: tuple[str, str, str], cluster:
 
 def test_every_tab_names_its_period_below_the_same_style_of_heading(page: Page) -> None:
     periods = {
-        "workers": "since Flower first saw each node",
+        "workers": "since each worker node started",
         "tasks": "latest 10,000 tasks",
         "queues": "averages of the last minute",
         "schedule": "last and next run",
@@ -373,7 +374,7 @@ def test_schedule_page_runs_a_periodic_task(page: Page, cluster: LocalCluster, a
     form = page.locator(".kit-confirm").evaluate("form => Object.fromEntries(new FormData(form))")
     browser.confirm(page, "Run now")
     task_id = page.get_by_role("status").inner_text().split()[-1].rstrip(".")
-    page.goto("/workers")  # it does not update itself, so it cannot take the next outcome
+    page.goto("/healthcheck")  # it does not update itself, so it cannot take the next outcome
     again = page.request.post("/schedule", form=form | {"confirmed": "yes"})
     assert f"as task {task_id}." in again.text(), "a double click sends no second task"
     assert app.AsyncResult(task_id).get(timeout=WAIT_TIMEOUT) == "from the schedule"

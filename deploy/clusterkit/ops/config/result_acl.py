@@ -106,6 +106,7 @@ _ROLES: Final = (
         f"{_CLIENT} {_READER} +info {_REVOKER} ({_METRICS} +get +mget +exists +zrange)"
         f" ({_TIMETABLE} +get +exists) (~{_GROUPS} +scard +type +memory|usage +zrange +lrange)"
         f" (~{store_keys.REJECTIONS}* +mget) (~{store_keys.HISTORY}* +hgetall +zcount +zrange +lrange)"
+        f" +time (~{store_keys.HANGS} +zrange)"
         " +dbsize +randomkey (~* +memory|usage +pttl +object|idletime)",
         _FIND_MASTER,
     ),
@@ -116,7 +117,7 @@ _ROLES: Final = (
         f" (~{store_keys.READERS}* +get +set) (~{store_keys.HISTORY}* +eval +exists +hset)"
         f" (~{_RESULTS} ~{store_keys.SETTLED}* +eval) (~{store_keys.AUDIT} +rpush)"
         # Not the pauses of hosts (`pauses.of_host`).
-        f" (~{pauses.PREFIX}[^@]* +set +del) +wait (~{store_keys.REPLICATED} +set)"
+        f" (~{pauses.PREFIX}[^@]* +set +del) +wait (~{store_keys.REPLICATED} ~{store_keys.WRITE_TEST} +set)"
         f" (~{schedule_keys.REQUESTS} +sadd +srem +expire)"
         f" (~{schedule_keys.ANSWER}* {_TIMETABLE} +get +exists)",
         _FIND_MASTER,

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.runtime._util.plurals import counted
-from clusterkit.runtime.contract.hangs import BLOCKED, KILLED
+from clusterkit.runtime.contract.hangs import BLOCKED, KILLED, killed_repeatedly
 from clusterkit.runtime.contract.node_name import logical
 
 if TYPE_CHECKING:
@@ -18,9 +18,6 @@ if TYPE_CHECKING:
 
 #: A block that was recorded within this many seconds explains why its node does not answer.
 _CURRENT: Final = 10
-#: This many kills of one worker are a problem, until `_QUIET` seconds have passed without another.
-_REPEATED: Final = 3
-_QUIET: Final = 600
 _COOPERATE: Final = "make the blocking call cooperate, or use another pool (docs/howto/pools.md)"
 
 
@@ -59,7 +56,7 @@ def _of_kills(cluster: Cluster, name: str, kills: list[Hang]) -> Finding:
         advice += f" with `{cluster.log_command(f'worker-{name}', f'worker-{name}')}`"
     if last.tasks:
         advice += "; if a task holds the GIL, raise the node's `watchdog_timeout` or use prefork"
-    is_repeating = sum(kill.node == last.node for kill in kills) >= _REPEATED and last.age < _QUIET
+    is_repeating = bool(killed_repeatedly(kills))
     return Finding(what, advice, Severity.PROBLEM if is_repeating else Severity.REMARK, blocks=False)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
@@ -16,6 +17,9 @@ KILLED: Final = "killed"
 #: Seconds for which a record is kept.
 KEPT: Final = 3_600
 _MAX_TASKS: Final = 10
+#: This many kills of one worker are a problem, until `_QUIET` seconds have passed without another.
+_REPEATED: Final = 3
+_QUIET: Final = 600
 
 
 @dataclass(frozen=True)
@@ -61,3 +65,10 @@ def read(store: Any) -> tuple[Hang, ...]:
         age = round(now - written)
         hangs.append(Hang(record["kind"], record["node"], tuple(record["tasks"]), record["seconds"], age))
     return tuple(hang for hang in hangs if hang.age < KEPT)
+
+
+def killed_repeatedly(hangs: Iterable[Hang]) -> list[str]:
+    """Return the Celery nodes that the watchdog has killed so often that the cluster is unhealthy."""
+    kills = [hang for hang in hangs if hang.kind == KILLED]
+    counts = Counter(kill.node for kill in kills)
+    return sorted({kill.node for kill in kills if counts[kill.node] >= _REPEATED and kill.age < _QUIET})

@@ -21,10 +21,10 @@ install()
 def test_warns_only_of_the_edit_whose_template_has_changed(tmp_path: Path) -> None:
     templates = tmp_path / "templates"
     shutil.copytree(str(resources.files("flower") / "templates"), templates)
-    page = templates / "workers.html"
-    page.write_text(page.read_text().replace(">Processed<", ">Done<"))
+    page = templates / "worker.html"
+    page.write_text(page.read_text().replace(">Processed tasks<", ">Done<"))
     done = subprocess.run(
         [sys.executable, "-c", INSTALL, templates], capture_output=True, text=True, check=True
     )
     (warning,) = (line for line in done.stderr.splitlines() if "skipped an edit" in line)
-    assert "workers.html: it has no '>Processed<'" in warning
+    assert "worker.html: it has no '>Processed tasks<'" in warning

@@ -13,9 +13,10 @@ from resultstore import Store, running
 
 from clusterkit.runtime._queues import overview, pausing
 from clusterkit.runtime._store.connection import store_client
-from clusterkit.runtime.contract import counters, pauses
+from clusterkit.runtime.contract import counters, hangs, pauses
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
 from clusterkit.runtime.contract.failure_record import FAILED
+from clusterkit.runtime.contract.store_keys import HANGS
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.services.flower.site import Site
@@ -135,3 +136,29 @@ def test_the_banner_applies_the_rules_of_the_status(  # noqa: PLR0913, PLR0917
     monkeypatch.setattr(site.broker, "queues", lambda: items)
     monkeypatch.setattr(site.broker, "query", lambda path: items if path.startswith("queues/") else None)
     assert [problem in actual for actual in site.problems()] == [True] * bool(problem)
+
+
+def test_the_banner_reports_a_full_store(site: Site, store: Store) -> None:
+    with store.admin(store.addresses[0]) as admin:
+        limit: Any = admin.config_get("maxmemory")
+        admin.config_set("maxmemory", 1)
+        try:
+            assert site.problems()[0].startswith("the result store rejects writes")
+        finally:
+            admin.config_set("maxmemory", limit["maxmemory"])
+
+
+def test_the_banner_reports_a_nodes_disk_clock_and_repeated_kills(site: Site, store: Store) -> None:
+    disk = {"disk_free_bytes": 0, "disk_size_bytes": 1e10}
+    report = counters.Report("prefork", "r1", 1, 0, (), final=False, tasks={}, host=disk, clock_ahead=-40)
+    with store.admin(store.addresses[0]) as admin:
+        counters.write(store_client(store.file("worker"), retry_for=0), "ill.b@h9", report)
+        for seconds in (40, 41, 42):
+            hangs.write(admin, hangs.KILLED, "ill.b@h9", (), seconds)
+        problems = site.problems()
+        admin.delete(HANGS, f"{counters.PREFIX}ill.b@h9")
+    assert problems[:3] == [
+        "the disk of h9 is full",
+        "the clock of h9 differs from the result store's by -40 s",
+        "the watchdog keeps killing worker node ill@h9",
+    ]

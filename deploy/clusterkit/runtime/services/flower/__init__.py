@@ -24,6 +24,7 @@ from clusterkit.runtime.services.flower.schedule import SchedulePage
 from clusterkit.runtime.services.flower.site import Site
 from clusterkit.runtime.services.flower.stack import StackPage
 from clusterkit.runtime.services.flower.task import TaskPage
+from clusterkit.runtime.services.flower.workers import WorkerPage, WorkersPage
 
 if TYPE_CHECKING:
     from clusterkit.runtime.services.flower.page import Page
@@ -31,6 +32,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _PAGES: Final[tuple[type[Page], ...]] = (
+    WorkersPage,
+    WorkerPage,
     QueuesPage,
     SchedulePage,
     FailuresPage,
@@ -54,17 +57,15 @@ _HEADING: Final = '<p class="page-eyebrow">.*?</p>'
 #: Changes to Flower's templates: the file, a regular expression, and the replacement of its first match.
 _EDITS: Final = (
     ("base.html", "</head>", "{% block head %}{% end %}</head>"),
+    ("base.html", "<main .*?>", r'\g<0>{% block banner %}{% include "banner.html" %}{% end %}'),
+    # The kit's pages leave out these scripts, which would look for Flower's tables at the same URLs.
+    (
+        "base.html",
+        r"(?s)<script[^>]*jquery.*flower\.js.*?</script>",
+        r"{% block flower_scripts %}\g<0>{% end %}",
+    ),
     ("navbar.html", r"<li[^<]*<a[^<]*>Broker</a>\s*</li>", ""),
     ("navbar.html", "</ul>", f"{_TABS}</ul>"),
-    (
-        "workers.html",
-        _HEADING,
-        (
-            '<h1 class="page-eyebrow">Workers</h1><p class="page-description">Totals since Flower'
-            " first saw each node, without health checks and tasks that ran while Flower was down.</p>"
-        ),
-    ),
-    ("workers.html", ">Processed<", ">Received<"),  # it counts the event `task-received`
     ("worker.html", ">Processed tasks<", ">Tasks since the node started<"),
     (
         "tasks.html",
@@ -98,9 +99,10 @@ def install(
             logger.warning("skipped an edit of Flower's %s: it has no %r; install Flower 2.2", name, pattern)
     settings["template_loader"] = template.DictLoader(templates)
     options = {"site": Site(retry_file, broker_api, broker_ca) if retry_file else None, "admin": admin}
+    replaced = {page.name for page in _PAGES}
     flower.urls.handlers[:] = [
         web.url("/kit/(.*)", web.StaticFileHandler, {"path": here / "static"}, name="kit"),
         web.url("/broker", web.RedirectHandler, {"url": "queues", "permanent": False}),
         *(web.url(page.path, page, options, name=page.name) for page in _PAGES),
-        *(handler for handler in flower.urls.handlers if getattr(handler, "name", "") != TaskPage.name),
+        *(handler for handler in flower.urls.handlers if getattr(handler, "name", "") not in replaced),
     ]

@@ -79,6 +79,8 @@ class Page(BaseHandler):
     action_timeout: ClassVar[float] = _TIMEOUT
     late_outcome: ClassVar[str] = "This is still running. `clusterkit cluster audit` will show its outcome."
     """The outcome that is shown if `act` takes more than ``action_timeout`` seconds."""
+    problems: list[str] | None = None
+    """What the banner lists; None if that is unknown."""
 
     async def contents(self, *path: str) -> dict[str, Any]:
         """Return the template's variables as JSON values. ``path`` has the groups of the URL's pattern.
@@ -129,7 +131,6 @@ class Page(BaseHandler):
             "asset": lambda name: f"{self.reverse_url('kit', name)}?v={_STARTED}",
             "task_url": lambda task_id: self.reverse_url("task", readable(task_id)),
             "text": readable,
-            "problems": None,
             "is_live": self.is_live,
             "is_busy": False,
             "outcome": "",
@@ -166,6 +167,7 @@ class Page(BaseHandler):
                     for name in names
                     for argument in self.get_body_arguments(name, strip=False)
                 ]
+                self.problems = await asyncio.to_thread(self.site.cached, self.site.problems)
                 self.render("confirm.html", action=action, fields=[*fields, *action.fields, ("token", token)])
                 return
             running = _confirmed.get(token) or asyncio.ensure_future(self._audited(action, *path))
@@ -207,6 +209,7 @@ class Page(BaseHandler):
         return outcome + note
 
     def _show(self, values: dict[str, Any], error: str) -> None:
+        self.problems = values.get("problems")
         if "unavailable" in values:
             self.set_status(HTTPStatus.SERVICE_UNAVAILABLE)
         template = "page.html" if "unavailable" in values else f"{self.name}.html"

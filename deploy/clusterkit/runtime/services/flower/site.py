@@ -14,10 +14,13 @@ from clusterkit.runtime._queues import health, overview
 from clusterkit.runtime._queues.statistics import Node, Queue
 from clusterkit.runtime._store import timetable
 from clusterkit.runtime._store.connection import store_client
+from clusterkit.runtime._util.host_capacity import is_full
 from clusterkit.runtime._util.quorum_members import members_down
 from clusterkit.runtime._util.rabbitmq_api import ERRORS
-from clusterkit.runtime.contract import counters
+from clusterkit.runtime.contract import counters, hangs
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
+from clusterkit.runtime.contract.node_name import logical
+from clusterkit.runtime.contract.store_keys import WRITE_TEST
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
 from clusterkit.runtime.services.exporter import Broker, Certificates
 from clusterkit.runtime.services.metrics import Metrics
@@ -88,6 +91,10 @@ class Site:
     def _of_store(self) -> Iterator[str]:
         """Yield the stopped services. The status asks their hosts instead, which Flower cannot do."""
         expected = counters.expected(self.store)
+        try:
+            self.admin_store.set(WRITE_TEST, "", px=1)
+        except RedisError as error:
+            yield f"the result store rejects writes, so tasks cannot finish: {error}"
         for name, labels, (value, *_) in self._metrics.of_store({}):
             if name == "clusterkit_node_consuming" and not value:
                 yield f"worker node {labels[0]} is down, or does not consume all of its queues"
@@ -96,6 +103,27 @@ class Site:
             elif name == "clusterkit_scheduler_up" and not value and expected.get("scheduler"):
                 yield "no scheduler is active"
         yield from (problem.what for problem in health.of_schedule(timetable.failures(self.store)))
+        yield from self._of_nodes()
+
+    def _of_nodes(self) -> Iterator[str]:
+        hosts = {
+            name.partition("@")[2]: report
+            for name, report in self.cached(self.reports).items()
+            if not report.final
+        }
+        for host, report in hosts.items():
+            if report.host and is_full(
+                int(report.host["disk_free_bytes"]), int(report.host["disk_size_bytes"])
+            ):
+                yield f"the disk of {host} is full"
+            if abs(report.clock_ahead or 0) > counters.CLOCK_TOLERANCE:
+                yield f"the clock of {host} differs from the result store's by {report.clock_ahead:+.0f} s"
+        for node in hangs.killed_repeatedly(hangs.read(self.store)):
+            yield f"the watchdog keeps killing worker node {logical(node)}"
+
+    def expected_nodes(self) -> list[str]:
+        """Return the names of the worker nodes that the last deployment started."""
+        return list(counters.expected(self.store).get("nodes", ()))
 
     def reports(self) -> dict[str, counters.Report]:
         """Return the latest report of each worker node."""

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import base64
-import hashlib
 import re
-from importlib import resources
 from typing import Any
 
 import pytest
-from tornado.template import Template
 
 from clusterkit.ops.config.roles import proxy
 from clusterkit.runtime._util.quorum_members import members_down
@@ -99,14 +95,3 @@ def test_forwards_only_the_queues_of_the_clusters_virtual_host() -> None:
 
 def test_an_ipv6_address_is_put_in_brackets() -> None:
     assert "listen [2001:db8::7]:443 ssl;" in render(address="2001:db8::7")
-
-
-def test_content_security_policy_has_the_hash_of_flowers_inline_script() -> None:
-    page = resources.files("flower") / "templates" / "workers.html"
-    found = re.search(r"<script type=.*?</script>", page.read_text(encoding="utf-8"), re.DOTALL)
-    assert found, "Flower's page has no script any more"
-    # Tornado collapses whitespace if the template's name ends in .html, as it does in Flower.
-    written = Template(found[0], name=page.name).generate(autorefresh=1).decode()
-    script = written.removeprefix('<script type="text/javascript">').removesuffix("</script>")
-    digest = base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
-    assert f"default \"'sha256-{digest}'\";" in render()
