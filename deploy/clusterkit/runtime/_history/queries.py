@@ -39,7 +39,8 @@ _CONDITIONS: Final = {
 }
 _TOTALS: Final = """sum(succeeded), sum(failed), sum(retried),
     1.0 * sum(wait_sum) / sum(waits), max(wait_max), 1.0 * sum(run_sum) / sum(runs), max(run_max)
-    FROM totals WHERE step = :rows AND time > :since - :rows AND time < :until AND :name IN ('', name)"""
+    FROM totals WHERE step = :rows AND time > :since - :rows AND time < :until
+    AND :name IN ('', name) AND :queue IN ('', queue)"""
 
 
 class HistoryError(Exception):
@@ -119,12 +120,20 @@ class History:
         query = f"SELECT count(*) FROM (SELECT 1 FROM {source} LIMIT :limit)"
         return int(self._rows(query, limit=limit, **values)[0][0])
 
+    def earliest(self, wanted: Filter) -> float | None:
+        """Return the least `Task.updated` of the matching tasks, or None if there are none."""
+        source, values = _selection(wanted)
+        updated: float | None = self._rows(f"SELECT min(updated) FROM {source}", **values)[0][0]
+        return updated
+
     def names(self) -> list[str]:
         """Return the sorted names of the tasks that have run."""
         query = f"SELECT DISTINCT name FROM totals WHERE step = {schema.HOUR} AND name != '' ORDER BY name"
         return [name for (name,) in self._rows(query)]
 
-    def series(self, since: float, until: float, step: int, name: str = "") -> dict[int, Totals]:
+    def series(
+        self, since: float, until: float, step: int, name: str = "", queue: str = ""
+    ) -> dict[int, Totals]:
         """Return the totals of every ``step`` seconds by their start, which is a multiple of ``step``.
 
         ``step`` is whole minutes for the last two days, or whole hours.
@@ -132,15 +141,20 @@ class History:
         start = int(since - since % step)
         query = f"SELECT time - time % :step, {_TOTALS} GROUP BY 1"
         resolution = schema.MINUTE if step % schema.HOUR else schema.HOUR
-        rows = self._rows(query, step=step, rows=resolution, since=start, until=until, name=name)
+        rows = self._rows(query, step=step, rows=resolution, since=start, until=until, name=name, queue=queue)
         empty = dict.fromkeys(range(start, math.ceil(until), step), Totals())
         return empty | {row[0]: Totals(*row[1:]) for row in rows}
 
-    def by_name(self, since: float, until: float) -> dict[str, Totals]:
+    def by_name(self, since: float, until: float, name: str = "", queue: str = "") -> dict[str, Totals]:
         """Return the totals of each task name, for whole minutes, or whole hours beyond two days."""
         resolution = schema.MINUTE if since > time.time() - schema.MINUTES_KEPT else schema.HOUR
         rows = self._rows(
-            f"SELECT name, {_TOTALS} GROUP BY 1", rows=resolution, since=since, until=until, name=""
+            f"SELECT name, {_TOTALS} GROUP BY 1",
+            rows=resolution,
+            since=since,
+            until=until,
+            name=name,
+            queue=queue,
         )
         return {row[0]: Totals(*row[1:]) for row in rows}
 

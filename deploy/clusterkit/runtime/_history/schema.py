@@ -35,8 +35,8 @@ CREATE INDEX IF NOT EXISTS by_name ON tasks (name, updated);
 CREATE INDEX IF NOT EXISTS by_state ON tasks (state, updated);
 CREATE VIRTUAL TABLE IF NOT EXISTS words USING fts5 (text, content='', detail=none, columnsize=0);
 CREATE TABLE IF NOT EXISTS totals (
-    step, time, name, succeeded, failed, retried, waits, wait_sum, wait_max, runs, run_sum, run_max,
-    PRIMARY KEY (step, time, name)
+    step, time, name, queue, succeeded, failed, retried, waits, wait_sum, wait_max, runs, run_sum, run_max,
+    PRIMARY KEY (step, time, name, queue)
 ) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS nodes (node, type, count, updated, PRIMARY KEY (node, type)) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS releases (time, name);

@@ -20,9 +20,9 @@ Event = dict[str, Any]
 _SAVE: Final = f"REPLACE INTO tasks VALUES (?{', ?' * len(schema.COLUMNS)})"  # noqa: S608 - constants
 _INDEX: Final = "INSERT INTO words (words, rowid, text) VALUES (?, ?, ?)"
 _ADD_TOTALS: Final = """
-INSERT INTO totals VALUES (:step, :time, :name, :SUCCESS, :FAILURE, :RETRY,
+INSERT INTO totals VALUES (:step, :time, :name, :queue, :SUCCESS, :FAILURE, :RETRY,
     :waited, :waited_sum, :waited_max, :runtime, :runtime_sum, :runtime_max)
-ON CONFLICT (step, time, name) DO UPDATE SET
+ON CONFLICT (step, time, name, queue) DO UPDATE SET
     succeeded = succeeded + :SUCCESS, failed = failed + :FAILURE, retried = retried + :RETRY,
     waits = waits + :waited, wait_sum = wait_sum + :waited_sum, wait_max = max(wait_max, :waited_max),
     runs = runs + :runtime, run_sum = run_sum + :runtime_sum, run_max = max(run_max, :runtime_max)
@@ -73,7 +73,7 @@ class Writer:
                 task = batch.task(task_id)
                 attempt = task.apply(event | self._hidden if self._hidden else event, at)
                 if attempt:
-                    batch.count(kind, at, task.name, attempt)
+                    batch.count(kind, at, task, attempt)
                     if release := self._releases.get(attempt["node"]):
                         attempt.setdefault("release", release)
             elif kind == "worker-offline":
@@ -109,7 +109,7 @@ class _Batch:
         #: The row number, the task, and its indexed text before this batch.
         self._rows: list[tuple[int, Task, str]] = []
         self._last_number = database.execute("SELECT max(number) FROM tasks").fetchone()[0] or 0
-        self._totals: dict[tuple[int, str], dict[str, Any]] = defaultdict(lambda: defaultdict(int))
+        self._totals: dict[tuple[int, str, str], dict[str, Any]] = defaultdict(lambda: defaultdict(int))
         self._counts: Counter[tuple[str, str]] = Counter()
 
     def task(self, task_id: str) -> Task:
@@ -124,12 +124,12 @@ class _Batch:
             self._tasks[task_id] = task
         return self._tasks[task_id]
 
-    def count(self, kind: str, at: float, name: str, attempt: Attempt) -> None:
+    def count(self, kind: str, at: float, task: Task, attempt: Attempt) -> None:
         self._counts[attempt["node"], kind] += 1
         state = STATES[kind]
         if state not in {"STARTED", "SUCCESS", "FAILURE", "RETRY"}:
             return
-        totals = self._totals[int(at - at % schema.MINUTE), name]
+        totals = self._totals[int(at - at % schema.MINUTE), task.name, task.queue]
         totals[state] += 1
         measure = "waited" if state == "STARTED" else "runtime"
         if (seconds := attempt.get(measure)) is not None:
@@ -148,9 +148,9 @@ class _Batch:
                     entries.append(("delete", row, old_words))
                 entries.append((None, row, words))
         self._database.executemany(_INDEX, entries)
-        for (minute, name), totals in self._totals.items():
+        for (minute, name, queue), totals in self._totals.items():
             for step in (schema.MINUTE, schema.HOUR):
-                totals.update(step=step, time=minute - minute % step, name=name)
+                totals.update(step=step, time=minute - minute % step, name=name, queue=queue)
                 self._database.execute(_ADD_TOTALS, totals)
         self._database.executemany(
             _ADD_COUNTS, [(*key, count, time.time()) for key, count in self._counts.items()]
