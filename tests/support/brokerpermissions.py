@@ -53,6 +53,9 @@ ACTS: dict[str, Callable[[amqp.Channel], Any]] = {
     "command one worker": publish("", CONTROL_QUEUE),
     "command all workers": publish("celery.pidbox", ""),
     "forge an event": publish("celeryev", "task.succeeded"),
+    "announce a task": publish("clusterkit.sent", "task.multi"),
+    "receive announcements": bind_own_queue("clusterkit.sent"),
+    "dead-letter to the events": dead_letter_to("celeryev"),
     "forge an answer": publish("reply.celery.pidbox", "x"),
     "inspect workers": publish("celery", ROUTING_KEY),
     "forge an answer to a producer": publish(REPLIES, "x"),
@@ -71,15 +74,33 @@ ACTS: dict[str, Callable[[amqp.Channel], Any]] = {
 }
 #: The operations of ``ACTS`` that each role is permitted. Some still fail, but not with ACCESS_REFUSED.
 WORKS: dict[str, set[str]] = {
-    "producer": {"publish a task", "publish a delayed task", "publish to another queue"},
-    "producer-web": {"publish a task", "publish a delayed task"},
+    "producer": {"publish a task", "publish a delayed task", "announce a task", "publish to another queue"},
+    "producer-web": {"publish a task", "publish a delayed task", "announce a task"},
     "producer-watch": {
-        *("publish a task", "publish a delayed task", "inspect workers", "receive answers as a producer"),
+        *(
+            "publish a task",
+            "publish a delayed task",
+            "announce a task",
+            "inspect workers",
+            "receive answers as a producer",
+        ),
     },
-    "revoker": {"publish a task", "publish a delayed task", "publish to another queue", "revoke a task"},
-    "scheduler": {"publish a task", "publish a delayed task", "publish to another queue"},
+    "revoker": {
+        "publish a task",
+        "publish a delayed task",
+        "announce a task",
+        "publish to another queue",
+        "revoke a task",
+    },
+    "scheduler": {"publish a task", "publish a delayed task", "announce a task", "publish to another queue"},
     "flower": {"command all workers"},
-    "retry": {"publish a task", "publish to another queue", "read dead letters", "purge failed tasks"},
+    "retry": {
+        "publish a task",
+        "publish to another queue",
+        "read dead letters",
+        "purge failed tasks",
+        "forge an event",
+    },
     "monitor": set(),
     # What a worker needs, plus what RabbitMQ cannot separate from that: the permission to declare a queue
     # also allows deleting it.

@@ -107,6 +107,8 @@ class _Handler(socketserver.BaseRequestHandler):
             while head := stream.read(7):  # type, channel and size
                 frame = head + stream.read(int.from_bytes(head[3:]) + 1)
                 event = names.get(struct.unpack_from(">HH", frame, 7), "") if head[0] == 1 else ""
+                if event == "publish" and b"task.multi" in frame:  # announcements have their own connection
+                    event = ""
                 event = (
                     "requeue" if event == "reject" and frame[-2] else self.server.instead.get(event, event)
                 )

@@ -26,6 +26,7 @@ from clusterkit.runtime._publish.control import Control
 from clusterkit.runtime._publish.producer import AMQP, CapturableAMQP, DegradedAMQP
 from clusterkit.runtime._store import backend
 from clusterkit.runtime._util.memory_file import MemoryFile
+from clusterkit.runtime.contract import notices
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
 from clusterkit.runtime.contract.queues import queues
 
@@ -206,6 +207,7 @@ def _is_tool(app: Celery, cluster: ClusterFile) -> bool:
 def _connect(app: Celery, cluster: ClusterFile) -> None:
     declare = cluster.role == "worker" and not cluster.own_queues
     service = os.environ.get("CLUSTERKIT_SERVICE", cluster.role)
+    is_trusted = cluster.role in {"worker", "operator", "flower"}
     apps.ignore_environment(app)
     apps.forget_connections(app)
     task_queues = queues(cluster.queues, declare=declare, kind="classic" if cluster.stock else "quorum")
@@ -229,13 +231,12 @@ def _connect(app: Celery, cluster: ClusterFile) -> None:
             **NO_LOSS["broker_transport_options"],
             # Shown in RabbitMQ's list of connections.
             "client_properties": {"connection_name": f"{service}@{socket.gethostname()}"},
+            notices.OPTION: notices.TRUSTED_EXCHANGE if is_trusted else notices.EXCHANGE,
         },
+        task_send_sent_event=False,  # `notices` sends that event
         clusterkit_publish_deadline=None if cluster.may_wait_for_broker else PUBLISH_DEADLINE,
     )
     backend.attach(app, cluster)
-    if cluster.role not in {"worker", "operator"}:
-        # The broker would refuse the event. Celery would keep it in memory, and reconnect for each task.
-        apps.hold(app, task_send_sent_event=False)
     if versions.DEGRADED and cluster.may_wait_for_broker:
         apps.hold(app, task_publish_retry_policy={"max_retries": None, "interval_max": 1})
     if cluster.log_format == "json":

@@ -162,11 +162,10 @@ def submit_many(  # noqa: PLR0913
 
     If the connection is lost, or one of several brokers confirms nothing for 4 s, the unconfirmed messages
     are resent to the next broker. A task may then run twice with the same id. Unlike `apply_async`, this
-    function does not subscribe to results, record the tasks as children of a calling task, or send
-    `task-sent` events.
+    function does not subscribe to results, or record the tasks as children of a calling task.
 
     Sending is ten times slower if the app has a `before_task_publish` or `after_task_publish` receiver,
-    `task_send_sent_event`, a router function or a custom `apply_async`, because Celery must then build each
+    a router function or a custom `apply_async`, because Celery must then build each
     message. Both signals fire before the broker confirms. An app that is not connected to a cluster may
     be eager or have a non-AMQP broker. In those two cases, this function calls `apply_async` for each item.
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from clusterkit.ops.config import cluster_files
 from clusterkit.runtime._config import url_variables
 from clusterkit.runtime._store.connection import store_addresses
+from clusterkit.runtime.contract import notices
 from clusterkit.runtime.contract.queues import EXCHANGE
 from clusterkit.runtime.contract.schedule_keys import PREFIX
 
@@ -27,7 +28,7 @@ _CLIENT_FILE: Final = "client.pem"
 _COPIED: Final = (
     *("_compat/app/loader", "_compat/app/bindings", "_compat/app/targets"),
     *("contract/custom_properties", "contract/inspection", "contract/priority_order"),
-    *("_compat/app/refusals", "contract/app_queues"),
+    *("_compat/app/refusals", "contract/app_queues", "contract/notices"),
     *("contract/parameters", "contract/stored_results", "contract/workflow"),
 )
 #: What Celery's Redis backend imports, but Celery does not require. Both are pure Python.
@@ -160,7 +161,7 @@ def _broker(file: ClusterFile) -> dict[str, Any]:
         "broker_read_url": None,
         "broker_write_url": None,
         "broker_use_ssl": tls if file.broker_tls else False,
-        "broker_transport_options": {"confirm_publish": True},
+        "broker_transport_options": {"confirm_publish": True, notices.OPTION: notices.EXCHANGE},
         "task_queues": [_Code(f"_queue({name!r})") for name in file.queues],
         "task_create_missing_queues": False,
         "task_always_eager": False,
@@ -169,7 +170,7 @@ def _broker(file: ClusterFile) -> dict[str, Any]:
         "task_default_exchange_type": "topic",
         "task_default_routing_key": file.default_queue,
         "task_routes": {name: {"queue": queue} for name, queue in file.tasks.items() if queue},
-        "task_send_sent_event": False,  # a producer may not publish events
+        "task_send_sent_event": False,  # the loader sends that event
     }
 
 

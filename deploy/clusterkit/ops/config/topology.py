@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.config.servers import Servers
-from clusterkit.runtime.contract import app_queues, inspection
+from clusterkit.runtime.contract import app_queues, inspection, notices
 from clusterkit.runtime.contract.cluster_file import NODE
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.node_name import SLOT_PATTERN
@@ -69,6 +69,7 @@ _DELAYED = "celery_delayed_([0-9]|1[0-9]|2[0-7]|delivery)"
 _NODE, _HOST = "[a-z][a-z0-9_-]*", "[A-Za-z0-9._-]+"
 _PIDBOX, _REPLIES, _EVENTS = r"celery\.pidbox", r"reply\.celery\.pidbox", "celeryev"
 _PRODUCER_REPLIES: Final = re.escape(inspection.REPLIES)
+_NOTICES: Final = re.escape(notices.EXCHANGE)
 #: The queues that RabbitMQ names. Any other pattern would also let a producer declare an exchange, and from
 #: there dead-letter its own messages to the task exchange with any routing key.
 _SERVER_NAMED: Final = r"amq\.gen-.*"
@@ -119,7 +120,7 @@ def matrix(cluster: Cluster) -> tuple[Permissions, ...]:
         Permissions(
             "retry",
             "Used by the administrator's Flower to list and retry failed tasks and dead letters",
-            write=_names(EXCHANGE),
+            write=_names(EXCHANGE, _EVENTS),
             read=_names(_KEPT),
             routing_keys={EXCHANGE: _names(_either(cluster.queues))},
         ),
@@ -198,7 +199,7 @@ def _producer(producer: Producer) -> Permissions:
             inspection.ROUTING_KEY,
         ),
         configure=_names(_SERVER_NAMED),
-        write=_names(EXCHANGE, DELAY_ENTRY, _SERVER_NAMED),
+        write=_names(EXCHANGE, DELAY_ENTRY, _NOTICES, _SERVER_NAMED),
         read=_names(_PRODUCER_REPLIES, _SERVER_NAMED),
     )
 
@@ -208,7 +209,7 @@ def _publisher(role: str, purpose: str, queue_names: Iterable[str], *keys: str) 
     return Permissions(
         role,
         purpose,
-        write=_names(EXCHANGE, DELAY_ENTRY),
+        write=_names(EXCHANGE, DELAY_ENTRY, _NOTICES),
         routing_keys={EXCHANGE: _names(queues, *keys), DELAY_ENTRY: rf"^([01]\.){{{DELAY_BITS}}}{queues}$"},
     )
 
@@ -223,7 +224,7 @@ def _flower() -> Permissions:
         ("monitoring",),
         configure=_names(_EVENTS, own_events, _PIDBOX, _REPLIES, reply_queue),
         write=_names(own_events, _PIDBOX, reply_queue),
-        read=_names(_EVENTS, own_events, _REPLIES, reply_queue),
+        read=_names(_EVENTS, _NOTICES, own_events, _REPLIES, reply_queue),
     )
 
 
@@ -275,6 +276,7 @@ def declared(cluster: Cluster, vhost: str = "/") -> dict[str, list[dict[str, Any
     sections = {
         "exchanges": [
             *(_exchange(name) for name in (EXCHANGE, DEAD_LETTERS, FAILED, *_delay_exchanges())),
+            _exchange(notices.EXCHANGE),
             _exchange(inspection.REPLIES) | {"type": "direct"},
             *([_exchange(COMMANDS_EXCHANGE)] if cluster.external else ()),
         ],

@@ -10,6 +10,8 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, TypedDict
 
+from clusterkit.runtime.contract.failure_record import without_arguments
+
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
@@ -107,13 +109,15 @@ class Task:
         else:
             attempt["ended"] = at
             self._end(attempt, event)
-        attempt["state"] = "REQUEUED" if event.get("requeue") else state
+        attempt["state"] = _outcome(attempt, event, state)
         if len(self.attempts) > 1:
             self._sort_attempts()
         latest = self.attempts[-1]
         if self.resent <= latest.get("sent", self.resent):
             self.resent = 0
         self.state = "PENDING" if self.resent and latest["state"] != "RETRY" else latest["state"]
+        if self.state == "REPLACED":  # the id now belongs to the last step of the replacement
+            self.state = "PENDING"
         self.node = latest["node"]
         self.due = latest.get("due", self.due)
         self.updated = max(self.updated, at)
@@ -141,7 +145,7 @@ class Task:
         self.root_id = "" if event.get("root_id") == self.id else text(event.get("root_id"))
 
     def _attempt(self, event: Mapping[str, Any], state: str) -> Attempt:
-        node = text(event.get("hostname"))
+        node = "" if event.get("unsent") else text(event.get("hostname"))
         published = number(event.get("published"))
         if state != "RECEIVED":
             # A node can receive a retry before it reports the end of the previous attempt.
@@ -156,6 +160,8 @@ class Task:
         return self.attempts[-1]
 
     def _end(self, attempt: Attempt, event: Mapping[str, Any]) -> None:
+        if "queue" in event:  # no node may have reported the arrival
+            self._describe(event)
         self.name = self.name or text(event.get("name"))
         self.result = text(event.get("result"), _LONGEST_VALUE) or self.result
         runtime = number(event.get("runtime"))
@@ -164,14 +170,15 @@ class Task:
         elif "started" in attempt:
             attempt.setdefault("runtime", round(max(attempt["ended"] - attempt["started"], 0), 6))
         if event.get("exception"):
-            self.error = text(event["exception"], _LONGEST_VALUE)
-            self.traceback = text(event.get("traceback"), _LONGEST_TRACEBACK) or self.traceback
+            self.error = without_arguments(text(event["exception"], _LONGEST_VALUE))
+            traceback = without_arguments(text(event.get("traceback"), _LONGEST_TRACEBACK))
+            self.traceback = traceback or self.traceback
             attempt["error"] = self.error[:LONGEST_NAME]
         if event.get("detail"):
             attempt["detail"] = text(event["detail"], _LONGEST_VALUE)
-        if event.get("dead"):
+        if event.get("dead") or (event["type"] == "task-rejected" and not event.get("requeue")):
             attempt["dead"] = True
-        if due := _time(event.get("eta")):
+        if due := number(event.get("due")):
             attempt["due"] = due
 
     def _sort_attempts(self) -> None:
@@ -186,6 +193,17 @@ class Task:
             self.attempts.remove(effects[-1])
             self.attempts.append(effects[-1])
         del self.attempts[:-MAX_ATTEMPTS]
+
+
+def _outcome(attempt: Attempt, event: Mapping[str, Any], state: str) -> str:
+    """Return the state of ``attempt`` after ``event``, whose type stands for ``state``."""
+    if event.get("requeue"):
+        return "REQUEUED"
+    if event.get("replaced"):
+        return "REPLACED"
+    if state == "REJECTED" and attempt["state"] == "FAILURE":
+        return "FAILURE"
+    return state
 
 
 def text(value: object, longest: int = LONGEST_NAME) -> str:

@@ -72,7 +72,7 @@ class Writer:
             if kind in STATES and (task_id := text(event.get("uuid"))):
                 task = batch.task(task_id)
                 attempt = task.apply(event | self._hidden if self._hidden else event, at)
-                if attempt:
+                if attempt and not event.get("unsent"):  # the later steps of a failed workflow never ran
                     batch.count(kind, at, task, attempt)
                     if release := self._releases.get(attempt["node"]):
                         attempt.setdefault("release", release)

@@ -70,6 +70,7 @@ class Captured:
             confirms.encode_properties(self.content),
             str_to_bytes(self.content.body),
             self.priority,
+            notice=(self.content.headers, self.routing_key),
         )
 
     @property
@@ -265,6 +266,8 @@ class _Template:
         headers = dict(content.properties["application_headers"])
         self._target, self._priority = captured.target, captured.priority
         self._serializer, self._compression = captured.serializer, captured.compression
+        self._headers = headers
+        self._routing_key = captured.routing_key
         self._embed = captured.args_body[2]
         self._args_text, self._kwargs_text = options.get("argsrepr"), options.get("kwargsrepr")
         self._text_sizes = app.amqp.argsrepr_maxsize, app.amqp.kwargsrepr_maxsize
@@ -301,7 +304,11 @@ class _Template:
         )
         head = b"".join((self._before, len(table).to_bytes(4, "big"), table, self._after))
         head = head.replace(self._id, task_id.encode())
-        return Message(number, task_id, self._target, head, str_to_bytes(body), self._priority)
+        headers = {**self._headers, "id": task_id, "argsrepr": args_text, "kwargsrepr": kwargs_text}
+        if headers["root_id"] == self._headers["id"]:
+            headers["root_id"] = task_id
+        notice = (headers, self._routing_key)
+        return Message(number, task_id, self._target, head, str_to_bytes(body), self._priority, notice=notice)
 
     def _text(self, value: Any, longest: int) -> str:
         return argsrepr.plain(value, longest) or str(saferepr(value, longest, maxlevels=self._levels))

@@ -290,8 +290,7 @@ class _Group(CapturingProducer):
 
     def confirmed(self, message: Message) -> None:
         """Note that a member, or a part of it, will run."""
-        if message.id:  # not an event
-            self._confirmed.add(message.number)
+        self._confirmed.add(message.number)
 
     def refused(self, message: Message, reason: str) -> None:
         """Stop the group with the error that a single call would raise."""

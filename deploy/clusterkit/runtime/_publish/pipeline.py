@@ -23,6 +23,7 @@ from amqp.serialization import dumps
 from celery.utils.log import get_logger
 from kombu.common import maybe_declare
 
+from clusterkit.runtime._compat.app import apps
 from clusterkit.runtime._publish import connecting, priorities, refusals
 from clusterkit.runtime._publish.producer import (
     MAX_NODE_TIMEOUT,
@@ -31,6 +32,7 @@ from clusterkit.runtime._publish.producer import (
     RETRY_INTERVAL,
 )
 from clusterkit.runtime._util import causes, server_waits
+from clusterkit.runtime.contract import notices
 from clusterkit.runtime.errors import PublishTimeoutError
 
 if TYPE_CHECKING:
@@ -81,6 +83,8 @@ class Message:
     priority: int = 0
     #: The monotonic time from which a nack is final; 0 until the first nack.
     give_up_at: float = 0.0
+    #: The headers and the routing key, with which the task is announced once it is confirmed.
+    notice: tuple[dict[str, Any], str] | None = None
 
 
 class Outcomes(Protocol):
@@ -346,6 +350,8 @@ class Pipeline:
             try:
                 if reason is None:
                     self._outcomes.confirmed(message)
+                    if message.notice:
+                        notices.task_sent(self._connection, *message.notice, apps.registered_tasks(self._app))
                 else:
                     self._outcomes.refused(message, reason)
             except BaseException as error:  # noqa: BLE001 - raised below

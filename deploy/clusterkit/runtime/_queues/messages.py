@@ -20,6 +20,7 @@ from amqp.exceptions import AMQPError, MessageNacked, NotFound
 
 from clusterkit.runtime._compat.amqp.delays import delayed_key
 from clusterkit.runtime._publish import priorities
+from clusterkit.runtime.contract import notices
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.queues import DELAY_EXCHANGE, EXCHANGE
 from clusterkit.runtime.contract.x_death import UNLIMITED_DELIVERIES
@@ -295,6 +296,7 @@ class Publisher:
 
     def __init__(self, connection: Connection, cluster: HasQueues) -> None:
         self._channel: Any = connection.channel()
+        self._connection = connection
         self._queues = cluster.queues
 
     def move(self, message: Message, queue: str, remove: Callable[[], object], *, delay: int = 0) -> None:
@@ -348,3 +350,5 @@ class Publisher:
                 f" publishers, or the broker cannot be reached. The message may have reached queue {queue}",
                 next_step="check clusterkit cluster status, then run the same command to resume",
             ) from error
+        if queue in self._queues:
+            notices.task_sent(self._connection, message.headers, queue, {})

@@ -31,6 +31,7 @@ from kombu.utils.encoding import safe_repr
 from clusterkit.runtime._compat.app import apps
 from clusterkit.runtime._compat.internals import exception_of
 from clusterkit.runtime._compat.monitoring.events import FLUSH_DELAY
+from clusterkit.runtime._compat.results.ignored_results import REPLACED
 from clusterkit.runtime._compat.worker import task_log
 from clusterkit.runtime._compat.worker.consumer import BaseConsumer
 from clusterkit.runtime._compat.worker.request import decoded_body, was_cancelled, was_revoked
@@ -43,7 +44,7 @@ from clusterkit.runtime._worker.receive import redelivery, validation
 from clusterkit.runtime._worker.settle import deferral, failures, requeue
 from clusterkit.runtime._worker.settle.failed_tasks import KeptRequest
 from clusterkit.runtime._worker.settle.revoked import end_workflow
-from clusterkit.runtime.contract import custom_properties, priority_order, size_limits
+from clusterkit.runtime.contract import custom_properties, notices, priority_order, size_limits
 from clusterkit.runtime.contract.counters import counters, sender_of
 from clusterkit.runtime.contract.failure_record import without_arguments
 from clusterkit.runtime.contract.headers import DEFERRED, ORIGIN, REDELIVERED, SENT
@@ -72,6 +73,7 @@ _STATES: Final = {
     "task-failed": "FAILURE",
     "task-retried": "RETRY",
     "task-revoked": "REVOKED",
+    "task-ignored": "IGNORED",
 }
 
 
@@ -125,6 +127,9 @@ class Lifecycle(BaseConsumer):
             if message.headers.pop(REDELIVERED, False):  # removed, because a retry would copy it
                 message.delivery_info["redelivered"] = True
             task_log.received.message = message
+            if self.event_dispatcher:
+                routing_key = message.delivery_info.get("routing_key")
+                self.event_dispatcher.arriving = notices.described(message.headers, routing_key)
             try:
                 return self._defers(message) or build_request_and_admit(message)
             except self.boundary.connection_errors:
@@ -344,8 +349,8 @@ class Request(KeptRequest):
 
     def acknowledge(self) -> None:
         """Acknowledge the message. If possible, buffer the ack, so that several share one socket write."""
-        if self.history_attempt and isinstance(self.current_failure, Ignore):
-            self.record_history("IGNORED")
+        if isinstance(self.current_failure, Ignore):
+            self.send_event("task-ignored", replaced=str(self.current_failure) == REPLACED)
         if not self.acknowledged and self.defer_ack(self.message):
             self.acknowledged = True
         else:
@@ -447,7 +452,30 @@ class Request(KeptRequest):
             outcome = "REQUEUED" if self._is_requeued else _STATES[type]
             error = self._history_error(fields["exception"]) if "exception" in fields else ""
             self.record_history(outcome, error)
-        super().send_event(type, **fields)
+        super().send_event(type, **self._event_fields(type) | fields)
+
+    def described(self) -> dict[str, Any]:
+        """Return the fields of the event `task-received`."""
+        return notices.described(self.request_dict, self.delivery_info.get("routing_key"))
+
+    def _event_fields(self, kind: str) -> dict[str, Any]:
+        """Return what the task history needs in addition to Celery's fields of an event."""
+        fields = {"published": self.request_dict.get(SENT)}
+        if kind == "task-started":
+            fields["timestamp"] = self.time_start  # the main process hears of a start late
+        elif kind == "task-retried":
+            fields["due"] = self._retry_time()
+        elif kind == "task-revoked":  # Celery may have sent no `task-received`
+            fields |= self.described()
+        elif kind in {"task-failed", "task-rejected"}:
+            fields |= {"requeue": self._is_requeued, "detail": self.detail}
+        return fields
+
+    def _retry_time(self) -> float | None:
+        when = self.current_failure.when if isinstance(self.current_failure, Retry) else None
+        if isinstance(when, datetime):
+            return float(maybe_make_aware(when, self.app.timezone).timestamp())
+        return time.time() + when if isinstance(when, int | float) else None
 
     def _history_error(self, reported: str) -> str:
         """Return the task's exception. An event may have only billiard's wrapper, or the `Retry`."""
@@ -470,12 +498,8 @@ class Request(KeptRequest):
         self.history_attempt = self.history_attempt or history.Attempt(
             request, self.hostname, self.time_start
         )
-        when = self.current_failure.when if isinstance(self.current_failure, Retry) else None
-        due = time.time() + when if isinstance(when, int | float) else None
-        if isinstance(when, datetime):
-            due = maybe_make_aware(when, self.app.timezone).timestamp()
         error = "" if error == "None" else error
-        history.pending.append(self.history_attempt.record(state, error, due, self.detail))
+        history.pending.append(self.history_attempt.record(state, error, self._retry_time(), self.detail))
 
     def _count(self, outcome: str, error: object) -> None:
         counters.went_wrong(self.type, outcome, size_limits.shortened(without_arguments(str(error or ""))))

@@ -31,6 +31,7 @@ from clusterkit.runtime._worker.execute import revokes
 from clusterkit.runtime._worker.node import costs
 from clusterkit.runtime._worker.receive import duplicates, redelivery
 from clusterkit.runtime._worker.settle import chord_bodies, failures
+from clusterkit.runtime.contract import notices
 from clusterkit.runtime.contract.headers import SENT
 
 if TYPE_CHECKING:
@@ -85,6 +86,7 @@ def install(app: Celery, hostname: str, *, in_pool_process: bool) -> None:
 @signals.worker_process_init.connect  # type: ignore[untyped-decorator]
 def _install_in_pool_process(sender: str, **_: Any) -> None:
     install(current_app, sender, in_pool_process=True)
+    signals.worker_process_shutdown.connect(notices.finish)  # a pool process skips `atexit`
 
 
 def _nest(wrappers: Sequence[Callable[..., Any]], task: Any, inner: Callable[..., Any]) -> Callable[..., Any]:

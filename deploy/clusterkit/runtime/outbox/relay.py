@@ -14,6 +14,7 @@ import time
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from amqp.exceptions import ChannelError
+from amqp.serialization import decode_properties_basic
 from celery import uuid
 
 from clusterkit.runtime._compat.amqp.delays import delayed_key
@@ -65,7 +66,12 @@ class Row(NamedTuple):
         """Return the row as a message to publish without retries, because retries would delay other rows."""
         where = target(self.exchange, self._routing_key(), mandatory=True)
         head, body = bytes(self.head), bytes(self.body)
-        return Message(self.id, self.task_id, where, head, body, self.priority, give_up_at=time.monotonic())
+        message = Message(
+            self.id, self.task_id, where, head, body, self.priority, give_up_at=time.monotonic()
+        )
+        with contextlib.suppress(Exception):  # the broker judges a damaged row
+            message.notice = (decode_properties_basic(head, 0)[0]["application_headers"], self.routing_key)
+        return message
 
     def _routing_key(self) -> str:
         """Return the routing key. If it encodes a delay, subtract the time already spent in the outbox."""

@@ -33,12 +33,11 @@ from redis.exceptions import DataError, RedisError
 from clusterkit.runtime._builtin import errbacks
 from clusterkit.runtime._builtin.calls import CALL
 from clusterkit.runtime._compat import internals, registry
-from clusterkit.runtime._compat.monitoring.events import without_confirms
 from clusterkit.runtime._store import backend as results
 from clusterkit.runtime._store import history, rejections, settled
 from clusterkit.runtime._worker.receive import validation
 from clusterkit.runtime.app import app
-from clusterkit.runtime.contract import counters, parameters, x_death
+from clusterkit.runtime.contract import counters, notices, parameters, x_death
 from clusterkit.runtime.contract.custom_properties import HEADER as PROPERTIES
 from clusterkit.runtime.contract.headers import FIRST_SENT, SENT
 from clusterkit.runtime.contract.node_name import logical
@@ -76,7 +75,7 @@ _THIRD_PART: Final = b'{"callbacks": '
 _REQUEST_FIELDS: Final = (
     *("root_id", "parent_id", "group", "taskset", "group_index", "retries", "ignore_result"),
     *("stamps", "stamped_headers", "errbacks", "chain", "chord"),
-    *("argsrepr", "kwargsrepr", SENT, FIRST_SENT, parameters.HEADER),
+    *("shadow", "argsrepr", "kwargsrepr", SENT, FIRST_SENT, parameters.HEADER),
 )
 #: The index of the `channel` argument of the executor task (`_builtin.calls`).
 _CHANNEL: Final = 2
@@ -275,8 +274,6 @@ class Notifier:
 
     def __init__(self, node: str) -> None:
         self._node = node
-        self._lock = threading.Lock()
-        self._events: Any = None
 
     def notify(self, message: amqp.Message) -> None:
         """Notify the callers of a dead-lettered task, and increment the dead-letter counter."""
@@ -315,21 +312,14 @@ class Notifier:
 
     def _send_event(self, notification: Notification, error: Exception) -> None:
         request = notification.request
-        about = {"uuid": request.id, "name": request.task}
-        with self._lock, contextlib.suppress(OSError, AMQPError, OperationalError):
-            if self._events is None:
-                connection = without_confirms(app.connection_for_write(heartbeat=0))
-                self._events = app.events.Dispatcher(
-                    connection, hostname=self._node, buffer_while_offline=False
-                )
-            try:
-                if notification.state == states.REVOKED:
-                    self._events.send("task-revoked", terminated=False, signum=None, expired=True, **about)
-                else:
-                    self._events.send("task-failed", exception=repr(error), traceback="", **about)
-            except BaseException:
-                self._events = None
-                raise
+        fields = notices.described(vars(request), notification.queue) | {"hostname": self._node, "dead": True}
+        if notification.state == states.REVOKED:
+            kind = "task-revoked"
+            fields |= {"terminated": False, "signum": None, "expired": True}
+        else:
+            kind = "task-failed"
+            fields |= {"exception": repr(error), "traceback": ""}
+        notices.send(app.pool.connection, kind, request.id, fields)
 
 
 @dataclass(frozen=True, eq=False)
@@ -470,6 +460,7 @@ def main(node: str, settings: str) -> None:
     stop = threading.Event()
     threading.Thread(target=_exit_with_worker, args=(stop,), daemon=True).start()
     Consumer(Notifier(node), stop).run()
+    notices.finish()
     os._exit(0)  # threads may be blocked on an unreachable store or broker
 
 

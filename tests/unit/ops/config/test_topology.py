@@ -110,6 +110,7 @@ def test_matches_celery_declarations_plus_dead_lettering(document: dict[str, Any
         "exchanges": {
             ("celery.dead", "topic", True),
             ("celery.failed", "topic", True),
+            ("clusterkit.sent", "topic", True),
             ("clusterkit.replies", "direct", True),
         },
         "queues": {

@@ -90,7 +90,8 @@ def _connections(cluster: Cluster, cores: Mapping[str, int]) -> int:
     for host, count in cores.items():
         for node in cluster.nodes_on(host):
             slots = node.concurrency_on(count)
-            publishers = slots if node.pool == "prefork" else min(slots, _POOL_LIMIT)
+            # A process that sends tasks has one more connection, on which it announces them.
+            publishers = 2 * slots if node.pool == "prefork" else min(slots, _POOL_LIMIT) + 1
             total += 0 if node.stop_first else _NODE_CONNECTIONS + publishers
     return total
 

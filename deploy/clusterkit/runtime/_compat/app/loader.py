@@ -28,6 +28,7 @@ from kombu.utils.url import parse_url
 from clusterkit.runtime.contract import (
     custom_properties,
     inspection,
+    notices,
     parameters,
     priority_order,
     stored_results,
@@ -170,7 +171,7 @@ def _create_sender(publisher: Any) -> Any:
             message.headers[parameters.HEADER] = parameters.to_header(described)
         return send(producer, name, message, **options)
 
-    return send_task_message
+    return notices.announcing(send_task_message, publisher.app._tasks)
 
 
 def _broadcast(

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import os
 import threading
 import time
 from collections import deque
@@ -27,6 +28,7 @@ from kombu.utils import json
 
 from clusterkit.runtime.contract import size_limits
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
+from clusterkit.runtime.contract.node_file import UNNAMED_RELEASE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -64,6 +66,18 @@ def without_confirms(connection: kombu.Connection) -> kombu.Connection:
 
 class _Dispatcher(celery.events.dispatcher.EventDispatcher):
     """An event dispatcher that stays within the broker's message size. The broker would close the channel."""
+
+    #: The fields of `task-received` for the message that is arriving. Celery's strategy omits some.
+    arriving: dict[str, Any] | None = None
+
+    def _completed(self, kind: str, fields: dict[str, Any]) -> dict[str, Any]:
+        """Return an event's ``fields`` with those that the task history needs."""
+        if kind == "task-received" and self.arriving:
+            return self.arriving | fields
+        if kind.startswith("worker-"):
+            release = os.environ.get("CLUSTERKIT_RELEASE", UNNAMED_RELEASE)
+            return fields if release == UNNAMED_RELEASE else fields | {"release": release}
+        return fields
 
     def enable(self) -> None:
         super().enable()
@@ -105,6 +119,7 @@ class BufferedDispatcher(_Dispatcher):
 
     def send(self, type: str, *args: Any, **fields: Any) -> Any:  # noqa: A002 - Celery's name
         """Buffer a task event, with less CPU time than Celery needs. Send any other event at once."""
+        fields = self._completed(type, fields)
         is_buffered = type.startswith("task-") and "task" in self.buffer_group
         if args or not is_buffered or not _SEND_OPTIONS.isdisjoint(fields):
             return super().send(type, *args, **fields)
@@ -186,6 +201,7 @@ class GreenDispatcher(_Dispatcher):
         make = fields.pop("Event", celery_event.Event)
         if not self.enabled or (self.groups and celery_event.group_from(type) not in self.groups):
             return
+        fields = self._completed(type, fields)
         clock = None if blind else self.clock.forward()
         event = make(type, hostname=self.hostname, utcoffset=utcoffset(), pid=self.pid, clock=clock, **fields)
         self.waiting.append((event, type.replace("-", ".")))

@@ -7,12 +7,17 @@ Their callers, and a chord around them, would wait forever.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, Final
 
 from celery import states
 from celery.app.task import Context
+from kombu.utils.encoding import safe_repr
 
 from clusterkit.runtime._util.watchdog import watchdog
+from clusterkit.runtime.contract import notices
+from clusterkit.runtime.contract.failure_record import without_arguments
+
+_LONGEST_ERROR: Final = 1_000
 
 
 def fail(backend: Any, request: Any, error: BaseException, state: str, **options: Any) -> None:
@@ -54,6 +59,17 @@ def fail_steps(  # noqa: PLR0913 - options by name
                 backend.store_result(request.id, error, state, traceback=traceback, request=request)
             if is_counted:
                 backend.on_chord_part_return(request, state, error)
+            _report(backend.app, request, error, state)
+
+
+def _report(app: Any, request: Context, error: BaseException | None, state: str) -> None:
+    """Tell the task history of a step that no worker will receive."""
+    if getattr(app.tasks.get(request.task), "send_events", True):
+        kind = "task-revoked" if state == states.REVOKED else "task-failed"
+        text = without_arguments(safe_repr(error))[:_LONGEST_ERROR]
+        notices.send(
+            app.pool.connection, kind, request.id, {"name": request.task, "exception": text, "unsent": True}
+        )
 
 
 def _has_error(backend: Any, request: Context) -> bool:

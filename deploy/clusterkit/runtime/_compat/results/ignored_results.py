@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from celery.result import AsyncResult
 
 #: The message of the `Ignore` that `Task.replace` raises; the replacement provides the result.
-_REPLACED: Final = "Replaced by new task"
+REPLACED: Final = "Replaced by new task"
 _handle_ignore = TraceInfo.handle_ignore
 _freeze = Signature.freeze
 
@@ -32,7 +32,7 @@ def patch_ignore_exception() -> None:
 
 def _fail_canvas_on_ignore(info: TraceInfo, task: Any, request: Any, **options: Any) -> None:
     _handle_ignore(info, task, request, **options)
-    if request.is_eager or str(info.retval) == _REPLACED or not (request.chord or request.chain):
+    if request.is_eager or str(info.retval) == REPLACED or not (request.chord or request.chain):
         return
     error = RuntimeError(f"{task.name} raised Ignore, so it has no result")
     dependents.fail(task.backend, request, error, states.FAILURE)

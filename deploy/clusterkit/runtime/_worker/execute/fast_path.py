@@ -30,7 +30,7 @@ from clusterkit.runtime._store import history
 from clusterkit.runtime._worker.protocols import Connected, PoolOwner
 from clusterkit.runtime._worker.receive import validation
 from clusterkit.runtime._worker.settle import deferral
-from clusterkit.runtime.contract import custom_properties, priority_order
+from clusterkit.runtime.contract import custom_properties, notices, priority_order
 from clusterkit.runtime.contract.counters import Histogram, sender_of
 from clusterkit.runtime.contract.headers import DEFERRED, ORIGIN, SENT
 from clusterkit.runtime.contract.queues import DELAY, hide_delay
@@ -143,7 +143,7 @@ class FastPath(dict[str, Any]):
             if not delivery.is_logged:
                 task_log.received.log([message])
             arrived = time.time() - time.monotonic() + delivery.arrived
-            request.send_event("task-received", timestamp=arrived, **received_fields(message.headers))
+            request.send_event("task-received", timestamp=arrived, **request.described())
         except Exception:
             logger.exception("cannot report the arrival of task %s[%s]", request.name, request.id)
         return request
@@ -217,7 +217,7 @@ def parse(shared: Shared, jobs: list[tuple[Any, ...]]) -> list[Any]:
             if not is_logged:
                 unlogged.append(call)
             if name in shared.with_events:
-                call.events = _events(shared, position, call.headers, arrived + offset)
+                call.events = _events(shared, position, call, arrived + offset)
     task_log.received.log(unlogged)
     return calls
 
@@ -238,9 +238,12 @@ def _parse(shared: Shared, name: str, header: bytes, body: bytes, route: dict[st
     return call
 
 
-def _events(shared: Shared, position: int, headers: dict[str, Any], arrived: float) -> tuple[str, str, str]:
-    common = f'{{{shared.event_fields},"uuid":{quoted(headers["id"])},"clock":'
-    clock, fields = shared.clock + _EVENTS * position, json.dumps(received_fields(headers))
+def _events(shared: Shared, position: int, call: Call, arrived: float) -> tuple[str, str, str]:
+    described = notices.described(call.headers, call.delivery_info.get("routing_key"))
+    published = described.pop("published") or "null"
+    common = f'{{{shared.event_fields},"uuid":{quoted(call.headers["id"])},"published":{published},"clock":'
+    clock = shared.clock + _EVENTS * position
+    fields = json.dumps(described)
     return (
         f'{common}{clock},"type":"task-received","timestamp":{arrived:.6f},{fields[1:]}',
         f'{common}{clock + 1},"type":"task-started","timestamp":',
@@ -339,18 +342,3 @@ def check_immediate(message: Any, name: str) -> None:
         )
     if deferral.obstacle(current_app, name, message):
         raise ValueError("no action is needed: the worker's main process may defer this message")
-
-
-def received_fields(headers: dict[str, Any]) -> dict[str, Any]:
-    """Return the fields of the event ``task-received``, as in `celery.worker.strategy.default`."""
-    get = headers.get
-    return {
-        "name": get("shadow") or get("task"),
-        "args": get("argsrepr", ""),
-        "kwargs": get("kwargsrepr", ""),
-        "root_id": get("root_id"),
-        "parent_id": get("parent_id"),
-        "retries": get("retries", 0),
-        "eta": None,
-        "expires": None,
-    }

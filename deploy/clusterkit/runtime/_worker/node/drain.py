@@ -50,6 +50,8 @@ class _Consumer(Backlog, Protocol):
 
     def withdraw(self) -> list[Any]: ...
 
+    def flush_events(self) -> None: ...
+
 
 class Drain:
     """Requeues unstarted tasks at a warm shutdown, and watches the connection until running tasks finish."""
@@ -79,6 +81,7 @@ class Drain:
         for request in waiting:
             request.message.reject_log_error(logger, consumer.connection_errors, requeue=True)
             request.acknowledged = True
+            request.send_event("task-rejected", requeue=True)
         logger.info("stopping: %d messages requeued, %d tasks running", len(waiting), len(active_requests))
         self._timer = consumer.timer.call_repeatedly(INTERVAL, self._check_connection)
         if timeout := float(os.environ.get(STOP_VARIABLE) or 0):
@@ -110,6 +113,7 @@ class Drain:
             consumer.keys.close()
             consumer.reporter.report(final=True)
             self._connection.close()  # waits until the broker has the acknowledgements
+            consumer.flush_events()
         finally:
             self._signal_pool(signal.SIGKILL)
             if os.getpgrp() == os.getpid():  # supervisord would leave the tasks' subprocesses running

@@ -114,6 +114,8 @@ def defer(request: Any, reason: str) -> None:
     counters.incompatible(request.type, reason)
     counters.returns(named(message.delivery_info) or "", seconds)
     request.record_history(history.DEFERRED, reason)
+    request.send_event("task-received", **request.described())
+    request.send_event("task-rejected", requeue=True, due=time.time() + seconds, detail=f"Deferred: {reason}")
     route = DELAY_EXCHANGE, delayed_key(seconds, message.delivery_info["routing_key"])
     request.acknowledged = True
     failed_tasks.keeper(request.app, request.hostname).resend(request, headers, route)

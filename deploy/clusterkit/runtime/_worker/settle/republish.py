@@ -158,6 +158,8 @@ class Delay:
         counters.returns(named(self._request.message.delivery_info) or "", self.seconds)
         self._request.acknowledge()
         task_ready(self._request)
+        due = time.time() + self.seconds
+        self._request.send_event("task-rejected", requeue=True, due=due, detail=f"The task {self._reason}.")
 
     def _requeue(self, problem: str) -> None:
         if not self._request.acknowledged:
@@ -175,4 +177,9 @@ def to_queue(request: Any, queue: str, otherwise: Report, *, started: bool = Fal
         headers[REDELIVERED] = True
     expiration = max(request.expires.timestamp() - time.time(), 0) if request.expires else None
     copy = copy_of(message, headers, (EXCHANGE, queue), timeout=_TIMEOUT, expiration=expiration)
-    move(copy, functools.partial(message.ack_log_error, logger, request.connection_errors), otherwise)
+
+    def acknowledge() -> None:
+        message.ack_log_error(logger, request.connection_errors)
+        request.send_event("task-rejected", requeue=True)
+
+    move(copy, acknowledge, otherwise)
