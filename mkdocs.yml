@@ -134,6 +134,7 @@ nav:
       - promises.md
       - support.md
       - architecture.md
+      - history.md
       - performance.md
       - celery-extensions.md
       - celery-workarounds.md

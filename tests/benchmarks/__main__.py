@@ -19,7 +19,7 @@ from clusterkit.ops.cli.options import ROOT
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.inventory import loader
 from clusterkit.runtime._util.suggest import did_you_mean
-from tests.benchmarks import machine, replicas, report, scene, sizing, startup
+from tests.benchmarks import history, machine, replicas, report, scene, sizing, startup
 from tests.benchmarks.everyday import run as everyday
 from tests.benchmarks.processes import MeasureError
 from tests.benchmarks.samples import Table
@@ -54,7 +54,7 @@ WORKLOADS = {
     )
 }
 #: The benchmarks that deploy clusters of their own, and can measure another checkout too.
-SEPARATE = (everyday.NAME, startup.NAME)
+SEPARATE = (everyday.NAME, startup.NAME, history.NAME)
 #: The benchmarks of the guide on sizing, which also deploy clusters of their own.
 SIZING = (soak.NAME, replicas.NAME)
 PAGE = ROOT / "docs" / "benchmarks.md"
@@ -74,6 +74,8 @@ def main() -> None:
             run_everyday(options, console, errors)
         elif names == [startup.NAME]:
             run_startup(options, console, errors)
+        elif names == [history.NAME]:
+            run_history(options, console, errors)
         elif names == [soak.NAME]:
             run_soak(options, console, errors)
         elif names == [replicas.NAME]:
@@ -96,7 +98,7 @@ def read_options(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--against", type=Path, help="another checkout of the kit, to measure too")
     parser.add_argument("--port-base", type=int, default=22_000, help="the first of 2,000 free ports")
     parser.add_argument(
-        "--repeats", type=int, help="paired runs per system [5; replicas: 3; everyday, startup: 1]"
+        "--repeats", type=int, help="paired runs per system [5; replicas: 3; everyday, startup, history: 1]"
     )
     parser.add_argument("--quick", action="store_true", help="smoke test with minimal sizes")
     parser.add_argument("--write", action="store_true", help="update the tables and charts in docs/")
@@ -112,7 +114,7 @@ def read_options(arguments: Sequence[str] | None = None) -> argparse.Namespace:
         parser.error(f"BENCH={separate} runs alone and takes no WRITE: copy its tables into the pages")
     _check_sizing(parser, options)
     if (options.work and separate != everyday.NAME) or (options.against and not separate):
-        parser.error("WORK and AGAINST need BENCH=everyday; BENCH=startup takes AGAINST too")
+        parser.error("WORK and AGAINST need BENCH=everyday; startup and history take AGAINST too")
     if options.against:
         options.against = options.against.resolve()
         if options.against == ROOT or not (options.against / "clusterkit").is_file():
@@ -202,6 +204,24 @@ def run_startup(options: argparse.Namespace, console: Console, errors: Console) 
         )
     else:
         console.out(startup.markdown(results), machine.measured(there), sep="\n\n", highlight=False)
+
+
+def run_history(options: argparse.Namespace, console: Console, errors: Console) -> None:
+    """Measure Flower and the history's recorder, and print their table."""
+    there = machine.hardware(ROOT)
+    if options.against:
+        there["other checkout"] = machine.hardware(options.against)["kit"]
+    results = history.measure(
+        functools.partial(errors.out, highlight=False),
+        against=options.against,
+        repeats=1 if options.quick else options.repeats,
+        port_base=options.port_base,
+        quick=options.quick,
+    )
+    if options.json:
+        console.print_json(data=[{"bench": history.NAME, "machine": there, "results": results}])
+    else:
+        console.out(history.markdown(results), machine.measured(there), sep="\n\n", highlight=False)
 
 
 def run_soak(options: argparse.Namespace, console: Console, errors: Console) -> None:

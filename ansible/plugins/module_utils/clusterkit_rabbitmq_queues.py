@@ -66,6 +66,8 @@ class Queues:
         ]
         problems = [f"queues would lose their quorum: {abbreviate(without)}"] if without else []
         for queue in self._all:
+            if queue["name"].startswith("celeryev."):  # the history's recorder declares another queue
+                continue
             held = queue.get("messages", 0) if queue.get("durable") else 0
             if queue["type"] != "quorum" and queue.get("node") == leaving and held:
                 problems.append(

@@ -92,10 +92,11 @@ def measure(  # noqa: PLR0913
                     if system.name == KIT or not WORK[name].is_optional:
                         log(f"{name}: {system.name}")
                         count = _QUICK if quick else WORK[name].count
-                        yield _run(name, count, system, Path(folder) / "producer.log")
+                        yield run_once(name, count, system, Path(folder) / "producer.log")
 
 
-def _run(name: str, count: int, system: System, log: Path) -> Result:
+def run_once(name: str, count: int, system: System, log: Path) -> Result:
+    """Run the workload ``name`` with ``count`` tasks."""
     measured = in_turn(
         [str(system.python), "-m", "everydaywork", WORK[name].function, str(count)],
         system.environment,
@@ -116,6 +117,7 @@ def _run(name: str, count: int, system: System, log: Path) -> Result:
 
 def _wait_until_idle(system: System) -> None:
     """Wait for the work that outlasts the tasks, such as Flower's backlog of events."""
+    time.sleep(1)  # the history's recorder is idle between its polls
     deadline, before = time.monotonic() + _IDLE_WITHIN, cpu_seconds(system.processes["all"])
     while time.monotonic() < deadline:
         time.sleep(_IDLE_FOR)

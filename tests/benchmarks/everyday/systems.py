@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -22,6 +23,7 @@ from ports import free_ports
 from postgres import VERSIONS, postgres
 from supervisor.xmlrpc import SupervisorTransport
 
+from clusterkit.runtime.contract.cluster_file import ClusterFile
 from tests.benchmarks.processes import MeasureError, running
 from tests.benchmarks.scene import ROOT
 
@@ -48,6 +50,9 @@ class System:
     environment: dict[str, str]
     processes: Groups
     """By kind. The group `all` covers every process of the system, with the others' too."""
+    broker_url: str
+    flower_url: str
+    """With the login."""
 
 
 @dataclass(frozen=True)
@@ -153,7 +158,18 @@ def _deployed(name: str, checkout: Path, shared: _Shared) -> System:
     }
     transport.close()
     environment = shared.environment | {"CLUSTERKIT_CONFIG": str(home / "client.json")}
-    return System(name, home / "releases" / "current" / "venv" / "bin" / "python", environment, processes)
+    broker = ClusterFile.load(home / "operator.json").broker_url
+    options = (home / "flower" / "flower.py").read_text(encoding="utf-8")
+    ((port, login),) = re.findall(r'port = (\d+)\nbasic_auth = \["(.*?)"', options)
+    flower = f"http://{login}@127.0.0.1:{port}"
+    return System(
+        name,
+        home / "releases" / "current" / "venv" / "bin" / "python",
+        environment,
+        processes,
+        broker,
+        flower,
+    )
 
 
 @contextlib.contextmanager
@@ -175,6 +191,7 @@ def _stock(kit: System, shared: _Shared) -> Iterator[System]:
     worker = [str(kit.python), *celery, "worker", "--concurrency", "2", "--task-events", "--loglevel", "INFO"]
     commands = [[*worker, "--queues", name, "--hostname", f"{name}@stock"] for name in shared.nodes]
     commands.append([sys.executable, *celery, "flower", "--address=127.0.0.1", f"--port={flower_port}"])
+    commands[-1].append("--basic-auth=stock:stock")  # its API needs a login
     environments = [*(environment | variables for variables in shared.nodes.values()), environment]
     with running([server], [environment], log) as valkey:
         _wait_for(log, "Ready to accept connections", 1)
@@ -189,7 +206,8 @@ def _stock(kit: System, shared: _Shared) -> Iterator[System]:
                 "Flower": [flower],
                 "PostgreSQL": shared.database,
             }
-            yield System(STOCK, kit.python, environment, processes)
+            url = f"http://stock:stock@127.0.0.1:{flower_port}"
+            yield System(STOCK, kit.python, environment, processes, environment["EVERYDAY_VALKEY"], url)
 
 
 def _wait_for(log: Path, text: str, times: int) -> None:

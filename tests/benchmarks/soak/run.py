@@ -28,6 +28,9 @@ from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime import client
+from clusterkit.runtime._history import schema
+from clusterkit.runtime._history.queries import Filter, History
+from clusterkit.runtime._history.tasks import UNFINISHED
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 from tests.benchmarks.processes import MeasureError
@@ -153,12 +156,14 @@ class Soak:
         with self.sampled():
             self.step("All tasks", self.work)
         self.step("Ledger", self.check_ledger)
+        self.step("History", self.check_history)
         self.step("Kept failures", self.check_failures)
         self.step("`cluster status`", self.status)
         self.step("`cluster backup`", self.backup)
         self.step("`cluster doctor`", self.doctor)
         for name in ("workers", "tasks", "queues", "schedule", "costs"):
             self.step(f"Page {name.capitalize()}", partial(self.page, name))
+        self.step("Home page", partial(self.page, ""))
         self.step("Page Worker", self.worker_page)
         self.step("Page Failures", self.failures_page)
         self.step("Page Task", self.task_page)
@@ -288,6 +293,19 @@ class Soak:
             (self.record.directory / "wrong-results.txt").write_text("\n".join(wrong), encoding="utf-8")
             raise MeasureError(outcome)
         return f"{outcome}; {self._store_info()['used_memory'] / ledger.total:,.0f} bytes of store per task"
+
+    def check_history(self) -> str:
+        """Require the history to catch up within its size. Only a gap excuses an unfinished task."""
+        history = History(self.cluster.home / "flower" / "state" / schema.FILE)
+        now = time.time()
+        wait_until(lambda: history.coverage().until > now, "the recorder has caught up")
+        size = sum(file.stat().st_size for file in history.path.parent.iterdir()) / _MIB
+        unfinished = sum(history.count(Filter(state=state)) for state in UNFINISHED)
+        gaps = len(history.gaps())
+        outcome = f"{history.count(Filter(), -1):,} tasks in {size:,.0f} MiB, {unfinished:,} unfinished, {gaps} gaps"
+        if size > self.model.history_max_mib or (unfinished and not gaps):
+            raise MeasureError(outcome)
+        return outcome
 
     def check_failures(self) -> str:
         if dead := self.cluster.waiting(DEAD_LETTERS):

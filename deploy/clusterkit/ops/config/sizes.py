@@ -48,6 +48,11 @@ def _rounded(size: int) -> int:
     return 1 << (max(size, 1).bit_length() - 1)
 
 
+def history_disk_reserve(cluster: Cluster) -> int:
+    """Return the most that the task history leaves free: twice the largest `broker_disk_reserve`."""
+    return 2 * (_MAX_DISK_RESERVE if cluster.on_hosts else _MIN_DISK_RESERVE)
+
+
 def broker_disk_reserve(cluster: Cluster, disk: int) -> int:
     """Return the free space below which a broker blocks publishers, on a disk of the size ``disk``."""
     if not cluster.on_hosts:  # a developer's disk is often large and nearly full

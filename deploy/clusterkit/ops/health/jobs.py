@@ -60,12 +60,16 @@ def check(
         time.sleep(_INTERVAL)
         faults = jobs.faults(list(faults))
     return tuple(
-        Finding(what, _advice(cluster, host, name), in_app=name == "scheduler", blocks=name in _ESSENTIAL)
+        Finding(
+            what, _advice(cluster, host, name, what), in_app=name == "scheduler", blocks=name in _ESSENTIAL
+        )
         for (host, name), what in faults.items()
     )
 
 
-def _advice(cluster: Cluster, host: str, name: str) -> str:
+def _advice(cluster: Cluster, host: str, name: str, what: str) -> str:
+    if "the task history" in what:
+        return "no task depends on the history, and the recorder resumes by itself; see docs/history.md"
     if name == "valkey":  # `cluster restart` would stop at the master
         logs = cluster.command("cluster logs", "--service", name)
         return (
@@ -182,7 +186,10 @@ class _Jobs:
 
     def _flower(self, host: str, name: str) -> str:
         self._get(host, f"{self._pages[name]}workers?json=1").raise_for_status()
-        return ""
+        reply = self._get(host, f"{self._pages[name]}recorder")
+        if reply.status_code == httpx.codes.NOT_FOUND:  # the read-only Flower, or that of 1.0.0rc1
+            return ""
+        return str(reply.raise_for_status().json()["problem"])
 
     def _exporter(self, host: str, _: str) -> str:
         cluster, login = self._cluster, (METRICS_USER, self._secrets.metrics[METRICS_USER])

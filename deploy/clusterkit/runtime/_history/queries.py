@@ -88,7 +88,7 @@ class Coverage(NamedTuple):
     """The period that the history covers."""
 
     since: float
-    """When recording began."""
+    """The start of the totals: when recording began, or what pruning has left."""
     until: float
     """The recorder has read all events that the broker had at this time."""
     oldest_task: float | None
@@ -179,7 +179,8 @@ class History:
         return [Gap(*row) for row in rows]
 
     def _tasks(self, rows: list[Sequence[Any]]) -> list[Task]:
-        tasks = [schema.from_row(row) for row in rows]
+        with self._connect():  # reports a damaged row
+            tasks = [schema.from_row(row) for row in rows]
         complete_since = max((gap.until for gap in self.gaps()), default=0)
         for task in tasks:
             has_expired = task.state in IN_BROKER and (task.expires or math.inf) < time.time()
@@ -202,6 +203,7 @@ class History:
                 database.set_progress_handler(lambda: time.monotonic() > deadline, 100_000)
                 yield database
         except sqlite3.Error as error:
+            schema.report_damage(self.path, error)
             if time.monotonic() > deadline:
                 raise HistoryError(
                     f"the search took more than {_TIMEOUT} s; choose a shorter period"

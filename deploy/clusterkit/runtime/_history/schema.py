@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import json
 import operator
 import re
+import sqlite3
 import zlib
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.runtime._history.tasks import Task
 
 if TYPE_CHECKING:
-    import sqlite3
     from collections.abc import Sequence
+    from pathlib import Path
 
+#: The file's name in Flower's working directory.
+FILE: Final = "history.sqlite3"
+#: The suffix of an empty file that tells the recorder to replace the history.
+DAMAGED: Final = ".damaged"
 #: Seconds that a row of `totals` covers.
 MINUTE: Final = 60
 HOUR: Final = 3_600
@@ -42,9 +48,19 @@ CREATE TABLE IF NOT EXISTS nodes (node, type, count, updated, PRIMARY KEY (node,
 CREATE TABLE IF NOT EXISTS releases (time, name);
 CREATE TABLE IF NOT EXISTS gaps (since PRIMARY KEY, until, reason);
 CREATE TABLE IF NOT EXISTS progress (since, until, digests);
-"""
+INSERT OR IGNORE INTO progress (rowid, since, until) VALUES (1, strftime('%s') + 0, strftime('%s') + 0);
+"""  # noqa: S608 - constants
+#: Its first parameter is "delete" to remove an entry, and None to add one.
+INDEX: Final = "INSERT INTO words (words, rowid, text) VALUES (?, ?, ?)"
 MATCHING: Final = "words CROSS JOIN tasks ON number = words.rowid"
 _FIND: Final = f"SELECT tasks.* FROM {MATCHING} WHERE words MATCH ? AND id = ?"  # noqa: S608 - constants
+
+
+def report_damage(path: Path, error: sqlite3.Error) -> None:
+    """Mark the file for replacement if ``error`` shows damage. A full disk or a lock raises a subclass."""
+    if type(error) is sqlite3.DatabaseError or "Could not decode" in str(error):
+        with contextlib.suppress(OSError):
+            path.with_suffix(DAMAGED).touch()
 
 
 def to_row(task: Task) -> tuple[Any, ...]:
@@ -55,7 +71,10 @@ def to_row(task: Task) -> tuple[Any, ...]:
 def from_row(row: Sequence[Any]) -> Task:
     """Return the task in a whole row of `tasks`."""
     task = Task(*row[1:-1])
-    task.attempts = json.loads(row[-1])
+    try:
+        task.attempts = json.loads(row[-1])
+    except (ValueError, TypeError) as error:  # SQLite has no checksums
+        raise sqlite3.DatabaseError(f"row {row[0]} is damaged") from error
     return task
 
 

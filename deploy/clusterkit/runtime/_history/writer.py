@@ -17,8 +17,9 @@ if TYPE_CHECKING:
     from clusterkit.runtime._history.tasks import Attempt
 
 Event = dict[str, Any]
+#: SQLite starts its write-ahead log again at 4 MB, unless a query still needs it.
+_LOG_BYTES: Final = 6 * 2**20
 _SAVE: Final = f"REPLACE INTO tasks VALUES (?{', ?' * len(schema.COLUMNS)})"  # noqa: S608 - constants
-_INDEX: Final = "INSERT INTO words (words, rowid, text) VALUES (?, ?, ?)"
 _ADD_TOTALS: Final = """
 INSERT INTO totals VALUES (:step, :time, :name, :queue, :SUCCESS, :FAILURE, :RETRY,
     :waited, :waited_sum, :waited_max, :runtime, :runtime_sum, :runtime_max)
@@ -43,15 +44,15 @@ class Writer:
         self._hidden = {} if arguments else dict.fromkeys(("args", "kwargs", "result"))
         self._releases: dict[str, str] = {}
         self.database = sqlite3.connect(path)
-        self.database.executescript(
-            "PRAGMA auto_vacuum = INCREMENTAL; PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL;"
-            f"BEGIN; {schema.TABLES} COMMIT;"
-        )
-        with self.database:
-            self.database.execute(
-                "INSERT OR IGNORE INTO progress (rowid, since, until) VALUES (1, :now, :now)",
-                {"now": time.time()},
+        try:
+            self.database.executescript(
+                "PRAGMA auto_vacuum = INCREMENTAL; PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL;"
+                f"PRAGMA journal_size_limit = {_LOG_BYTES}; PRAGMA temp_store = MEMORY;"
+                f"BEGIN; {schema.TABLES} COMMIT;"
             )
+        except sqlite3.Error:
+            self.database.close()
+            raise
 
     def record(self, events: Iterable[Event], announced: Iterable[Event] = ()) -> None:
         """Merge the workers' ``events``, and those that producers ``announced``.
@@ -147,7 +148,7 @@ class _Batch:
                 if old_words:
                     entries.append(("delete", row, old_words))
                 entries.append((None, row, words))
-        self._database.executemany(_INDEX, entries)
+        self._database.executemany(schema.INDEX, entries)
         for (minute, name, queue), totals in self._totals.items():
             for step in (schema.MINUTE, schema.HOUR):
                 totals.update(step=step, time=minute - minute % step, name=name, queue=queue)

@@ -392,7 +392,7 @@ MISTAKES = {
             " serializers, result_backend,"
             " beat_scheduler, schedule_from_tasks, result_expires, result_memory, unknown_task_timeout,"
             " defer_calls_by_name,"
-            " priority_order, force_acks_late,"
+            " priority_order, force_acks_late, history_days, history_max_mib, history_arguments,"
             " failed_max_days, failed_max_length, failed_max_mib,"
             " outbox, log_level, log_format,"
             " traces, logs, client_networks, worker_networks, client_certificates, operator_networks,"

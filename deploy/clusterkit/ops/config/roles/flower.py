@@ -6,7 +6,7 @@ import json
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.ops.config import cluster_files
+from clusterkit.ops.config import cluster_files, sizes
 from clusterkit.ops.config.roles.shapes import fingerprint, render, service_set, static_file
 from clusterkit.ops.config.servers import CA_FILE, Servers
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
@@ -114,7 +114,14 @@ def services_in(
     }
     services = [service("metrics", f"python -m clusterkit.runtime.services.exporter {file['path']}", file)]
     launcher: File = {"path": f"{directory}/launcher", "content": static_file("flower", "launcher.py")}
-    files = [own, retry, file, launcher]
+    recorder = {
+        "days": cluster.history_days,
+        "arguments": cluster.history_arguments,
+        "max_mib": cluster.history_max_mib,
+        "reserve_mib": sizes.history_disk_reserve(cluster),
+    }
+    history: File = {"path": f"{directory}/history.json", "content": json.dumps(recorder, indent=4)}
+    files = [own, retry, file, launcher, history]
     (admin,) = (instance for instance in instances(cluster) if not instance.read_only)
     page = {
         "admin_page": f"http://{address}:{admin.port}{admin.path}",
@@ -137,6 +144,7 @@ def services_in(
                 f"python -P {launcher['path']} flower --conf={file['path']}",
                 launcher,
                 retry,
+                history,
                 file,
             )
         )

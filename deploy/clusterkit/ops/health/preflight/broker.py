@@ -229,10 +229,11 @@ def _budget(cluster: Cluster, existing: Iterable[str], limits: Mapping[str, int]
     durable |= {name for name in existing if not _TEMPORARY.match(name)}
     # During a release, an old and a new node run side by side, each with a control queue.
     nodes = 2 * (len(cluster.expected_nodes()) + len(cluster.external))
+    recorders = len(cluster.group("monitors"))
     needs = {
-        "queues": len(durable) + nodes + flowers + _SPARE_QUEUES,
+        "queues": len(durable) + nodes + flowers + recorders + _SPARE_QUEUES,
         "exchanges": len(declared["exchanges"]) + len(cluster.app_exchanges) + _OTHER_EXCHANGES,
-        "connections": _NODE_CONNECTIONS * nodes + flowers + _OTHER_CONNECTIONS,
+        "connections": _NODE_CONNECTIONS * nodes + flowers + recorders + _OTHER_CONNECTIONS,
     }
     known = {name.removeprefix("max-"): limit for name, limit in limits.items() if limit >= 0}
     return tuple(

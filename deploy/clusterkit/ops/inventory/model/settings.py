@@ -251,6 +251,15 @@ class Settings(Model):
     """Override `acks_late=False` and `reject_on_worker_lost=False` on tasks, so that every task runs again
     after a crash. The tasks must be safe to run twice."""
 
+    history_days: int = Field(default=7, ge=1, le=366)
+    """Days for which the [task history](../history.md) keeps a task after its last event."""
+
+    history_max_mib: int = Field(default=2_048, ge=32)
+    """Size of the task history on each monitor, in MiB. The oldest tasks are dropped first."""
+
+    history_arguments: bool = True
+    """Whether the task history records arguments and results. It always records errors."""
+
     failed_max_days: int = Field(default=14, ge=1, le=365)
     """Days to keep a [failed task](../howto/failed-tasks.md)."""
 

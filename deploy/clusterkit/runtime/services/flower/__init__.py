@@ -17,6 +17,7 @@ import flower.urls
 from tornado import template, web
 
 from clusterkit.runtime._compat import registry
+from clusterkit.runtime.services.flower import recording
 from clusterkit.runtime.services.flower.costs import CostsPage
 from clusterkit.runtime.services.flower.failures import FailuresPage
 from clusterkit.runtime.services.flower.queues import QueuesPage
@@ -98,7 +99,14 @@ def install(
         if not matches:
             logger.warning("skipped an edit of Flower's %s: it has no %r; install Flower 2.2", name, pattern)
     settings["template_loader"] = template.DictLoader(templates)
-    options = {"site": Site(retry_file, broker_api, broker_ca) if retry_file else None, "admin": admin}
+    site = Site(retry_file, broker_api, broker_ca) if retry_file else None
+    if site:
+        # Not an argument, because a rollback gives the same call to the Flower of 1.0.0rc1.
+        site.recorder = recording.start(Path(retry_file).with_name("history.json"))
+        flower.urls.handlers.insert(
+            0, web.url("/recorder", recording.RecorderHealth, {"recorder": site.recorder})
+        )
+    options = {"site": site, "admin": admin}
     replaced = {page.name for page in _PAGES}
     flower.urls.handlers[:] = [
         web.url("/kit/(.*)", web.StaticFileHandler, {"path": here / "static"}, name="kit"),

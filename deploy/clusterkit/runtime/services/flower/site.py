@@ -28,6 +28,8 @@ from clusterkit.runtime.services.metrics import Metrics
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+    from clusterkit.runtime._history.recorder import Recorder
+
 _TIMEOUT: Final = 8.0  # seconds
 #: Seconds for which an answer is reused: the interval of RabbitMQ's statistics.
 _FRESH: Final = 5.0
@@ -43,6 +45,7 @@ class Site:
         self.admin_store = store_client(self.admin_file, retry_for=0, timeout=_TIMEOUT)
         self.broker = Broker(broker_api, self.file.vhost, _TIMEOUT, broker_ca)
         self._metrics = Metrics(self.store, self.broker, self.file.queues, Certificates(self.store))
+        self.recorder: Recorder | None = None
         self._answers: dict[Callable[[], Any], tuple[float, Any]] = {}
         self._lock = threading.RLock()
 
@@ -74,6 +77,8 @@ class Site:
                 problems += read()
             except (RedisError, ClusterkitError, *ERRORS):
                 problems.append(f"the {server} does not answer")
+        if self.recorder and (problem := self.recorder.problem()):
+            problems.append(problem)
         return problems
 
     def _of_broker(self) -> Iterator[str]:

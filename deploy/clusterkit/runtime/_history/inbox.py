@@ -1,0 +1,121 @@
+"""The recorder's queue in RabbitMQ, which drops its oldest events when it is full (docs/decisions/0049)."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+import uuid
+from collections import deque
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from amqp.exceptions import AccessRefused, NotFound
+
+from clusterkit.runtime.contract import notices
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+#: The exchange to which only workers and the kit's services may publish.
+EVENTS: Final = "celeryev"
+PREFETCH: Final = 200
+#: The events of about 100,000 tasks.
+MAX_BYTES: Final = 128 * 2**20
+_MAX_MESSAGES: Final = 250_000
+#: A backlog of this share of a limit may have touched the limit between two polls.
+_NEARLY_FULL: Final = 0.8
+#: Milliseconds after which the broker deletes the queue of a monitor that is gone.
+_EXPIRES: Final = 86_400_000
+
+
+class _Poll(NamedTuple):
+    """The queue's length at one time, and the totals that had been received by then."""
+
+    at: float
+    waiting: int
+    messages: int
+    size: int
+
+
+class Inbox:
+    """Consumes events on the py-amqp ``connection``. The file ``names`` lists the queue, then former ones."""
+
+    def __init__(self, connection: Any, names: Path) -> None:
+        self._connection = connection
+        self._file = names
+        self._names = names.read_text(encoding="ascii").split() if names.exists() else []
+        self._polls: deque[_Poll] = deque()
+        self._count = self._size = 0
+        #: The messages that the caller has yet to take.
+        self.messages: deque[Any] = deque()
+        if not self._names or not self._declare():
+            self._save([f"{EVENTS}.{uuid.uuid4()}", *self._names])
+            self._declare()
+        self.repair()
+        self.channel.basic_qos(0, PREFETCH, a_global=False)
+        self.channel.basic_consume(self._names[0], callback=self._receive, exclusive=True)
+
+    def _declare(self) -> bool:
+        self.channel = self._connection.channel()
+        self.channel.auto_decode = False
+        arguments = {
+            "x-queue-type": "classic",
+            "x-queue-mode": "lazy",  # before 3.12, RabbitMQ would keep the backlog in memory
+            "x-overflow": "drop-head",
+            "x-max-length": _MAX_MESSAGES,
+            "x-max-length-bytes": MAX_BYTES,
+            "x-expires": _EXPIRES,
+        }
+        try:
+            self.channel.queue_declare(self._names[0], durable=True, auto_delete=False, arguments=arguments)
+        except NotFound:  # the broker node that has the queue is down
+            return False
+        return True
+
+    def _save(self, names: list[str]) -> None:
+        draft = self._file.with_suffix(".new")
+        draft.write_text("\n".join(names), encoding="ascii")
+        draft.replace(self._file)
+        self._names = names
+
+    def repair(self) -> None:
+        """Bind the queue, and delete each former queue whose broker node is back."""
+        with self._connection.channel() as channel:
+            channel.exchange_declare(EVENTS, "topic", durable=True, auto_delete=False)
+            channel.queue_bind(self._names[0], EVENTS, "#")
+            # After an upgrade, only `cluster up` declares this exchange. The status says so.
+            with contextlib.suppress(NotFound, AccessRefused):
+                channel.queue_bind(self._names[0], notices.EXCHANGE, "#")
+            for former in self._names[1:]:
+                with contextlib.suppress(NotFound):
+                    channel.queue_delete(former)
+                    self._save([name for name in self._names if name != former])
+
+    def _receive(self, message: Any) -> None:
+        self.messages.append(message)
+        self._count += 1
+        self._size += len(message.body)
+
+    def poll(self) -> bool:
+        """Add the delivered messages to `messages`. Return whether more are waiting."""
+        now = time.time()
+        waiting = self.channel.queue_declare(self._names[0], passive=True).message_count
+        self._polls.append(_Poll(now, waiting, self._count, self._size))
+        return bool(waiting)
+
+    def progress(self) -> tuple[float, bool]:
+        """Return the time of the last poll whose backlog has now arrived, or 0, and whether one was full.
+
+        RabbitMQ reports neither a dropped message nor the queue's size in bytes over AMQP.
+        """
+        until = 0.0
+        was_full = False
+        is_empty = not self._polls[-1].waiting
+        while self._polls:
+            poll = self._polls[0]
+            is_missing = self._count < poll.messages + poll.waiting
+            if is_missing and not is_empty:
+                break
+            share = max(poll.waiting / _MAX_MESSAGES, (self._size - poll.size) / MAX_BYTES)
+            was_full = was_full or share > _NEARLY_FULL
+            until = self._polls.popleft().at
+        return until, was_full

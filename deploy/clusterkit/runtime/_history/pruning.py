@@ -1,0 +1,81 @@
+"""Keeps the history within its age and size, by deleting the oldest tasks."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Any, Final
+
+from clusterkit.runtime._history import schema
+
+if TYPE_CHECKING:
+    import sqlite3
+
+_TASKS_PER_STEP: Final = 500
+#: Bytes of the limit that are left for the write-ahead log, and for what is added between two calls.
+_HEADROOM: Final = 16 * 2**20
+#: A row of totals takes about 100 bytes, so a tenth of the limit is the most that many task names can use.
+_LIMIT_PER_TOTAL: Final = 1_000
+#: Pages that a step merges in the word index, or returns to the file system.
+_PAGES_PER_STEP: Final = 300
+
+
+class Pruner:
+    """Deletes from ``database`` in short transactions. Limits are in bytes, and include SQLite's log."""
+
+    def __init__(self, database: sqlite3.Connection) -> None:
+        self._database = database
+        self._deletions_until_merge = 0
+
+    def by_size(self, limit: int) -> bool:
+        """Delete the oldest tasks until the rest fit. Return whether any had to go."""
+        pages = int(0.95 * limit - _HEADROOM) // self._value("PRAGMA page_size")
+        has_deleted = False
+        while self._value("PRAGMA page_count") - self._value("PRAGMA freelist_count") > pages:
+            if not self._delete("1"):
+                break
+            has_deleted = True
+        while self._value("PRAGMA page_count") > 1.05 * pages and self._value("PRAGMA freelist_count"):
+            self._database.executescript(f"PRAGMA incremental_vacuum({_PAGES_PER_STEP})")
+        return has_deleted
+
+    def by_age(self, seconds: float, limit: int) -> None:
+        """Delete what is older than ``seconds``. A delayed task ages from its due time."""
+        oldest = time.time() - seconds
+        while self._delete(f"updated < {oldest} AND coalesce(due, 0) < {oldest}"):
+            pass
+        with self._database as database:
+            for step, kept in ((schema.MINUTE, schema.MINUTES_KEPT), (schema.HOUR, seconds)):
+                database.execute(
+                    "DELETE FROM totals WHERE step = ? AND time < ?", (step, time.time() - kept - step)
+                )
+            excess = self._value("SELECT count(*) FROM totals") - limit // _LIMIT_PER_TOTAL
+            if excess > 0:
+                oldest_total = self._value(f"SELECT time FROM totals ORDER BY time LIMIT 1 OFFSET {excess}")  # noqa: S608
+                database.execute("DELETE FROM totals WHERE time <= ?", (oldest_total,))
+                database.execute("UPDATE progress SET since = max(since, ?)", (oldest_total + schema.HOUR,))
+            database.execute("UPDATE progress SET since = max(since, ?)", (oldest,))
+            database.execute("DELETE FROM nodes WHERE updated < ?", (oldest,))
+            database.execute("DELETE FROM gaps WHERE until < ?", (oldest,))
+
+    def _delete(self, condition: str) -> bool:
+        query = f"SELECT * FROM tasks WHERE {condition} ORDER BY updated LIMIT {_TASKS_PER_STEP}"  # noqa: S608
+        rows = sorted(self._database.execute(query))
+        if not rows:
+            return False
+        with self._database as database:
+            database.executemany("DELETE FROM tasks WHERE number = ?", [row[:1] for row in rows])
+            database.executemany(
+                schema.INDEX, [("delete", row[0], schema.words(schema.from_row(row))) for row in rows]
+            )
+            # A deletion makes the word index larger, until all its segments are merged. A negative number
+            # starts that merge, and a positive one continues it.
+            pages = _PAGES_PER_STEP
+            self._deletions_until_merge -= len(rows)
+            if self._deletions_until_merge < 0:
+                self._deletions_until_merge = self._value("SELECT count(*) FROM tasks") // 4
+                pages = -pages
+            database.execute("INSERT INTO words (words, rank) VALUES ('merge', ?)", (pages,))
+        return True
+
+    def _value(self, query: str) -> Any:
+        return self._database.execute(query).fetchall()[0][0]
