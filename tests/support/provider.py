@@ -150,6 +150,12 @@ class Broker(_Site):
 
     def restart(self, node: int) -> None:
         """Restart a node, as a maintenance window does: once no queue needs it for a quorum."""
+        with self.without(node):
+            pass
+
+    @contextlib.contextmanager
+    def without(self, node: int) -> Iterator[None]:
+        """Like `restart`, but keep the node stopped for the duration of the block."""
         api = self._api_of(node)
         if len(self._nodes) > 1:
             eventually(
@@ -159,6 +165,7 @@ class Broker(_Site):
             )
         self._nodes[node].terminate()
         self._nodes[node].wait(WAIT_TIMEOUT)
+        yield
         self._start(node)
         self._await(node)
 

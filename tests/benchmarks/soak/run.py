@@ -302,7 +302,8 @@ class Soak:
         size = sum(file.stat().st_size for file in history.path.parent.iterdir()) / _MIB
         unfinished = sum(history.count(Filter(state=state)) for state in UNFINISHED)
         gaps = len(history.gaps())
-        outcome = f"{history.count(Filter(), -1):,} tasks in {size:,.0f} MiB, {unfinished:,} unfinished, {gaps} gaps"
+        tasks = history.count(Filter(), -1)
+        outcome = f"{tasks:,} tasks in {size:,.0f} MiB, {unfinished:,} unfinished, {gaps} gaps"
         if size > self.model.history_max_mib or (unfinished and not gaps):
             raise MeasureError(outcome)
         return outcome

@@ -98,6 +98,8 @@ class Task:
         if state == "PENDING":
             self._announce(event, at)
             return None
+        if not self.attempts and not self.resent:
+            self.updated = 0  # only a producer has given a time
         attempt = self._attempt(event, state)
         if state == "RECEIVED":
             attempt["received"] = at
@@ -126,7 +128,9 @@ class Task:
     def _announce(self, event: Mapping[str, Any], at: float) -> None:
         """Note a new message. Its announcement is late if a node has already received it, or a later one."""
         published = number(event.get("published")) or at
-        if all(published > each.get("sent", self.updated) for each in self.attempts):
+        if published > self.resent and all(
+            published > each.get("sent", self.updated) for each in self.attempts
+        ):
             self._describe(event)
             self.sent = self.resent = published
             self.updated = max(self.updated, at)

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import kombu
+import provider
 import pytest
 from harness import eventually
 from livecluster import LiveCluster
@@ -27,13 +28,13 @@ from clusterkit.runtime.contract import notices
 class Monitor:
     """The recorder's broker and file, and an administrator's channel."""
 
-    url: str
+    broker: kombu.Connection
     channel: Any
     history: History
 
     @property
     def queue(self) -> str:
-        return self.history.path.with_suffix(".queue").read_text()
+        return self.history.path.with_suffix(".queue").read_text().split()[0]
 
     def publish(self, body: object, exchange: str = inbox.EVENTS) -> None:
         kombu.Producer(self.channel).publish(body, exchange=exchange, routing_key="task.multi")
@@ -56,9 +57,8 @@ class Monitor:
 
     @contextlib.contextmanager
     def recording(self) -> Iterator[None]:
-        broker = kombu.Connection(self.url)
         thread = recorder.Recorder(
-            broker, self.history.path, days=7, max_mib=32, reserve_mib=0, arguments=True
+            self.broker, self.history.path, days=7, max_mib=32, reserve_mib=0, arguments=True
         )
         thread.start()
         try:
@@ -80,7 +80,8 @@ def monitor(live: LiveCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
         monkeypatch.setattr(recorder, name, 0.05)
     monkeypatch.setattr(inbox, "MAX_BYTES", 240_000)
     with transport.connected(live.model) as connection, connection.channel() as channel:
-        monitor = Monitor(live.file("flower").broker_url, channel, History(tmp_path / "history.sqlite3"))
+        broker = kombu.Connection(live.file("flower").broker_url)
+        monitor = Monitor(broker, channel, History(tmp_path / "history.sqlite3"))
         with monitor.recording():
             monitor.run_tasks(5)
         yield monitor
@@ -141,3 +142,30 @@ def test_takes_only_announcements_from_the_producers_exchange(monitor: Monitor) 
     monitor.run_tasks(0)
     with monitor.recording():
         assert [task.state for task in monitor.history.search(Filter("a"))] == ["PENDING"]
+
+
+@pytest.mark.long
+def test_moves_to_another_node_while_that_of_its_queue_is_down(tmp_path: Path) -> None:
+    with provider.broker(tmp_path / "broker", 3) as servers:
+        broker = kombu.Connection(
+            servers.settings("shop")["broker_url"], ssl={"ca_certs": str(servers.ca_file)}
+        )
+        monitor = Monitor(broker, None, History(tmp_path / "history.sqlite3"))
+
+        def run_task() -> None:
+            monitor.catch_up()
+            broker.collect()
+            monitor.channel = broker.ensure_connection().channel()
+            monitor.run_tasks(1)
+            monitor.catch_up()
+
+        with broker, monitor.recording():
+            run_task()
+            (queue,) = servers.api.query("queues/shop")
+            with servers.without(int(queue["node"].removeprefix("node")[0])):
+                run_task()
+            eventually(
+                lambda: len(servers.api.query("queues/shop")) == 1, what="the old queue is gone", within=300
+            )
+            run_task()
+            assert (monitor.history.count(Filter()), len(monitor.history.gaps())) == (3, 1)
