@@ -149,6 +149,15 @@ def test_up_returns_a_scaled_node_to_one_replica(compose: Any) -> None:
     assert len(compose.up()["probes_ms"]["io"]) == 1
 
 
+def test_task_search_finds_a_task_by_its_argument(compose: Any) -> None:
+    def is_found() -> bool:
+        compose.client("submit.py", "tasks.probes.echo", '["sought"]', "--wait")
+        command = [ROOT / ".venv/bin/clusterkit", "task", "search", "sought", "--cluster", compose.directory]
+        return "SUCCESS" in subprocess.check_output(command, cwd=ROOT, env=ENVIRONMENT, text=True)
+
+    eventually(is_found, what="the history has the task")
+
+
 def test_killed_service_is_restarted(compose: Any) -> None:
     def restarts() -> int:
         count: int = compose.container("worker-io")["RestartCount"]

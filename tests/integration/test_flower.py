@@ -178,7 +178,6 @@ def test_task_is_listed_and_its_page_shows_the_details(
 
     def listed() -> bool:
         page.goto("/tasks")
-        page.wait_for_load_state("networkidle")
         return result.id in page.content()
 
     eventually(listed, what="the task is on the tasks page", cluster=cluster, every=0.5)
@@ -218,7 +217,7 @@ def test_the_api_reports_the_queue_lengths(login: tuple[str, str, str], cluster:
 def test_every_tab_names_its_period_below_the_same_style_of_heading(page: Page) -> None:
     periods = {
         "workers": "since each worker node started",
-        "tasks": "latest 10,000 tasks",
+        "tasks": "The history since",
         "queues": "averages of the last minute",
         "schedule": "last and next run",
         "failures": "kept now",
@@ -468,7 +467,7 @@ def test_the_task_page_revokes_a_task_that_it_has_no_record_of(
     page: Page, cluster: LocalCluster, app: Celery
 ) -> None:
     task_id = f"<i>/?#{uuid.uuid4()}"
-    shows(page, quote(task_id, safe=""), "No worker has reported this task")
+    shows(page, quote(task_id, safe=""), "No sender or worker has reported this task")
     browser.check_layout(page, "task-unknown")
     page.get_by_role("button", name="Revoke").click()
     browser.confirm(page, "Revoke")
@@ -481,8 +480,8 @@ def test_the_task_page_revokes_a_task_that_it_has_no_record_of(
 
 
 def test_the_task_page_does_not_revoke_a_shortened_id(page: Page, cluster: LocalCluster) -> None:
-    task_id = str(uuid.uuid4())  # like a waiting task, it has no record
-    shows(page, task_id, "No worker has reported this task")
+    task_id = str(uuid.uuid4())
+    shows(page, task_id, "No sender or worker has reported this task")
     token = page.locator("header form [name=_xsrf]").input_value()
     shows(page, task_id[:13], "This ID looks shortened")
     assert not page.get_by_role("button", name="Revoke").count()

@@ -278,7 +278,7 @@ def test_the_logs_of_a_task_end_with_its_recorded_state(node: Node, cluster: Liv
         )
         return file.getvalue()
 
-    assert printed(str(uuid.uuid4())).startswith("task state: PENDING. No worker has reported this task.")
+    assert printed(str(uuid.uuid4())).startswith("task state: UNKNOWN. No sender or worker has reported")
     task_id = node.start("deadlock")
     eventually(lambda: "task state: STARTED since 20" in printed(task_id[:13]), what="it runs", every=0.5)
     node.finish(task_id)

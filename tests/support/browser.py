@@ -70,14 +70,14 @@ def viewer(cluster: LocalCluster, login: tuple[str, str, str], folder: Path) -> 
     """Start a read-only Flower under the prefix `/view`, as hosts have it. Yield a viewer's client."""
     (port,), options = free_ports(1), folder / "viewer.py"
     shared = (cluster.home / "flower" / "flower.py").read_text().partition("pages.install(")[0]
-    changes = f"port = {port}\nread_only = True\nurl_prefix = 'view'\npersistent = False\n"
+    changes = f"port = {port}\nread_only = True\nurl_prefix = 'view'\n"
     admin = f"{login[0]}/", ":".join(login[1:])
     options.write_text(f"{shared}{changes}basic_auth = ['viewer:views']\npages.install(admin={admin})\n")
     deployed = psutil.Process(cluster.pid_of("flower"))
     command = [f"--conf={options}" if word.startswith("--conf=") else word for word in deployed.cmdline()]
     url = f"http://127.0.0.1:{port}/view/"
     with (
-        subprocess.Popen(command, env=deployed.environ()) as flower,
+        subprocess.Popen(command, env=deployed.environ(), cwd=deployed.cwd()) as flower,
         httpx.Client(base_url=url, auth=("viewer", "views"), timeout=WAIT_TIMEOUT, trust_env=False) as web,
     ):
 

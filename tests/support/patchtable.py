@@ -85,7 +85,7 @@ These use public interfaces, and replace no code.
 
 | Setting | Process | Purpose |
 | --- | --- | --- |
-| `gc.set_threshold` | The command, Ansible and its modules, Flower | Collect garbage less often. |
+| `gc.set_threshold` | The command, Ansible and its modules | Collect garbage less often. |
 | `gc.freeze` | Workers and the scheduler; short-lived processes at exit | Skip existing objects in later \
 collections. |
 | `sys.setswitchinterval` | Flower | Keep actions responsive during a burst of events. |

@@ -262,7 +262,9 @@ class Kit(Side):
         self.flower_port, self.login = model.ports.flower, ("admin", secrets.of(model).flower["admin"])
         bindings = f"bindings/{self.live.name}"
         eventually(
-            lambda: any(binding["source"] == "celeryev" for binding in self.live.shared.api.query(bindings)),
+            lambda: any(
+                binding["source"] == "clusterkit.sent" for binding in self.live.shared.api.query(bindings)
+            ),
             what="Flower listens",
         )
 

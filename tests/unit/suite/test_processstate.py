@@ -25,7 +25,7 @@ def test_a_test_sees_none_of_the_changes_of_the_one_before(
             "current app": _state.get_current_app().main == "leaky",
             "shared task": "leaky" in Celery(set_as_current=False).tasks,
             "signal": signals.beat_embedded_init.has_listeners("leaky"),
-            "patch": Events.on_event.__module__.startswith("clusterkit."),
+            "patch": Events.run.__module__.startswith("clusterkit."),
             "global variable": [("leaky", "", "")] in history.pending,
         }
 

@@ -12,6 +12,7 @@ import contextlib
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import quote
 
 from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.remote import playbook
@@ -110,17 +111,23 @@ def store(cluster: Cluster) -> Iterator[Redis]:
 
 
 def describe_task(cluster: Cluster, task_id: str) -> dict[str, Any]:
-    """Return `task_info.describe` for a whole or shortened ``task_id``.
+    """Return `task_info.describe` for a whole or shortened ``task_id``, with the history if Flower answers.
 
     Raises:
         BadInputError: several ids start with ``task_id``.
         ClusterUnreachableError: the result store does not answer.
     """
+    from clusterkit.ops.remote import pages
     from clusterkit.runtime._store import task_info
 
     with store(cluster) as client:
         whole = task_info.whole_id(client, task_id)
-        return task_info.describe(client, ClusterFile.load(cluster.operator_file), whole)
+        task = task_info.describe(client, ClusterFile.load(cluster.operator_file), whole)
+    try:
+        task |= pages.read(cluster, f"task/{quote(whole, safe='')}").get("task", {})
+    except ClusterUnreachableError as error:
+        task["notes"].append(f"Only the result store was read: {error}.")
+    return task
 
 
 def merge_page_actions(cluster: Cluster) -> str:

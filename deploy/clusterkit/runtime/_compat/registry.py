@@ -203,15 +203,12 @@ PATCHES: Final = (
         evidence=(WITHHELD,),
     ),
     Patch(
-        "monitoring.flower_events:patch_event_backlog",
+        "monitoring.flower_events:patch_event_capture",
         fixes="Flower's pages can hang, and its memory can grow without a limit.",
         versions="Flower 2.2",
         roles=Role.FLOWER,
-        requires=(
-            "flower.events:Events.on_event(self, event)",
-            "flower.utils.search:TaskSearchEngine.upsert(self, task)",
-        ),
-        test="test_flower_serves_a_request_during_a_backlog_of_events",
+        requires=("flower.events:Events.run(self)", "flower.events:Events.on_event(self, event)"),
+        test="test_flower_itself_receives_only_the_events_of_workers",
         evidence=(WITHHELD,),
     ),
     Patch(

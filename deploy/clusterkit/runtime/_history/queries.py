@@ -36,6 +36,8 @@ _CONDITIONS: Final = {
     "parent_id": "parent_id = :parent_id",
     "since": "updated >= :since",
     "until": "updated < :until",
+    "received_since": "json_extract(attempts, '$[#-1].received') >= :received_since",
+    "received_until": "json_extract(attempts, '$[#-1].received') <= :received_until",
 }
 _TOTALS: Final = """sum(succeeded), sum(failed), sum(retried),
     1.0 * sum(wait_sum) / sum(waits), max(wait_max), 1.0 * sum(run_sum) / sum(runs), max(run_max)
@@ -62,6 +64,9 @@ class Filter:
     since: float | None = None
     """With `until`, the period of the task's latest event."""
     until: float | None = None
+    received_since: float | None = None
+    """With `received_until`, the period in which a node last received the task."""
+    received_until: float | None = None
 
 
 class Totals(NamedTuple):
@@ -125,6 +130,15 @@ class History:
         source, values = _selection(wanted)
         updated: float | None = self._rows(f"SELECT min(updated) FROM {source}", **values)[0][0]
         return updated
+
+    def children(self, ids: Sequence[str]) -> dict[str, list[str]]:
+        """Return the ids of the first 10,000 tasks that each of these tasks has sent."""
+        query = f"SELECT id FROM {schema.MATCHING} WHERE words MATCH ? AND parent_id = ? LIMIT 10000"
+        with self._connect() as database:
+            return {
+                parent: [row[0] for row in database.execute(query, (f"p{schema.id_word(parent)}", parent))]
+                for parent in ids
+            }
 
     def names(self) -> list[str]:
         """Return the sorted names of the tasks that have run."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import json
 import re
+import time
 from collections import Counter
 from datetime import UTC, datetime
 from itertools import pairwise
@@ -16,6 +17,7 @@ from uuid import UUID
 
 from celery import states
 
+from clusterkit.runtime._history.tasks import IN_BROKER
 from clusterkit.runtime._store import history, revokes, settled
 from clusterkit.runtime._store.history import FAILURES, MAX_STEPS, SPAN
 from clusterkit.runtime._util import task_ids
@@ -32,17 +34,20 @@ if TYPE_CHECKING:
 Json = dict[str, Any]
 #: The members shown of a group, and the characters shown of a value.
 SHOWN, _LONGEST = 100, 2_000
+MAX_CHILDREN: Final = 10
+#: The characters of a task's arguments in a list.
+_LONGEST_ARGUMENTS: Final = 200
 #: Celery stores the outcomes of a chord's members with their results, so they are read only up to this size.
 _MAX_OUTCOME_BYTES: Final = 4_000_000
 #: The state of the members that a chord has counted, if their outcomes were not read.
 _FINISHED: Final = "FINISHED"
-#: The state of an attempt whose outcome was lost, and of an id that looks shortened and has no record.
+#: The state of a task or an attempt whose outcome may be lost, and of an id without any record.
 UNKNOWN: Final = "UNKNOWN"
 #: The error that Celery gives a chord's body when a member has failed.
 _MEMBER_FAILED: Final = re.compile(r"ChordError\(.Dependency ")
 #: State -> its sign, for readers who cannot tell colours apart, and its colour. Other states are running.
 _SIGNS: Final = {
-    **dict.fromkeys(FAILURES, ("✕", "red")),
+    **dict.fromkeys((*FAILURES, states.REJECTED), ("✕", "red")),
     **dict.fromkeys((states.RETRY, "REQUEUED", history.DEFERRED), ("↻", "yellow")),
     **dict.fromkeys((states.PENDING, states.RECEIVED, states.IGNORED, "UNFINISHED", UNKNOWN), ("○", "dim")),
     _FINISHED: ("?", "dim"),
@@ -59,6 +64,30 @@ _RANKS: Final = {
 def sign(state: str) -> tuple[str, str]:
     """Return the symbol and the colour (red, yellow, green, blue or dim) of ``state``."""
     return _SIGNS.get(state, ("▸", "blue"))
+
+
+def arguments(args: str, kwargs: str) -> str:
+    """Return the texts of a task's arguments as one short text."""
+    text = " ".join(part for part in (args, kwargs) if part not in {"", "()", "[]", "{}"})
+    return f"{text[:_LONGEST_ARGUMENTS]}…" if len(text) > _LONGEST_ARGUMENTS else text
+
+
+def summaries(store: Any, events: dict[str, Json]) -> dict[str, Json]:
+    """Return the state of each task in ``events`` as `describe` has it, for a list. ``store`` may be None.
+
+    Raises:
+        redis.exceptions.RedisError: the result store does not answer.
+    """
+    tasks = [_task(task_id, {}, [None] * 4, None, event) for task_id, event in events.items()]
+    # A success needs no second opinion, and its result may be large.
+    if store and (others := [task["id"] for task in tasks if task["state"] != states.SUCCESS]):
+        tasks += _tasks(store, others, events.__getitem__, with_results=True)
+    ended = {*FAILURES, states.SUCCESS, states.IGNORED, states.REJECTED}
+    return {
+        task["id"]: {name: task[name] for name in ("state", "label", "error", "due", "last_seen")}
+        | {"is_revocable": task["state"] not in ended and not task["is_revoked"]}
+        for task in tasks
+    }
 
 
 def whole_id(store: Any, text: str) -> str:
@@ -83,7 +112,7 @@ def describe(
 ) -> Json:
     """Return what is known about a task, as JSON values (docs/howto/pages.md lists them).
 
-    ``events`` returns the fields that Flower has collected from the events of a task id.
+    ``events`` returns what the history has for a task id: the fields of Flower's API, and `attempts`.
 
     Raises:
         redis.exceptions.RedisError: the result store does not answer.
@@ -92,7 +121,9 @@ def describe(
     links, result, event = task.pop("links"), task.pop("stored"), events(task_id)
     is_known = bool(result or event or task["attempts"])
     if is_unmatched := task_ids.is_short(task_id) and not (is_known or links):
-        task |= {"state": UNKNOWN, "is_revoked": False}  # a revoke of a shortened id stops no task
+        task["is_revoked"] = False  # a revoke of a shortened id stops no task
+    if is_unmatched or (task["state"] == states.PENDING and not (is_known or links)):
+        task["state"] = task["label"] = UNKNOWN
     steps = _workflow(store, task_id, links, events)
     last, value = (task["attempts"] or [{}])[-1], result.get("result")
     is_error = result.get("status") in states.EXCEPTION_STATES
@@ -104,10 +135,11 @@ def describe(
         "result": None if is_error or progress else _text(value) if result else event.get("result"),
         "traceback": result.get("traceback") if result else task["error"] and event.get("traceback"),
         "progress": progress,
+        "sent": _time(event.get("sent") or result.get(SENT)),
         "next_retry": last.get("due") if task["state"] == states.RETRY else None,
         "parent": None if parent == task_id else parent,  # a task sends its own retry
         "children": [child_id for child_id in _sent_ids(result.get("children") or []) if child_id != task_id][
-            :10
+            :MAX_CHILDREN
         ],
         "action": "" if is_unmatched else _action(task["state"], last),
         "workflow": steps,
@@ -116,13 +148,14 @@ def describe(
     paused = task["queue"] and not result.get("date_done") and pauses.read(store, [task["queue"]])
     kept = f"{file.result_expires / 3_600:g} h"
     notes = {
-        "This ID looks shortened, and no task with a record matches it. A waiting task has no record, so use"
-        " its whole ID. If this is the whole ID, revoke the task with app.control.revoke().": is_unmatched,
-        "No worker has reported this task. It may be waiting in a queue, for its ETA or for an earlier step."
-        f" Or the ID is wrong or a group's, or its records have expired: results are kept for"
-        f" {kept}. A workflow is recorded once its first task starts.": not (
+        "This ID looks shortened, and no task with a record matches it. If this is the whole ID, revoke the"
+        " task with app.control.revoke().": is_unmatched,
+        "No sender or worker has reported this task. The ID may be wrong or a group's, or its records have"
+        " expired. Or the task was not announced, and waits in the broker or for an earlier step.": not (
             is_known or steps or is_unmatched
         ),
+        f"This task was last seen {task['last_seen']}. Since then, the history has a gap, or the task has"
+        " expired or left its queue without an event, as in a purge.": task["last_seen"],
         "This task has not started, or its start was not recorded.": not is_known and steps,
         "A worker has received this task. It waits for a free slot, or was deferred by a key or a rate"
         " limit.": task["state"] == states.RECEIVED,
@@ -138,7 +171,7 @@ def describe(
         f" deleted for a retry, or has expired after {kept}.": task["state"] in states.READY_STATES
         and not (result or file.app_backend),
         f"Workers do not record the start of a plain task that succeeds within {history.LONG:g} s. Only"
-        " Flower shows it, for its last 10,000 tasks, unless task_events is off or Flower was down.": last
+        " the history has it, unless task_events is off or the history has a gap.": last
         and not last["started"]
         and last["state"] == states.SUCCESS,
         "The wait is unknown: the producer does not use clusterkit, or no result has the time of"
@@ -181,13 +214,15 @@ def _task(task_id: str, links: Json, marks: list[float | None], stored: bytes | 
     status, done = result.get("status", states.PENDING), _seconds(result.get("date_done"))
     error = _error(result.get("result")) if status in states.EXCEPTION_STATES else ""
     attempts = [json.loads(links[field]) for field in sorted(links) if field.startswith("@")]
+    is_stored = bool(result or attempts)
+    attempts = max(attempts, _reported_attempts(event), key=len)  # the store's expire first
     unrecorded: dict[str, Any] = {
         "state": status if done else event.get("state"),
         "started": event.get("started"),
         "ended": done or event.get("succeeded") or event.get("failed"),
         "sent": result.get(SENT) or event.get("sent"),
         "eta": event.get("eta"),
-        "node": result.get("worker") or event.get("hostname"),
+        "node": result.get("worker") or event.get("worker"),
         "error": error if done else event.get("exception"),
     }
     last, began = attempts[-1] if attempts else {}, unrecorded["started"] or (result.get("worker") and done)
@@ -197,31 +232,69 @@ def _task(task_id: str, links: Json, marks: list[float | None], stored: bytes | 
     if (began and not last) or is_later or (overlaps and _is_other_message(result.get(SENT), attempts)):
         last = unrecorded
         attempts.append(last)
-    state = status
-    if last and done:
-        state = last["state"] if (last.get("started") or 0) > done else status
-    elif last.get("sent") and links.get("resent") == str(last["sent"]):
-        state = status  # it waits for its next run
-    elif last and (last.get("ended") or status in states.ALL_STATES):
-        state = last["state"]
-    elif not result:
-        state = event.get("state", status)
-    state = revokes.outcome(task_id, state, marks).get("status", state)
+    for reported in event.get("attempts", ())[-1:]:
+        if last.get("ended") and reported["state"] == last["state"]:
+            last |= {name: reported[name] for name in ("runtime", "release") if name in reported}
+    state = _latest_state(result, last, links, event) if is_stored else event.get("state", status)
+    due = max(_seconds(event.get("eta")) or 0, last.get("due", 0))
+    is_delayed = state in IN_BROKER and due > time.time()
+    is_revoked = any(marks[:2])
+    state = revokes.outcome(task_id, states.PENDING if state in IN_BROKER else state, marks).get(
+        "status", state
+    )
+    if is_revoked and is_delayed:  # no worker has it, so none can report that it already runs
+        state = states.REVOKED
+    label = str(state)
+    if state == states.PENDING and event:
+        label = "DELAYED" if is_delayed else "WAITING"
+    last_seen = ""
+    if event.get("uncertain") and state == event["state"] and not (is_stored and state == states.STARTED):
+        last_seen = label
+        state = label = UNKNOWN
     if state != states.SUCCESS:
         error = (error if state == status else "") or last.get("error") or event.get("exception") or ""
     return {
         "id": task_id,
         "name": links.get("name") or event.get("name") or result.get("name") or "",
         "state": str(state),
+        "label": "REVOKING" if is_revoked and state in IN_BROKER else label,
+        "last_seen": last_seen,
+        "due": _time(due) if state in IN_BROKER else None,
         "error": error[:_LONGEST] if state != states.SUCCESS else "",
         "attempts": [
             _attempt(attempt, before, attempts[number:])
             for number, (before, attempt) in enumerate(pairwise([{}, *attempts]), 1)
         ],
-        "is_revoked": any(marks[:2]) and state not in states.READY_STATES,
+        "is_revoked": is_revoked and state not in states.READY_STATES,
         "links": links,
         "stored": result,
     }
+
+
+def _reported_attempts(event: Json) -> list[Json]:
+    """Return the history's attempts in the store's form, without deliveries that did not run or end."""
+    return [
+        attempt | {"state": history.DEAD if attempt.get("dead") else attempt["state"]}
+        for attempt in event.get("attempts", ())
+        if "ended" in attempt and attempt.keys() & {"started", "dead"} and attempt["state"] != "REPLACED"
+    ]
+
+
+def _latest_state(result: Json, last: Json, links: Json, event: Json) -> Any:
+    """Return the newest of the states in a task's result, its ``last`` attempt and the history."""
+    status = result.get("status", states.PENDING)
+    done = _seconds(result.get("date_done"))
+    stored_at = max(done or 0, last.get("ended") or last.get("started") or 0)
+    # Without attempts, the announcement may come from a producer, which must not change a known task.
+    if event.get("state") == states.PENDING and event.get("attempts") and event["sent"] > stored_at:
+        return states.PENDING
+    if last and done:
+        return last["state"] if (last.get("started") or 0) > done else status
+    if not done and event.get("state") == states.SUCCESS and event["succeeded"] > stored_at:
+        return states.SUCCESS
+    if last.get("sent") and links.get("resent") == str(last["sent"]):
+        return status  # it waits for its next run
+    return last["state"] if last and (last.get("ended") or status in states.ALL_STATES) else status
 
 
 def _is_other_message(sent: float | None, attempts: list[Json]) -> bool:
@@ -237,8 +310,8 @@ def _attempt(fields: Json, before: Json, later: list[Json]) -> Json:
         # If its message has started again, its node was killed or cut off.
         "state": fields["state"] if ended or _is_other_message(sent, later) else UNKNOWN,
         **{name: _time(fields.get(name)) for name in ("started", "ended", "due")},
-        "wait": round(max(started - due, 0), 3) if started and due else None,
-        "seconds": round(max(ended - started, 0), 3) if started and ended else None,
+        "wait": round(fields.get("waited", max(started - due, 0)), 3) if started and due else None,
+        "seconds": round(fields.get("runtime", max(ended - started, 0)), 3) if started and ended else None,
         **{name: fields.get(name) or "" for name in ("queue", "node", "release", "error", "detail")},
     }
 

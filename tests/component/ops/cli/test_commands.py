@@ -55,6 +55,7 @@ def refused(done: Result, kind: type[ClusterkitError]) -> ClusterkitError:
     "command",
     [
         "task list",
+        "task search ann",
         "task stack 1adc7e9e",
         "failed list",
         "failed show 1adc",

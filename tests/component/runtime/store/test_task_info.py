@@ -8,10 +8,12 @@ import time
 import uuid
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import recorded
 import redis.exceptions
 from celery import Celery, chord, group, signals
 from celery.app.task import Context
@@ -29,6 +31,7 @@ from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util.backoff import Backoff
 from clusterkit.runtime.contract.headers import SENT
 from clusterkit.runtime.contract.store_keys import HISTORY
+from clusterkit.runtime.services.flower.api import flower_fields
 
 Json = dict[str, Any]
 
@@ -313,7 +316,7 @@ def test_only_flower_reads_histories_and_it_cannot_change_them(store: Store, rol
 @pytest.mark.parametrize(
     ("event", "settings", "state", "note"),
     [
-        ({}, {}, "PENDING", "No worker has reported this task"),
+        ({}, {}, "UNKNOWN", "No sender or worker has reported this task"),
         ({"state": "SUCCESS", "started": 1.0, "succeeded": 2.0}, {}, "SUCCESS", "ignores its result"),
         ({"state": "STARTED", "started": 1.0}, {}, "STARTED", "The wait is unknown"),
         ({"state": "RECEIVED"}, {}, "RECEIVED", "deferred by a key"),
@@ -438,3 +441,62 @@ def test_an_apps_own_id_that_looks_shortened_is_whole_once_it_has_a_record(store
     history.write(worker, [record("20270101", "STARTED")], 600)
     task = describe(store, "20270101")
     assert (task["state"], task["action"]) == ("STARTED", "terminate")
+
+
+NOW = time.time()
+DELAYED = [recorded.event("sent", "", NOW, name="add", eta=NOW + 86_400)]
+WAITING = [recorded.event("sent", "", NOW - 100, name="add")]
+RETRYING = [
+    *recorded.run("", NOW - 100)[:2],
+    recorded.event("retried", "", NOW - 90, exception="OSError()", due=NOW + 86_400),
+]
+
+
+def reported(folder: Path, events: list[Json], *, has_gap: bool = False) -> tuple[str, Json]:
+    """Return a new task's id, and what the history has after ``events``."""
+    task_id = str(uuid.uuid4())
+    gaps = [(NOW - 60, NOW - 50, "a test")] if has_gap else []
+    own = [event | {"uuid": task_id} for event in events]
+    task = recorded.record(folder / "history", own, gaps=gaps).task(task_id)
+    assert task
+    return task_id, flower_fields(task) | {"attempts": task.attempts}
+
+
+@pytest.mark.parametrize(
+    ("events", "then", "label"),
+    [
+        (WAITING, "", "WAITING"),
+        (DELAYED, "", "DELAYED"),
+        (RETRYING, "", "RETRY"),
+        (WAITING, "revoke", "REVOKING"),
+        (DELAYED, "revoke", "REVOKED"),
+        (RETRYING, "revoke", "REVOKED"),
+        (WAITING, "gap", "UNKNOWN"),
+        (WAITING, "gap, result", "SUCCESS"),
+        (RETRYING[:2], "gap", "UNKNOWN"),
+        (RETRYING[:2], "revoke", "STARTED"),
+        (recorded.run("", NOW - 100), "revoke", "SUCCESS"),
+        ([*recorded.run("", NOW - 200, error="OSError()"), *WAITING], "", "WAITING"),
+    ],
+)
+def test_the_list_and_the_page_show_the_same_state(
+    store: Store, tmp_path: Path, events: list[Json], then: str, label: str
+) -> None:
+    task_id, event = reported(tmp_path, events, has_gap="gap" in then)
+    if "result" in then:
+        store.app("worker").backend.store_result(task_id, 3, "SUCCESS")
+    with store_client(store.file("flower"), retry_for=0, timeout=WAIT_TIMEOUT) as flower:
+        if "revoke" in then:
+            revokes.add(revokes.entries([task_id]), flower)
+        assert task_info.summaries(flower, {task_id: event})[task_id]["label"] == label
+    assert describe(store, task_id, event)["label"] == label
+
+
+def test_the_history_has_the_attempts_after_the_stores_records_expired(store: Store, tmp_path: Path) -> None:
+    again = recorded.run("", NOW - 50)
+    again[0]["retries"] = 1
+    again[-1]["runtime"] = 2.1
+    task = describe(store, *reported(tmp_path, [*RETRYING, *again]))
+    attempts = [(attempt["state"], attempt["wait"], attempt["seconds"]) for attempt in task["attempts"]]
+    assert attempts == [("RETRY", 1, 9), ("SUCCESS", 1, 2.1)]
+    assert (task["state"], task["result"], task["queue"]) == ("SUCCESS", "'done'", "default")

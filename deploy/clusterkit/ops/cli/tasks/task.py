@@ -1,4 +1,4 @@
-"""The ``clusterkit task`` commands, which list the running tasks and show a task or its stack."""
+"""The ``clusterkit task`` commands, which find tasks, list the running ones, and show a task or its stack."""
 
 from __future__ import annotations
 
@@ -24,9 +24,68 @@ from clusterkit.runtime.errors import BadInputError
 _LISTED = 10
 _TIMES = {"wait": "waited", "seconds": "ran"}
 
-commands = command_group("List running tasks, and show a task's state, workflow or stack.")
+commands = command_group("Find tasks, list the running ones, and show a task's state, workflow or stack.")
 
 TaskId = Annotated[str, typer.Argument(metavar="ID", help="The task's ID, whole or as a list shortens it.")]
+
+
+@commands.command()
+def search(
+    text: Annotated[
+        str, typer.Argument(metavar="[TEXT]", help="An ID, or whole words of the name, arguments or error.")
+    ] = "",
+    cluster: ClusterName = DEFAULT_CLUSTER,
+    state: Annotated[
+        str, typer.Option(help="waiting, delayed, retrying, running, failed, succeeded or revoked.")
+    ] = "",
+    task: Annotated[str, typer.Option(help="Only tasks with this name.")] = "",
+    queue: Annotated[str, typer.Option(help="Only tasks of this queue.")] = "",
+    since: Annotated[str, typer.Option(help="Last event after this age (2h) or UTC time.")] = "",
+    until: Annotated[str, typer.Option(help="Last event before this age or UTC time.")] = "",
+    limit: Annotated[int, typer.Option(min=1, max=1_000, help="Maximum number to list.")] = 20,
+    as_json: Json = False,
+) -> None:
+    """Find waiting, delayed, running and finished tasks in the history, newest first.
+
+    This is the list on Flower's Tasks page. A warning names each gap in the history.
+
+    \b
+    Examples:
+      clusterkit task search ann@example.org
+      clusterkit task search --state delayed --queue default
+      clusterkit task search TimeoutError --since 12h --json | jq -r '.tasks[].id'
+    """
+    from clusterkit.ops.remote import pages
+    from clusterkit.runtime._store import task_info, timetable
+
+    loaded = load_deployed(cluster, containers=True)
+    filters = {"search": text, "state": state, "name": task, "queue": queue, "since": since, "until": until}
+    page = pages.read(
+        loaded, "tasks", limit=limit, **{name: readable(value) for name, value in filters.items()}
+    )
+    if page["refusal"]:
+        raise BadInputError(page["refusal"])
+    listing = page["listing"]
+    print_warnings(*map(readable, listing["warnings"]))
+    if as_json:
+        print_json(listing)
+        return
+    table = new_table("", "id", "state", "last event", "queue", "task", whole=("id", "state", "last event"))
+    for row in listing["tasks"]:
+        call = f"{row['name']} {task_info.arguments(row['args'], row['kwargs'])}"
+        lines = call, row["due"] and f"due {timetable.relative(row['due'])}", row["error"][:200]
+        table.add_row(
+            Text(readable(task_ids.shorten(row["id"]))),
+            Text(readable(row["label"]), task_info.sign(row["state"])[1]),
+            timetable.relative(row["time"]),
+            Text(readable(row["queue"])),
+            Text("\n".join(readable(line) for line in lines if line)),
+        )
+    if listing["tasks"]:
+        stdout.print(table)
+    print_line(f"{listing['summary']} The history begins {timetable.relative(listing['history_since'])}.")
+    if listing["has_more"]:
+        print_line(f"These are the newest {limit:,}. For more, raise --limit or set --until.")
 
 
 @commands.command("list")
@@ -133,7 +192,7 @@ def _print_lines(*texts: str) -> None:
 def show(task_id: TaskId, cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json = False) -> None:
     """Show a task's state, attempts and workflow, and what it waits for.
 
-    A task that no worker has reported is PENDING, as in Celery. Arguments that the caller hid stay hidden.
+    A task that no sender or worker has reported is UNKNOWN. Arguments that the caller hid stay hidden.
 
     \b
     Examples:
@@ -163,14 +222,14 @@ def _print(task: dict[str, Any]) -> None:
         symbol, colour = sign(attempt["state"])
         words = "  ".join(readable(str(attempt[name])) for name in names if attempt.get(name))
         mark = "  ← this task" if prefix and attempt.get("id") == task["id"] else ""
-        state = f"{symbol} {readable(attempt['state'])}  "
+        state = f"{symbol} {readable(attempt['label'] if not prefix else attempt['state'])}  "
         stdout.print(Text.assemble(prefix, (state, colour), words, (mark, "bold")), soft_wrap=True)
 
     line("", task, "name", "id")
     task = task | {"progress": task["progress"] and _progress(**task["progress"])}
-    for name in ("queue", "args", "kwargs", "result", "error", "progress", "next_retry", "parent"):
+    for name in ("queue", "args", "kwargs", "result", "error", "progress", "sent", "due", "parent"):
         if task[name]:
-            print_line(f"{name.replace('_', ' '):11}{readable(str(task[name]))}")
+            print_line(f"{name:11}{readable(str(task[name]))}")
     for number, attempt in enumerate(task["attempts"], 1):
         times = {
             name: f"{verb} {attempt[name]:g} s" for name, verb in _TIMES.items() if attempt[name] is not None

@@ -6,7 +6,6 @@ the proxy's content security policy. Tornado's templates escape every value.
 
 from __future__ import annotations
 
-import gc
 import logging
 import re
 import sys
@@ -17,7 +16,7 @@ import flower.urls
 from tornado import template, web
 
 from clusterkit.runtime._compat import registry
-from clusterkit.runtime.services.flower import recording
+from clusterkit.runtime.services.flower import api, recording
 from clusterkit.runtime.services.flower.costs import CostsPage
 from clusterkit.runtime.services.flower.failures import FailuresPage
 from clusterkit.runtime.services.flower.queues import QueuesPage
@@ -25,6 +24,7 @@ from clusterkit.runtime.services.flower.schedule import SchedulePage
 from clusterkit.runtime.services.flower.site import Site
 from clusterkit.runtime.services.flower.stack import StackPage
 from clusterkit.runtime.services.flower.task import TaskPage
+from clusterkit.runtime.services.flower.tasks import TasksPage
 from clusterkit.runtime.services.flower.workers import WorkerPage, WorkersPage
 
 if TYPE_CHECKING:
@@ -39,22 +39,18 @@ _PAGES: Final[tuple[type[Page], ...]] = (
     SchedulePage,
     FailuresPage,
     CostsPage,
+    TasksPage,
     TaskPage,
     StackPage,
 )
 #: Seconds that a thread waits for the GIL after each system call while Flower is busy with events. A retry
 #: makes about 30 such calls, so Python's default of 5 ms limited a busy Flower to 6 retries per second.
 _SWITCH_INTERVAL: Final = 0.0003
-#: New objects between garbage collections. With Python's 700, a burst of tasks causes many full collections.
-#: A forgotten task is old and has reference cycles, so only a full collection frees it. With Python's factors
-#: of 10 for the older generations, Flower grew by 1.6 KB per task between full collections.
-_GC_THRESHOLDS: Final = (50_000, 1, 1)
 _LINK: Final = """<li class="nav-item"><a href="{{ reverse_url('NAME') }}" {% if active_tab == 'NAME' %}
   class="nav-link active" aria-current="page" {% else %} class="nav-link" {% end %}>TAB</a></li>"""
 _TABS: Final = "".join(
     _LINK.replace("NAME", page.name).replace("TAB", page.tab) for page in _PAGES if page.tab
 )
-_HEADING: Final = '<p class="page-eyebrow">.*?</p>'
 #: Changes to Flower's templates: the file, a regular expression, and the replacement of its first match.
 _EDITS: Final = (
     ("base.html", "</head>", "{% block head %}{% end %}</head>"),
@@ -68,14 +64,6 @@ _EDITS: Final = (
     ("navbar.html", r"<li[^<]*<a[^<]*>Broker</a>\s*</li>", ""),
     ("navbar.html", "</ul>", f"{_TABS}</ul>"),
     ("worker.html", ">Processed tasks<", ">Tasks since the node started<"),
-    (
-        "tasks.html",
-        _HEADING,
-        (
-            '<h1 class="page-eyebrow">Tasks</h1><p class="page-description">The latest'
-            ' {{ format(handler.application.options.max_tasks, ",") }} tasks that Flower has seen.</p>'
-        ),
-    ),
 )
 
 
@@ -90,7 +78,6 @@ def install(
     """
     registry.apply(registry.Role.DEAD_LETTER_READER | registry.Role.FLOWER)
     sys.setswitchinterval(_SWITCH_INTERVAL)
-    gc.set_threshold(*_GC_THRESHOLDS)
     here, settings = Path(__file__).parent, flower.urls.settings
     paths = [*Path(settings["template_path"]).glob("*.html"), *here.glob("templates/*.html")]
     templates = {path.name: path.read_text(encoding="utf-8") for path in paths}
@@ -110,6 +97,7 @@ def install(
     replaced = {page.name for page in _PAGES}
     flower.urls.handlers[:] = [
         web.url("/kit/(.*)", web.StaticFileHandler, {"path": here / "static"}, name="kit"),
+        *api.ROUTES,
         web.url("/broker", web.RedirectHandler, {"url": "queues", "permanent": False}),
         *(web.url(page.path, page, options, name=page.name) for page in _PAGES),
         *(handler for handler in flower.urls.handlers if getattr(handler, "name", "") not in replaced),

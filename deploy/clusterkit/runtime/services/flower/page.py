@@ -62,6 +62,8 @@ class Action:
     """Whether the confirmation has the required field `reason`."""
     fields: tuple[tuple[str, str], ...] = ()
     """Hidden fields that the confirmation adds to the form."""
+    items: tuple[str, ...] = ()
+    """What the action affects, one line each."""
 
 
 class UnconfirmedError(Exception):

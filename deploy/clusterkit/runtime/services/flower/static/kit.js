@@ -20,3 +20,6 @@ async function update() {
   schedule();
 }
 schedule();
+document.getElementById("select-all")?.addEventListener("change", ({target}) => {
+  for (const box of contents.querySelectorAll("input[form=selected]")) box.checked = target.checked;
+});
