@@ -73,10 +73,10 @@ and in modules. | An existing value is never replaced. |
 
 | Target | Purpose | If the target has changed |
 | --- | --- | --- |
-| `flower.urls.handlers` | Add [the kit's pages](howto/pages.md), and replace the Task and Broker pages. | \
+| `flower.urls.handlers` | Add [the kit's pages](howto/pages.md), in place of Flower's own. | \
 Flower does not start. |
 | `flower.urls.settings` | Load the kit's templates beside Flower's. | Flower does not start. |
-| Flower's templates | Add the tabs and the style sheet, and correct headings. | The edit is skipped with a \
+| Flower's templates | Add tabs, styles and the banner; omit unused scripts. | The edit is skipped with a \
 warning. Without the file, Flower does not start. |
 
 ## Process-wide settings

@@ -125,20 +125,11 @@ class History:
         query = f"SELECT count(*) FROM (SELECT 1 FROM {source} LIMIT :limit)"
         return int(self._rows(query, limit=limit, **values)[0][0])
 
-    def earliest(self, wanted: Filter) -> float | None:
-        """Return the least `Task.updated` of the matching tasks, or None if there are none."""
+    def earliest(self, wanted: Filter) -> Task | None:
+        """Return the matching task with the least `Task.updated`, or None."""
         source, values = _selection(wanted)
-        updated: float | None = self._rows(f"SELECT min(updated) FROM {source}", **values)[0][0]
-        return updated
-
-    def children(self, ids: Sequence[str]) -> dict[str, list[str]]:
-        """Return the ids of the first 10,000 tasks that each of these tasks has sent."""
-        query = f"SELECT id FROM {schema.MATCHING} WHERE words MATCH ? AND parent_id = ? LIMIT 10000"
-        with self._connect() as database:
-            return {
-                parent: [row[0] for row in database.execute(query, (f"p{schema.id_word(parent)}", parent))]
-                for parent in ids
-            }
+        rows = self._rows(f"SELECT tasks.* FROM {source} ORDER BY updated LIMIT 1", **values)
+        return self._tasks(rows)[0] if rows else None
 
     def names(self) -> list[str]:
         """Return the sorted names of the tasks that have run."""

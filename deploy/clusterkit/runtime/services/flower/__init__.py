@@ -19,6 +19,7 @@ from clusterkit.runtime._compat import registry
 from clusterkit.runtime.services.flower import api, recording
 from clusterkit.runtime.services.flower.costs import CostsPage
 from clusterkit.runtime.services.flower.failures import FailuresPage
+from clusterkit.runtime.services.flower.home import HomePage
 from clusterkit.runtime.services.flower.queues import QueuesPage
 from clusterkit.runtime.services.flower.schedule import SchedulePage
 from clusterkit.runtime.services.flower.site import Site
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _PAGES: Final[tuple[type[Page], ...]] = (
+    HomePage,
     WorkersPage,
     WorkerPage,
     QueuesPage,
@@ -62,6 +64,7 @@ _EDITS: Final = (
         r"{% block flower_scripts %}\g<0>{% end %}",
     ),
     ("navbar.html", r"<li[^<]*<a[^<]*>Broker</a>\s*</li>", ""),
+    ("navbar.html", "(?=<li )", _LINK.replace("NAME", HomePage.name).replace("TAB", "Overview")),
     ("navbar.html", "</ul>", f"{_TABS}</ul>"),
     ("worker.html", ">Processed tasks<", ">Tasks since the node started<"),
 )

@@ -14,6 +14,7 @@ async function update() {
     if (fresh && !isInUse()) {
       contents.replaceChildren(...fresh.childNodes);
       contents.dataset.live = fresh.dataset.live ?? "";
+      dispatchEvent(new Event("kit-update"));
     }
     controls()[focused]?.focus({preventScroll: true});
   }

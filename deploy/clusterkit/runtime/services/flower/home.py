@@ -1,0 +1,97 @@
+"""The home page: the cluster's problems and load now, and what happened in the last hour, day or week."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import time
+from typing import Any, Final
+from urllib.parse import urlencode
+
+from redis.exceptions import RedisError
+
+from clusterkit.runtime._history import summary
+from clusterkit.runtime._history.queries import HistoryError
+from clusterkit.runtime._history.schema import HOUR
+from clusterkit.runtime._queues import costs, health
+from clusterkit.runtime._util.durations import duration
+from clusterkit.runtime.errors import BadInputError, ClusterkitError
+from clusterkit.runtime.services.flower.api import HISTORY
+from clusterkit.runtime.services.flower.page import Page
+from clusterkit.runtime.services.flower.workers import read_nodes
+
+#: Seconds for which a summary is reused, so that more viewers add no load.
+_FRESH: Final = 5
+
+
+class HomePage(Page):
+    """Serves the page. The query arguments `period`, `name` and `queue` select the history."""
+
+    name, path, is_live = "main", "/", True
+
+    async def contents(self, *_: str) -> dict[str, Any]:
+        """Return the present state and the history. Either is shown even if the other cannot be read."""
+        period = self.get_query_argument("period", "")
+        if period and period not in summary.PERIODS:
+            raise BadInputError(f"unknown period {period!r}", next_step="choose hour, day or week")
+        chosen = {key: self.get_query_argument(key, "") for key in ("name", "queue")}
+        values = await asyncio.to_thread(self._present)
+        remarks = values["remarks"]
+        nodes = await read_nodes(self)
+        values["online"] = f"{sum(node['state'] == 'Online' for node in nodes)} of {len(nodes)}"
+        # The banner names a killed node only when its last report has expired.
+        remarks += [
+            f"worker node {node['name']} sends no heartbeat"
+            for node in nodes
+            if node["state"] == "No heartbeat"
+        ]
+        try:
+            values |= await asyncio.to_thread(_past, period, time.time() // _FRESH, **chosen)
+        except HistoryError as error:
+            values |= {"charts": None, "events": []}
+            remarks.append(str(error))
+        remarks += [
+            f"task {event['name']} is failing now" for event in values["events"] if event.get("is_current")
+        ]
+        return values | {"chosen": chosen, "queues": [*self.site.file.queues]}
+
+    def _present(self) -> dict[str, Any]:
+        counts: dict[str, int] = {}
+        remarks: list[str] = []
+        with contextlib.suppress(ClusterkitError, RedisError):  # the banner reports it
+            overview = self.site.cached(self.site.queues)
+            queues = overview["queues"]
+            counts["delayed"] = overview["delayed"]
+            if all(queue["ready"] is not None for queue in queues):
+                counts |= {key: sum(queue[key] for queue in queues) for key in ("ready", "running")}
+            remarks += [
+                f"queue {queue['name']} is paused: {queue['paused']['reason']}"
+                for queue in queues
+                if queue["paused"]
+            ]
+            remarks += [
+                problem.what for problem in health.of_retries(self.site.cached(self.site.reports).values())
+            ]
+        return {"counts": counts, "remarks": remarks}
+
+    def get_template_namespace(self) -> dict[str, Any]:
+        """Add the functions that format times and links."""
+        return super().get_template_namespace() | {
+            "periods": summary.PERIODS,
+            "utc": lambda moment, clock="%H:%M:%S": time.strftime(f"%a %d %b {clock}", time.gmtime(moment)),
+            "duration": duration,
+            "seconds": functools.partial(costs.shown, "time"),
+            "link": self._link,
+        }
+
+    def _link(self, page: str, chosen: dict[str, str], **changes: object) -> str:
+        query = {key: value for key, value in (chosen | changes).items() if value}
+        return f"{self.reverse_url(page)}?{urlencode(query)}"
+
+
+@functools.lru_cache(maxsize=8)
+def _past(period: str, _cache_key: float, name: str, queue: str) -> dict[str, Any]:
+    now = time.time()
+    period = period or ("day" if HISTORY.coverage().since < now - HOUR else "hour")
+    return summary.read(HISTORY, period, now, name, queue) | {"period": period, "names": HISTORY.names()}
