@@ -131,6 +131,15 @@ class History:
         rows = self._rows(f"SELECT tasks.* FROM {source} ORDER BY updated LIMIT 1", **values)
         return self._tasks(rows)[0] if rows else None
 
+    def children(self, ids: Sequence[str]) -> dict[str, list[str]]:
+        """Return the ids of the first 10,000 tasks that each of these tasks has sent."""
+        query = f"SELECT id FROM {schema.MATCHING} WHERE words MATCH ? AND parent_id = ? LIMIT 10000"
+        with self._connect() as database:
+            return {
+                parent: [row[0] for row in database.execute(query, (f"p{schema.id_word(parent)}", parent))]
+                for parent in ids
+            }
+
     def names(self) -> list[str]:
         """Return the sorted names of the tasks that have run."""
         query = f"SELECT DISTINCT name FROM totals WHERE step = {schema.HOUR} AND name != '' ORDER BY name"
