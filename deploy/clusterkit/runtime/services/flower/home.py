@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import threading
 import time
 from typing import Any, Final
 from urllib.parse import urlencode
@@ -21,8 +22,11 @@ from clusterkit.runtime.services.flower.api import HISTORY
 from clusterkit.runtime.services.flower.page import Page
 from clusterkit.runtime.services.flower.workers import read_nodes
 
-#: Seconds for which a summary is reused, so that more viewers add no load.
-_FRESH: Final = 5
+#: A summary is reused for this multiple of its CPU time, which is 1 s for a day of 100 busy task names.
+_REUSE: Final = 30
+#: Period, task name and queue -> when the summary expires on the monotonic clock, and the summary.
+_summaries: Final[dict[tuple[str, str, str], tuple[float, dict[str, Any]]]] = {}
+_lock: Final = threading.Lock()
 
 
 class HomePage(Page):
@@ -47,7 +51,7 @@ class HomePage(Page):
             if node["state"] == "No heartbeat"
         ]
         try:
-            values |= await asyncio.to_thread(_past, period, time.time() // _FRESH, **chosen)
+            values |= await asyncio.to_thread(_past, period, **chosen)
         except HistoryError as error:
             values |= {"charts": None, "events": []}
             remarks.append(str(error))
@@ -90,8 +94,16 @@ class HomePage(Page):
         return f"{self.reverse_url(page)}?{urlencode(query)}"
 
 
-@functools.lru_cache(maxsize=8)
-def _past(period: str, _cache_key: float, name: str, queue: str) -> dict[str, Any]:
-    now = time.time()
-    period = period or ("day" if HISTORY.coverage().since < now - HOUR else "hour")
-    return summary.read(HISTORY, period, now, name, queue) | {"period": period, "names": HISTORY.names()}
+def _past(period: str, name: str, queue: str) -> dict[str, Any]:
+    period = period or ("day" if HISTORY.coverage().since < time.time() - HOUR else "hour")
+    key = (period, name, queue)
+    with _lock:
+        for old, (expires, _) in list(_summaries.items()):
+            if expires < time.monotonic():
+                del _summaries[old]
+        if key not in _summaries:
+            started = time.thread_time()
+            values = summary.read(HISTORY, period, time.time(), name, queue)
+            values |= {"period": period, "names": HISTORY.names()}
+            _summaries[key] = (time.monotonic() + _REUSE * (time.thread_time() - started), values)
+        return _summaries[key][1]

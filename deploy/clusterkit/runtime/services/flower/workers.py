@@ -33,7 +33,7 @@ class WorkersPage(Page, WorkersView):
 
     async def get(self, *_: str) -> None:
         """Show the page, or send Flower's list of worker processes. Both check the login."""
-        await (WorkersView.get(self) if self.get_query_argument("json", "") else super().get())
+        await (WorkersView.get(self) if self.get_query_argument("json", "") else super().get())  # type: ignore[misc]
 
     async def contents(self, *_: str) -> dict[str, Any]:
         """Return the nodes."""
@@ -49,7 +49,7 @@ class WorkerPage(Page, WorkerView):
     async def get(self, *path: str) -> None:
         """Read the banner's problems, and let Flower show the page."""
         if self.get_query_argument("format", "") == "json":
-            await super().get(*path)
+            await super().get(*path)  # type: ignore[misc]  # Tornado's decorator hides the coroutine
             return
         self.problems = (await self._values(*path)).get("problems")
         await WorkerView.get(self, *path)
