@@ -172,6 +172,7 @@ class _Session:
         announced: list[Event] = []
         size = 0
         with self._writer.database as database:
+            database.execute("BEGIN IMMEDIATE")  # otherwise each lookup of an id would lock the file
             while self._inbox.messages and size < _TRANSACTION:
                 message = self._inbox.messages.popleft()
                 body = message.body or b""
