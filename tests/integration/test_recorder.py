@@ -127,7 +127,7 @@ def test_has_each_task_once_although_the_recorder_is_killed(
 
 
 @contextlib.contextmanager
-def size_limit(cluster: LiveCluster) -> Iterator[Callable[[bool], None]]:
+def size_limit(cluster: LiveCluster) -> Iterator[Callable[[bool], object]]:
     """Provide a switch that makes the kernel refuse Flower's writes. This needs no privileges."""
     flower = psutil.Process(cluster.pid_of("flower"))
     soft, hard = flower.rlimit(psutil.RLIMIT_FSIZE)
@@ -135,7 +135,7 @@ def size_limit(cluster: LiveCluster) -> Iterator[Callable[[bool], None]]:
 
 
 @contextlib.contextmanager
-def small_disk(cluster: LiveCluster) -> Iterator[Callable[[bool], None]]:
+def small_disk(cluster: LiveCluster) -> Iterator[Callable[[bool], object]]:
     """Give Flower a file system of its own, and provide a switch that fills it."""
     state: Path = cluster.home / "flower" / "state"
 

@@ -243,4 +243,6 @@ def _selection(wanted: Filter) -> tuple[str, dict[str, Any]]:
             conditions.append(f"instr(lower(id || name || args || kwargs || error), lower(:term{index}))")
     values["match"] = " AND ".join(matches)
     source = f"{schema.MATCHING} WHERE words MATCH :match" if matches else "tasks WHERE 1"
+    if not matches and wanted.state not in {"", "SUCCESS"}:
+        source = "tasks INDEXED BY by_state WHERE 1"  # SQLite does not know that the other states are rare
     return " AND ".join([source, *conditions]), values

@@ -50,7 +50,7 @@ def interleavings(streams: list[list[Event]]) -> Iterator[list[Event]]:
                 yield [stream[0], *rest]
 
 
-LIVES = {
+LIVES: dict[str, tuple[Any, ...]] = {
     "retry": (
         "SUCCESS",
         attempt("x", 1, 10, "retried"),
