@@ -50,7 +50,10 @@ class Ledger:
         self.runs: Counter[str] = Counter()
         self.began = time.time()
         eventually(self._is_recording, what="the recorder has its queue")
-        self.counts = Counter(self.history.node_counts())
+        self.counts = self._counted_runs()
+
+    def _counted_runs(self) -> int:
+        return sum(sum(totals[:3]) for totals in self.history.by_name(0, time.time()).values())
 
     def _is_recording(self) -> bool:
         with contextlib.suppress(HistoryError):
@@ -81,10 +84,7 @@ class Ledger:
             eventually(lambda: not differences(), what="the history has each task once", every=1)
         assert not [(state, self.history.task(task_id)) for task_id, state in differences()[:6]]
         eventually(lambda: not self.history.gaps(self.began), what="the history has no gap")
-        counts = Counter(self.history.node_counts()) - self.counts
-        assert (
-            sum(count for (_, kind), count in counts.items() if kind == "task-started") == self.runs.total()
-        )
+        assert self._counted_runs() - self.counts == self.runs.total()
 
 
 @pytest.fixture(scope="module")

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import time
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.runtime._history import schema
+from clusterkit.runtime._history.tasks import GONE, IN_BROKER
 
 if TYPE_CHECKING:
     import sqlite3
@@ -54,8 +56,19 @@ class Pruner:
                 database.execute("DELETE FROM totals WHERE time <= ?", (oldest_total,))
                 database.execute("UPDATE progress SET since = max(since, ?)", (oldest_total + schema.HOUR,))
             database.execute("UPDATE progress SET since = max(since, ?)", (oldest,))
-            database.execute("DELETE FROM nodes WHERE updated < ?", (oldest,))
             database.execute("DELETE FROM gaps WHERE until < ?", (oldest,))
+
+    def mark_gone(self, queues: list[str], before: float) -> None:
+        """Stop listing the tasks that were due ``before`` a Unix time as waiting in empty ``queues``."""
+        statement = f"""UPDATE tasks SET state = '{GONE}' WHERE number IN (
+            SELECT number FROM tasks INDEXED BY by_state WHERE state IN {IN_BROKER}
+            AND queue IN (SELECT value FROM json_each(:queues))
+            AND updated < :before AND coalesce(due, 0) < :before LIMIT {_TASKS_PER_STEP}
+        )"""  # noqa: S608 - constants
+        while queues:
+            with self._database as database:
+                if not database.execute(statement, {"queues": json.dumps(queues), "before": before}).rowcount:
+                    return
 
     def _delete(self, condition: str) -> bool:
         query = f"SELECT * FROM tasks WHERE {condition} ORDER BY updated LIMIT {_TASKS_PER_STEP}"  # noqa: S608

@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from clusterkit.runtime._history import schema
-from clusterkit.runtime._history.tasks import IN_BROKER, UNFINISHED, text
+from clusterkit.runtime._history.tasks import GONE, IN_BROKER, UNFINISHED, text
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -172,10 +172,6 @@ class History:
         )
         return {row[0]: Totals(*row[1:]) for row in rows}
 
-    def node_counts(self) -> dict[tuple[str, str], int]:
-        """Return the number of events by node and type, such as `("io@web1", "task-failed")`."""
-        return {(node, kind): count for node, kind, count, _ in self._rows("SELECT * FROM nodes")}
-
     def releases(self, since: float = 0) -> list[tuple[float, str]]:
         """Return when the first node of each release or rollback was seen, and the release; oldest first."""
         return self._rows("SELECT * FROM releases WHERE time >= :since ORDER BY time", since=since)
@@ -200,6 +196,9 @@ class History:
             has_expired = task.state in IN_BROKER and (task.expires or math.inf) < time.time()
             is_before_gap = max(task.updated, task.due or 0) < complete_since
             task.uncertain = task.state in UNFINISHED and (has_expired or is_before_gap)
+            if task.state == GONE:
+                task.state = "PENDING"
+                task.uncertain = True
         return tasks
 
     def _rows(self, query: str, **values: object) -> list[Any]:

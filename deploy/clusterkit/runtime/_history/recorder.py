@@ -20,6 +20,7 @@ from clusterkit.runtime._history.queries import MAX_LAG
 from clusterkit.runtime._history.writer import Event, Writer
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from pathlib import Path
 
     import kombu
@@ -61,6 +62,8 @@ class Recorder(threading.Thread):
     ) -> None:
         super().__init__(name="recorder", daemon=True)
         self.stopping = threading.Event()
+        #: Returns the task queues that have no ready message. A purge sends no event.
+        self.empty_queues: Callable[[], list[str]] = list
         self._broker = broker
         self._path = path.absolute()
         self._seconds = days * 24 * schema.HOUR
@@ -141,6 +144,8 @@ class Recorder(threading.Thread):
             if time.monotonic() > next_chores:
                 next_chores = time.monotonic() + schema.MINUTE
                 pruner.by_age(self._seconds, self._max_bytes)
+                if not has_more:
+                    pruner.mark_gone(self.empty_queues(), self._until - MAX_LAG)
                 inbox.repair()
             self.stopping.wait(_INTERVAL / 100 if has_more else _INTERVAL)
 

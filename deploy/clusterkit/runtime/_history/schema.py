@@ -44,7 +44,6 @@ CREATE TABLE IF NOT EXISTS totals (
     step, time, name, queue, succeeded, failed, retried, waits, wait_sum, wait_max, runs, run_sum, run_max,
     PRIMARY KEY (step, time, name, queue)
 ) WITHOUT ROWID;
-CREATE TABLE IF NOT EXISTS nodes (node, type, count, updated, PRIMARY KEY (node, type)) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS releases (time, name);
 CREATE TABLE IF NOT EXISTS gaps (since PRIMARY KEY, until, reason);
 CREATE TABLE IF NOT EXISTS progress (since, until, digests);

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
 #: The states in which a task's message is in the broker.
 IN_BROKER: Final = ("PENDING", "RETRY", "REQUEUED")
+#: The stored state of a task that has left its queue without an event. Queries return it as uncertain.
+GONE: Final = "GONE"
 UNFINISHED: Final = (*IN_BROKER, "RECEIVED", "STARTED")
 STATES: Final = {
     "task-sent": "PENDING",
@@ -90,7 +92,7 @@ class Task:
     attempts: list[Attempt] = field(default_factory=list)
     """Oldest first. The last attempt decides `state` and `node`."""
     uncertain: bool = False
-    """Whether the unfinished task may have moved on during a gap, or has expired. Set by queries."""
+    """Whether the unfinished task may have moved on during a gap, has expired or is `GONE`."""
 
     def apply(self, event: Mapping[str, Any], at: float) -> Attempt | None:
         """Merge an event of a type in `STATES`. Return the attempt that it concerns, if any."""

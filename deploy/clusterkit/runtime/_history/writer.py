@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 import time
-from collections import Counter, defaultdict
+from collections import defaultdict
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.runtime._history import schema
@@ -27,10 +27,6 @@ ON CONFLICT (step, time, name, queue) DO UPDATE SET
     succeeded = succeeded + :SUCCESS, failed = failed + :FAILURE, retried = retried + :RETRY,
     waits = waits + :waited, wait_sum = wait_sum + :waited_sum, wait_max = max(wait_max, :waited_max),
     runs = runs + :runtime, run_sum = run_sum + :runtime_sum, run_max = max(run_max, :runtime_max)
-"""
-_ADD_COUNTS: Final = """
-INSERT INTO nodes VALUES (?, ?, ?, ?)
-ON CONFLICT (node, type) DO UPDATE SET count = count + excluded.count, updated = excluded.updated
 """
 
 
@@ -111,7 +107,6 @@ class _Batch:
         self._rows: list[tuple[int, Task, str]] = []
         self._last_number = database.execute("SELECT max(number) FROM tasks").fetchone()[0] or 0
         self._totals: dict[tuple[int, str, str], dict[str, Any]] = defaultdict(lambda: defaultdict(int))
-        self._counts: Counter[tuple[str, str]] = Counter()
 
     def task(self, task_id: str) -> Task:
         if task_id not in self._tasks:
@@ -126,7 +121,6 @@ class _Batch:
         return self._tasks[task_id]
 
     def count(self, kind: str, at: float, task: Task, attempt: Attempt) -> None:
-        self._counts[attempt["node"], kind] += 1
         state = STATES[kind]
         if state not in {"STARTED", "SUCCESS", "FAILURE", "RETRY"}:
             return
@@ -153,6 +147,3 @@ class _Batch:
             for step in (schema.MINUTE, schema.HOUR):
                 totals.update(step=step, time=minute - minute % step, name=name, queue=queue)
                 self._database.execute(_ADD_TOTALS, totals)
-        self._database.executemany(
-            _ADD_COUNTS, [(*key, count, time.time()) for key, count in self._counts.items()]
-        )

@@ -155,6 +155,21 @@ def test_a_task_that_may_have_moved_on_in_a_gap_is_uncertain(path: Path) -> None
     assert [task.id for task in history.search(Filter()) if task.uncertain] == ["ran"]
 
 
+def test_a_task_whose_queue_was_empty_is_not_waiting(path: Path) -> None:
+    announced = [
+        event("sent", "purged", THEN, queue="io"),
+        event("sent", "elsewhere", THEN, queue="cpu"),
+        event("sent", "later", THEN, queue="io", eta="2999-01-01"),
+        event("sent", "new", queue="io"),
+    ]
+    history = record(path, announced=announced)
+    with closing(Writer(path).database) as database:
+        Pruner(database).mark_gone(["io"], THEN + 1)
+    assert ids(history, state="WAITING") == ["new", "elsewhere"]
+    assert [task.id for task in history.search(Filter()) if task.uncertain] == ["purged"]
+    assert ids(record(path, run("purged", THEN)), state="SUCCESS") == ["purged"]
+
+
 def test_stores_no_arguments_or_results_if_they_are_turned_off(path: Path) -> None:
     writer = Writer(path, arguments=False)
     with closing(writer.database), writer.database:

@@ -91,7 +91,7 @@ def monitor(live: LiveCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
 def test_counts_each_event_once_across_a_restart(monitor: Monitor) -> None:
     monitor.run_tasks(250)
     with monitor.recording():
-        assert set(monitor.history.node_counts().values()) == {255}
+        assert monitor.history.by_name(0, time.time() + 60)["shop.pay"].succeeded == 255
         assert not monitor.history.gaps()
 
 

@@ -93,6 +93,7 @@ def install(
     if site:
         # Not an argument, because a rollback gives the same call to the Flower of 1.0.0rc1.
         site.recorder = recording.start(Path(retry_file).with_name("history.json"))
+        site.recorder.empty_queues = site.empty_queues
         flower.urls.handlers.insert(
             0, web.url("/recorder", recording.RecorderHealth, {"recorder": site.recorder})
         )

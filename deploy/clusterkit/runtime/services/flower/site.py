@@ -130,6 +130,12 @@ class Site:
         """Return the names of the worker nodes that the last deployment started."""
         return list(counters.expected(self.store).get("nodes", ()))
 
+    def empty_queues(self) -> list[str]:
+        """Return the task queues that are known to have no ready message."""
+        with contextlib.suppress(RedisError, ClusterkitError, *ERRORS):
+            return [queue["name"] for queue in self.queues()["queues"] if queue["ready"] == 0]
+        return []
+
     def reports(self) -> dict[str, counters.Report]:
         """Return the latest report of each worker node."""
         return counters.read(self.store)
