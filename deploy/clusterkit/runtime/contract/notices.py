@@ -123,7 +123,8 @@ class _Announcer:
         self._pid = os.getpid()
         self.origin = {"hostname": anon_nodename(), "pid": self._pid, "utcoffset": utcoffset()}
         options = {**connection.transport_options, "confirm_publish": False}
-        self._connection = connection.clone(heartbeat=0, transport_options=options)
+        # kombu's `PooledConnection` cannot be cloned without `pool`. A plain connection ignores it.
+        self._connection = connection.clone(heartbeat=0, pool=None, transport_options=options)
         self._exchange = options[OPTION]
         self._events: deque[dict[str, Any]] = deque(maxlen=_MAX_WAITING)
         self._thread: threading.Thread | None = None
