@@ -21,6 +21,7 @@ from clusterkit.ops.remote import session
 from clusterkit.ops.state.credentials import secrets
 from clusterkit.runtime._store import revokes
 from clusterkit.runtime.contract.cluster_file import ClusterFile
+from clusterkit.runtime.contract.task_listing import ListedTask
 from clusterkit.runtime.errors import ClusterUnreachableError
 from tests.component.ops.config.test_plain_celery import export
 
@@ -69,6 +70,7 @@ def test_finds_a_queued_task_by_its_argument_and_revokes_a_selection(
     browser.check_layout(page, "tasks-waiting")
     listing = json.loads(cluster.make("task-search", "TEXT=ann@example.org", "JSON=1").stdout)
     assert {task["id"] for task in listing["tasks"]} == set(wanted)
+    assert listing["tasks"][0].keys() == ListedTask.__annotations__.keys()
     shown = json.loads(cluster.make("task-show", f"ID={other[:13]}", "JSON=1").stdout)
     assert (shown["id"], shown["label"], shown["args"]) == (other, "WAITING", "(***)")
 

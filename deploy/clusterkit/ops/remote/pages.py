@@ -12,13 +12,28 @@ from clusterkit.ops.config import urls
 from clusterkit.ops.config.roles import flower
 from clusterkit.ops.config.servers import CA_FILE
 from clusterkit.ops.state.credentials import secrets
-from clusterkit.runtime.errors import ClusterUnreachableError
+from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.runtime.contract.task_listing import Listing
 
 #: Seconds. A search makes two queries of up to 10 s each.
 _TIMEOUT: Final = httpx.Timeout(30, connect=5)
+
+
+def search(cluster: Cluster, filters: dict[str, str], limit: int) -> Listing:
+    """Return the newest ``limit`` tasks that match ``filters``, the parameters of the Tasks page.
+
+    Raises:
+        BadInputError: a filter is invalid.
+        ClusterUnreachableError: no monitor can read its history.
+    """
+    page = read(cluster, "tasks", limit=limit, **filters)
+    if page["refusal"]:
+        raise BadInputError(page["refusal"])
+    listing: Listing = page["listing"]
+    return listing
 
 
 def read(cluster: Cluster, path: str, **query: str | int) -> dict[str, Any]:

@@ -60,12 +60,7 @@ def search(
 
     loaded = load_deployed(cluster, containers=True)
     filters = {"search": text, "state": state, "name": task, "queue": queue, "since": since, "until": until}
-    page = pages.read(
-        loaded, "tasks", limit=limit, **{name: readable(value) for name, value in filters.items()}
-    )
-    if page["refusal"]:
-        raise BadInputError(page["refusal"])
-    listing = page["listing"]
+    listing = pages.search(loaded, {name: readable(value) for name, value in filters.items()}, limit)
     print_warnings(*map(readable, listing["warnings"]))
     if as_json:
         print_json(listing)

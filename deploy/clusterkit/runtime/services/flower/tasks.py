@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 from urllib.parse import urlencode
 
 from redis.exceptions import RedisError
@@ -21,6 +21,7 @@ from clusterkit.runtime.services.flower.task import REVOKE_DETAIL, TaskView
 
 if TYPE_CHECKING:
     from clusterkit.runtime._history.tasks import Task
+    from clusterkit.runtime.contract.task_listing import ListedTask, Listing
 
 #: `Filter.state` -> the name of its view.
 _VIEWS: Final = {
@@ -96,7 +97,7 @@ class TasksPage(TaskView):
             raise BadInputError(f"{name} {text!r} is invalid", next_step="use a positive number")
         return int(text)
 
-    def _listing(self) -> dict[str, Any]:
+    def _listing(self) -> Listing:
         wanted = self._filter()
         limit = min(self._number("limit", _PAGE_SIZE), _MAX_LISTED)
         page = self._number("page", 1)
@@ -117,10 +118,10 @@ class TasksPage(TaskView):
             warnings.append("The result store does not answer, so a revoked task may be shown as waiting.")
         coverage = HISTORY.coverage()
         return {
-            "tasks": [_row(task) | states[task.id] for task in tasks],
+            "tasks": [cast("ListedTask", _row(task) | states[task.id]) for task in tasks],
             "total": total,
             "summary": self._summary(wanted, total),
-            "history_since": iso_time(max(coverage.since, coverage.oldest_task or 0)),
+            "history_since": iso_time(max(coverage.since, coverage.oldest_task or 0)) or "",
             "warnings": warnings,
             "page": page,
             "has_more": has_more,
