@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
@@ -121,8 +121,8 @@ def _bursts_of(history: History, name: str, queue: str, since: int, now: float) 
         if burst.until <= since:
             continue
         start, end = burst.first_point
-        # None if these tasks have been pruned or retried since.
-        first = history.earliest(Filter(name=name, queue=queue, state="FAILURE", since=start, until=end))
+        failures = Filter(name=name, queue=queue, state="FAILURE", since=start, until=end)
+        first = history.earliest(failures)  # None if these tasks have been pruned or retried since
         began = first.updated if first else start
         # The latest release may be a withdrawn canary, so prefer the one that ran the task.
         ran_on = first.attempts[-1].get("release") if first else None
@@ -138,6 +138,10 @@ def _bursts_of(history: History, name: str, queue: str, since: int, now: float) 
             "name": name,
             "failed": burst.failed,
             "after": earlier[-1] if earlier else None,
-            # The first failure of the point may be unrelated, so these releases are suspects too.
-            "around": [release for time, release in releases if began < time < end],
+            # The first few failures may be unrelated, so a release right after them is a suspect too.
+            "around": [
+                release
+                for time, release in releases
+                if began < time < end and history.count(replace(failures, until=time)) <= _MIN_EXCESS
+            ],
         }

@@ -79,3 +79,8 @@ def test_does_not_blame_a_canary_that_did_not_run_the_failed_tasks(tmp_path: Pat
     releases = released("default", 900) + released("canary", 600)  # `ended` runs its tasks on `default@one`
     (burst,) = bursts(record(tmp_path / "file", releases + ended([90] * 5, error="down")), "hour")
     assert burst["after"] == (NOW - 900, "default")
+
+
+def test_does_not_suspect_a_rollback_in_the_first_minute_of_a_burst(tmp_path: Path) -> None:
+    history = record(tmp_path / "file", ended([110] * 5, error="down") + released("fix", 70))
+    assert [burst["around"] for burst in bursts(history, "hour")] == [[]]

@@ -70,7 +70,7 @@ function create(name, {format, series}) {
   const plot = new uPlot({
     width: 300,
     height: HEIGHT,
-    padding: [20, 16, 0, 0],
+    padding: [20, 22, 0, 0],
     cursor: {y: false, drag: {x: false}, dataIdx: (plot, _, index) => nearest(plot, index)},
     scales: {
       x: {time: false, range: timeRange},
