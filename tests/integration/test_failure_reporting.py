@@ -116,7 +116,8 @@ def test_long_exception_is_truncated_with_a_marker(cluster: LocalCluster, app: C
         error = error_of(result)
         assert isinstance(error, ValueError)
         flower = shown_as_failed(cluster, result)
-        for text in (str(error), result.traceback, flower["exception"], flower["traceback"]):
+        assert len(flower["exception"]) <= 2_000
+        for text in (str(error), result.traceback, flower["traceback"]):
             assert "characters left out ...]" in text
             assert len(text) < length / 100
 

@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, TypedDict
 
 from clusterkit.runtime.contract.failure_record import without_arguments
+from clusterkit.runtime.contract.size_limits import LONGEST_TEXT
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -36,7 +37,7 @@ MAX_ATTEMPTS: Final = 20
 #: Characters kept of a name or id, of a value (Celery cuts its own at 1,024), and of a traceback.
 LONGEST_NAME: Final = 250
 _LONGEST_VALUE: Final = 2_000
-_LONGEST_TRACEBACK: Final = 16_000
+_LONGEST_TRACEBACK: Final = LONGEST_TEXT + 100  # workers have already cut out the middle, and marked that
 #: The year 5138. `datetime` cannot show much later times.
 _LATEST: Final = 1e11
 

@@ -148,7 +148,8 @@ class TasksPage(TaskView):
 
     def selected(self, *_: str) -> list[str]:
         """Return the id on the row's button that was pressed, or else the checked ids."""
-        return self.get_body_arguments("only", strip=False) or self.get_body_arguments("id", strip=False)
+        field = "only" if "only" in self.request.body_arguments else "id"
+        return list(self.get_body_arguments(field, strip=False))
 
     async def action(self, *_: str) -> Action:
         """Describe the revoke, and each of its tasks."""
