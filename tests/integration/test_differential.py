@@ -26,7 +26,7 @@ PAGE = "differences.md"
 REPORTED = {
     ("priority-levels", "RabbitMQ 4.0 to 4.2"): ["order usual.priorities strict: true -> false"],
     ("overridden-settings", "task_send_sent_event"): [
-        r"flower old\.\S+ (args|kwargs|client|exchange|routing_key|sent): .* -> (-|false)$"
+        r"flower old\.\S+ (client|exchange): .* -> -$"
     ],
     (PAGE, "crashes"): [
         r"runs usual.crash(.1 count: 1 -> 2| ids)",
@@ -59,6 +59,16 @@ REPORTED = {
         r"(signals|log) \w+\.undeliverable.expired (main|received): .* -> -$",
     ],
     (PAGE, "Flower"): [r"flower usual.retries.\w+ retries: (3 -> 2|2 -> 1)$"],
+    (PAGE, "Flower's API"): [
+        r"flower \S+ (sent: false -> true|(routing_key|uncertain): - -> )",
+        r'flower \S+ (eta|expires): "TIME\S+" -> "TIME\+00:00"',
+        r'flower \S+ state: "STARTED" -> "IGNORED"',
+        r'flower (\S+) (parent|parent_id|children): .*"\1".* -> ',
+        r'flower (old\.\S+) root(_id)?: - -> "\1"',
+        r'flower \w+\.unfinished.waiting (received: true -> false|state: "RECEIVED" -> "PENDING")',
+        r'flower rare.rate.2 (eta: - -> |state: "RECEIVED" -> "REQUEUED")',
+        r"(flower|times) \w+\.(chains.skipped|failed_chord.body|ignored.2|revoked.1) \w+: - -> ",
+    ],
     (PAGE, "Ignore"): [r"(result|expiry) \w+\.ignored.2 \S+: - -> "],
     (PAGE, "hard time limit"): [
         (

@@ -148,7 +148,8 @@ class Task:
         self.sent = number(event.get("published")) or self.sent
         self.due = _time(event.get("eta"))
         self.expires = _time(event.get("expires"))
-        self.parent_id = text(event.get("parent_id"))
+        if event.get("parent_id") != self.id:  # a task sends its own retry or replacement
+            self.parent_id = text(event.get("parent_id"))
         self.root_id = "" if event.get("root_id") == self.id else text(event.get("root_id"))
 
     def _attempt(self, event: Mapping[str, Any], state: str) -> Attempt:

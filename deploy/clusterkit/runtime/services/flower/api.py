@@ -50,9 +50,11 @@ def flower_fields(task: Task) -> dict[str, Any]:
             fields[_ENDS[attempt["state"]]] = attempt.get("ended")
         if attempt["state"] == "SUCCESS":
             fields["runtime"] = attempt.get("runtime")
+    is_described = task.sent or fields["received"]  # unlike a step that was never sent
+    root_id = task.root_id or (task.id if is_described else "")
     return fields | {
         **{name: getattr(task, name) or None for name in ("name", "args", "kwargs", "result", "traceback")},
-        **dict.fromkeys(("root", "root_id"), task.root_id or task.id),
+        **dict.fromkeys(("root", "root_id"), root_id or None),
         **dict.fromkeys(("parent", "parent_id"), task.parent_id or None),
         **dict.fromkeys(("client", "clock", "exchange")),  # not recorded
         "uuid": task.id,

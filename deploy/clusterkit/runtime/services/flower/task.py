@@ -106,7 +106,7 @@ class TaskPage(TaskView):
         describe = functools.partial(task_info.describe, self.site.store, self.site.file, task_id)
         try:
             task = describe(self._events)
-            children = [child for child in HISTORY.children([task_id])[task_id] if child != task_id]
+            children = HISTORY.children([task_id])[task_id]
         except HistoryError as error:
             task = describe()
             task["notes"].append(f"Only the result store was read: {error}.")
