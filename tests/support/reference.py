@@ -111,7 +111,8 @@ Each kind of process has its own user, with minimal permissions, on RabbitMQ and
 The patterns are RabbitMQ's regular expressions for the names of queues and exchanges. They are shown for the
 default cluster, whose queues are `default`, `cpu` and `io`. Tasks are published to the exchange `celery`, and
 delayed tasks to `celery_delayed_27`. Names that end in `pidbox` carry control commands, and `celeryev`
-carries events. The "routing keys" rows are topic permissions; the pattern `(?!)` matches no key.
+carries events. Producers and the scheduler announce their tasks on `clusterkit.sent`.
+The "routing keys" rows are topic permissions; the pattern `(?!)` matches no key.
 
 A cluster named `shop` has the virtual host `shop`, and the names of its RabbitMQ users start with `shop.`, as
 in `shop.worker`. A cluster that clusterkit 0.5.0 created keeps the virtual host `/` and the names without a

@@ -36,6 +36,7 @@ class Work:
 
 WORK: Final = {
     "loop": Work("loop", 2_000, "A loop of 2,000 `delay()`"),
+    "delay": Work("timed_loop", 2_000, "A loop of 2,000 `delay()`, until all are sent"),
     "paced": Work("paced", 200, "50 tasks a second for 4 s"),
     "round-trip": Work("round_trip", 200, "`delay().get()`, each"),
     "group": Work("one_group", 5_000, "A group of 5,000, with `get()`"),

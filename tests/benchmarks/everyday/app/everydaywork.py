@@ -77,6 +77,12 @@ def loop(run: Run) -> None:
         run.send(increment, number)
 
 
+def timed_loop(run: Run) -> None:
+    started = time.perf_counter()
+    loop(run)
+    run.calls.append(time.perf_counter() - started)
+
+
 def paced(run: Run) -> None:
     started = time.monotonic()
     for number in range(run.count):

@@ -1,0 +1,58 @@
+"""Announcements never hold up their process. integration/test_task_states.py has those that arrive."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from typing import TYPE_CHECKING
+
+from harness import WAIT_TIMEOUT
+from kombu import Connection
+
+from clusterkit.runtime._builtin.probe import PROBE
+from clusterkit.runtime._compat.amqp.delays import delayed_key
+from clusterkit.runtime.contract import notices
+from clusterkit.runtime.contract.headers import SENT
+
+if TYPE_CHECKING:
+    import pytest
+
+OPTIONS = {notices.OPTION: notices.EXCHANGE}
+
+
+def test_a_broker_that_never_answers_blocks_no_caller_and_fills_no_memory(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(notices, "_announcers", {})
+    monkeypatch.setattr(notices, "_FINISH_TIMEOUT", 0.01)
+    monkeypatch.setattr(notices, "_MAX_WAITING", 10)
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.settimeout(WAIT_TIMEOUT)
+        url = f"amqp://127.0.0.1:{server.getsockname()[1]}"
+        connection = Connection(url, connect_timeout=WAIT_TIMEOUT, transport_options=OPTIONS)
+        notices.task_sent(connection, {"id": "first"}, "default", {})
+        with server.accept()[0]:
+            for number in range(50):
+                notices.task_sent(connection, {"id": number}, "default", {})
+            notices.finish()
+            (announcer,) = notices._announcers.values()
+            assert [event["uuid"] for event in announcer._events] == list(range(40, 50))
+
+
+def test_a_process_that_can_start_no_thread_still_sends(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(_: object) -> None:
+        raise RuntimeError("can't start new thread")
+
+    monkeypatch.setattr(notices, "_announcers", {})
+    monkeypatch.setattr(threading.Thread, "start", refuse)
+    notices.task_sent(Connection("amqp://127.0.0.1:1", transport_options=OPTIONS), {"id": "1"}, "io", {})
+    assert [announcer._thread for announcer in notices._announcers.values()] == [None]
+
+
+def test_the_names_that_the_module_cannot_import_are_current(monkeypatch: pytest.MonkeyPatch) -> None:
+    fields = notices.described({SENT: 1.5}, delayed_key(7, "io"))
+    assert (fields["published"], fields["queue"]) == (1.5, "io")
+    monkeypatch.setattr(notices, "_announcers", {})
+    connection = Connection("amqp://127.0.0.1:1", transport_options=OPTIONS)
+    notices.task_sent(connection, {"id": "1", "task": PROBE}, "io", {})
+    assert not notices._announcers
