@@ -20,7 +20,7 @@ from clusterkit.runtime._history.queries import MAX_LAG
 from clusterkit.runtime._history.writer import Event, Writer
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Collection
     from pathlib import Path
 
     import kombu
@@ -59,6 +59,7 @@ class Recorder(threading.Thread):
         max_mib: int,
         reserve_mib: int,
         arguments: bool,
+        silent_queues: Collection[str] = (),
     ) -> None:
         super().__init__(name="recorder", daemon=True)
         self.stopping = threading.Event()
@@ -70,6 +71,7 @@ class Recorder(threading.Thread):
         self._max_bytes = max_mib * _MIB
         self._reserve = reserve_mib * _MIB
         self._arguments = arguments
+        self._silent_queues = silent_queues
         self._error = ""
         self._is_short_of_disk = False
         self._until = time.time()
@@ -111,7 +113,7 @@ class Recorder(threading.Thread):
         if self._is_lost():
             for suffix in ("-wal", "-shm", ""):
                 self._path.with_name(self._path.name + suffix).unlink(missing_ok=True)
-        writer = Writer(self._path, arguments=self._arguments)
+        writer = Writer(self._path, arguments=self._arguments, silent_queues=self._silent_queues)
         stack.callback(writer.database.close)
         mark = self._path.with_suffix(schema.DAMAGED)
         if mark.exists():

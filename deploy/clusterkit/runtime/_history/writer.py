@@ -11,7 +11,7 @@ from clusterkit.runtime._history import schema
 from clusterkit.runtime._history.tasks import STATES, Task, number, text
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Collection, Iterable
     from pathlib import Path
 
     from clusterkit.runtime._history.tasks import Attempt
@@ -34,9 +34,11 @@ class Writer:
     """The only connection that writes to the file ``path``. Methods raise `sqlite3.Error`.
 
     The caller commits, with ``with writer.database``. Without ``arguments``, no argument or result is stored.
+    ``silent_queues`` have a node without task events, so a task that was sent there may never seem to end.
     """
 
-    def __init__(self, path: Path, *, arguments: bool = True) -> None:
+    def __init__(self, path: Path, *, arguments: bool = True, silent_queues: Collection[str] = ()) -> None:
+        self._silent_queues = silent_queues
         self._hidden = {} if arguments else dict.fromkeys(("args", "kwargs", "result"))
         self._releases: dict[str, str] = {}
         self.database = sqlite3.connect(path)
@@ -57,13 +59,13 @@ class Writer:
         """
         now = time.time()
         batch = _Batch(self.database)
-        for event in announced:
+        for event in filter(self._is_wanted, announced):
             if event.get("type") == "task-sent" and (task_id := text(event.get("uuid"))):
                 task = batch.task(task_id)
                 if not task.updated:
                     task.apply(event | self._hidden, min(number(event.get("timestamp")) or now, now))
                     task.resent = 0
-        for event in events:
+        for event in filter(self._is_wanted, events):
             kind = text(event.get("type"))
             at = number(event.get("timestamp")) or now
             if kind in STATES and (task_id := text(event.get("uuid"))):
@@ -78,6 +80,9 @@ class Writer:
             elif release := text(event.get("release")):
                 self._note_release(text(event.get("hostname")), release, at, is_start=kind == "worker-online")
         batch.save()
+
+    def _is_wanted(self, event: Event) -> bool:
+        return event.get("type") != "task-sent" or text(event.get("queue")) not in self._silent_queues
 
     def _note_release(self, node: str, release: str, at: float, *, is_start: bool) -> None:
         if self._releases.get(node) == release:

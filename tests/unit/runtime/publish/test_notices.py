@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import socket
 import threading
+from contextlib import closing
 from typing import TYPE_CHECKING
 
+import recorded
 from harness import WAIT_TIMEOUT
 from kombu import Connection
 
 from clusterkit.runtime._builtin.probe import PROBE
 from clusterkit.runtime._compat.amqp.delays import delayed_key
+from clusterkit.runtime._history.writer import Writer
 from clusterkit.runtime.contract import notices
 from clusterkit.runtime.contract.headers import SENT
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     import pytest
 
 OPTIONS = {notices.OPTION: notices.EXCHANGE}
@@ -47,6 +52,15 @@ def test_a_process_that_can_start_no_thread_still_sends(monkeypatch: pytest.Monk
     monkeypatch.setattr(threading.Thread, "start", refuse)
     notices.task_sent(Connection("amqp://127.0.0.1:1", transport_options=OPTIONS), {"id": "1"}, "io", {})
     assert [announcer._thread for announcer in notices._announcers.values()] == [None]
+
+
+def test_the_history_lists_no_waiting_task_whose_node_may_never_report_it(tmp_path: Path) -> None:
+    writer = Writer(tmp_path / "history", silent_queues=["io"])
+    events = [recorded.event("sent", queue, queue=queue) for queue in ("io", "cpu")]
+    with closing(writer.database), writer.database:
+        writer.record(events, events)
+    history = recorded.record(tmp_path / "history")
+    assert (history.task("io"), bool(history.task("cpu"))) == (None, True)
 
 
 def test_the_names_that_the_module_cannot_import_are_current(monkeypatch: pytest.MonkeyPatch) -> None:

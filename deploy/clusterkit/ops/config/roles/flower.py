@@ -117,6 +117,9 @@ def services_in(
     recorder = {
         "days": cluster.history_days,
         "arguments": cluster.history_arguments,
+        "silent_queues": sorted(
+            {queue for node in cluster.worker_nodes if not node.task_events for queue in node.queues}
+        ),
         "max_mib": cluster.history_max_mib,
         "reserve_mib": sizes.history_disk_reserve(cluster),
     }
