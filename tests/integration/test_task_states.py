@@ -158,7 +158,6 @@ def test_announces_no_task_that_is_refused_or_sends_no_events(live: LiveCluster,
 def test_no_fault_of_the_announcements_fails_a_send(
     live: LiveCluster, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
-    caplog.set_level("INFO", notices.__name__)
     monkeypatch.setattr(notices, "_announcers", {})
     app = live.producer()
     with faults.of(live) as broker, contextlib.ExitStack() as stack:

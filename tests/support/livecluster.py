@@ -62,6 +62,7 @@ class LiveCluster(LocalCluster):
         """Create the virtual host with its users and topology, or restore what a test has removed."""
         model = self.model
         wanted = fitted(topology.definitions(model, secrets.of(model)), self.shared.version)
+        wanted["exchanges"].append(wanted["exchanges"][0] | {"name": "celeryev"})  # as a worker would
         self.shared.api.request("POST", "definitions", wanted)
 
     def write_files(self, tasks: dict[str, str | None]) -> None:

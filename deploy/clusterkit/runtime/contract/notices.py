@@ -175,9 +175,10 @@ class _Announcer:
                     self._connection.default_channel.close()  # the reply follows the last event
                     self._connection.connection.close()
         except Exception as error:  # noqa: BLE001 - must never affect tasks
+            log = logger.info if self._paused_until else logger.warning
             self._paused_until = time.monotonic() + _PAUSE
             self._events.clear()
-            logger.info("the task history will not list this process's tasks until they run: %r", error)
+            log("tasks are unaffected, but the task history will not list them while they wait: %s", error)
         self._disconnect()
         self._thread = None
         if self._events:
