@@ -145,7 +145,10 @@ def test_groups_and_bulk_calls_are_announced_once_and_in_batches(live: LiveClust
 
 def test_announces_no_task_that_is_refused_or_sends_no_events(live: LiveCluster, watch: Watch) -> None:
     app = live.producer()
-    app.task(lambda: None, name="quiet", send_events=False, shared=False).apply_async(queue="cpu")
+
+    def quiet() -> None: ...
+
+    app.task(quiet, send_events=False, shared=False).apply_async(queue="cpu")
     with faults.of(live) as broker, broker.missing_route("celery"):
         for signature in (app.signature("go"), group([app.signature("go")] * 2, app=app)):
             with pytest.raises(amqp.ChannelError, match="NO_ROUTE"):
@@ -247,7 +250,8 @@ def test_each_way_of_a_task_gives_its_state(
     if pool == "prefork":
         call("SUCCESS", "die").delay()
         call("SUCCESS", "die", task="lost").delay()
-    watch.wait_for(wanted)
+    tasks = watch.wait_for(wanted)
+    assert [task.id for task in tasks.values() if "s3cret" in str(task)] == []
 
     running = call("STARTED", "hold").delay().id
     watch.wait_for(wanted)
@@ -266,7 +270,6 @@ def test_each_way_of_a_task_gives_its_state(
     assert tasks[unknown].attempts[0]["detail"].startswith("Deferred")
     assert all(tasks[task_id].attempts[-1]["dead"] for task_id in (unknown, ids["reject"]))
     assert {task.queue for task in tasks.values() if task.node} == {"default"}
-    assert [task for task in tasks.values() if "s3cret" in str(task)] == []
 
     dead_letters.replay(live.model, Selection(names=(ids["reject"],)), force=True, report=print)
     watch.wait_for({ids["reject"]: "PENDING"})

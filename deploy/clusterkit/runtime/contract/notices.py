@@ -23,6 +23,7 @@ from types import BuiltinFunctionType
 from typing import TYPE_CHECKING, Any, Final
 
 import amqp
+from celery.exceptions import SoftTimeLimitExceeded
 from celery.utils.nodenames import anon_nodename
 from celery.utils.time import utcoffset
 
@@ -103,11 +104,16 @@ def send(connection: Any, kind: str, task_id: str, fields: Mapping[str, Any]) ->
     """Queue a task event for the broker and the user of kombu's ``connection``, which is not itself used."""
     if OPTION not in getattr(connection, "transport_options", ()):
         return
-    brokers = frozenset(connection.alt) or (connection.hostname, connection.port)
-    # With the process id, because uWSGI forks without Python's hooks.
-    key = (os.getpid(), brokers, connection.virtual_host, connection.userid, connection.password)
-    announcer = _announcers.get(key) or _announcers.setdefault(key, _Announcer(connection))
-    announcer.add({**announcer.origin, "type": kind, "uuid": task_id, "timestamp": time.time(), **fields})
+    try:
+        brokers = frozenset(connection.alt) or (connection.hostname, connection.port)
+        # With the process id, because uWSGI forks without Python's hooks.
+        key = (os.getpid(), brokers, connection.virtual_host, connection.userid, connection.password)
+        announcer = _announcers.get(key) or _announcers.setdefault(key, _Announcer(connection))
+        announcer.add({**announcer.origin, "type": kind, "uuid": task_id, "timestamp": time.time(), **fields})
+    except SoftTimeLimitExceeded:
+        raise
+    except Exception as error:  # noqa: BLE001 - the caller would send its task again
+        logger.warning("cannot report task %s to the task history: %r", task_id, error)
 
 
 def finish(**_: Any) -> None:

@@ -54,6 +54,11 @@ def test_a_process_that_can_start_no_thread_still_sends(monkeypatch: pytest.Monk
     assert [announcer._thread for announcer in notices._announcers.values()] == [None]
 
 
+def test_an_unexpected_error_is_only_logged(caplog: pytest.LogCaptureFixture) -> None:
+    notices.task_sent(Connection(transport="unknown", transport_options=OPTIONS), {"id": "1"}, "io", {})
+    assert "cannot report task 1" in caplog.text
+
+
 def test_the_history_lists_no_waiting_task_whose_node_may_never_report_it(tmp_path: Path) -> None:
     writer = Writer(tmp_path / "history", silent_queues=["io"])
     events = [recorded.event("sent", queue, queue=queue) for queue in ("io", "cpu")]
