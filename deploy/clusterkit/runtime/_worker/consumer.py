@@ -465,4 +465,5 @@ class Consumer(Lifecycle):
         if state.should_terminate is None:  # a cold shutdown has interrupted tasks
             watchdog.finished()
         self.reporter.report(final=True)
+        self.flush_events()  # or the last tasks would seem to run forever
         super().shutdown()

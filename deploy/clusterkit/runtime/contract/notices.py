@@ -178,7 +178,8 @@ class _Announcer:
                     break
             if self._connection.connected:
                 with contextlib.suppress(OSError, amqp.ConnectionError):
-                    self._connection.default_channel.close()  # the reply follows the last event
+                    # Any reply follows the last event, and its refusal. `close` would hide a refusal.
+                    self._connection.default_channel.basic_qos(0, 0, a_global=False)
                     self._connection.connection.close()
         except Exception as error:  # noqa: BLE001 - must never affect tasks
             log = logger.info if self._paused_until else logger.warning

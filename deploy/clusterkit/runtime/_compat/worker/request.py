@@ -70,6 +70,12 @@ class BaseRequest(_Request):
         stored = not self._context.chord and super()._success_was_stored()
         return stored and publish_ids.succeeded(self.request_dict, stored) and stored
 
+    def _retry_worker_lost(self, *args: Any) -> Any:
+        """Retry the task of a dead process. Celery 5.7 would show the arguments that the caller hid."""
+        shown = {name: text for name in ("argsrepr", "kwargsrepr") if (text := self.request_dict.get(name))}
+        self._context.headers = (self._context.headers or {}) | shown
+        return super()._retry_worker_lost(*args)
+
     def maybe_expire(self) -> bool:
         """Return whether the message has expired. Unlike Celery, do not add its id to the revoked ids."""
         return bool(self.expires and self.expires.timestamp() < time.time())

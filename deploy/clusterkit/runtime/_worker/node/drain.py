@@ -157,6 +157,7 @@ class Drain:
     def _check_connection(self) -> None:
         if self._stopped.is_set():
             return
+        self._consumer.flush_events()  # the event loop no longer does
         try:
             if not self._connection.connected:
                 raise RecoverableConnectionError("the broker connection is closed")
