@@ -26,7 +26,8 @@ PAGE = "differences.md"
 REPORTED = {
     ("priority-levels", "RabbitMQ 4.0 to 4.2"): ["order usual.priorities strict: true -> false"],
     ("overridden-settings", "task_send_sent_event"): [
-        r"flower old\.\S+ (client|exchange): .* -> -$"
+        # With protocol 1, a worker's events have no arguments.
+        r"flower old\.\S+ (args|kwargs|client|exchange): .* -> -$"
     ],
     (PAGE, "crashes"): [
         r"runs usual.crash(.1 count: 1 -> 2| ids)",
