@@ -77,9 +77,14 @@ def from_row(row: Sequence[Any]) -> Task:
     return task
 
 
-def find(database: sqlite3.Connection, task_id: str) -> Sequence[Any] | None:
-    """Return the row of a task, or None."""
-    rows = database.execute(_FIND, (id_word(task_id), task_id)).fetchall()
+def find(database: sqlite3.Connection, task_id: str, number: int | None = None) -> Sequence[Any] | None:
+    """Return the row of a task, or None. ``number`` is the row's, if the caller knows it."""
+    if number:
+        rows = database.execute(
+            "SELECT * FROM tasks WHERE number = ? AND id = ?", (number, task_id)
+        ).fetchall()
+    else:
+        rows = database.execute(_FIND, (id_word(task_id), task_id)).fetchall()
     return rows[0] if rows else None
 
 

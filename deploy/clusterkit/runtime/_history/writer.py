@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 Event = dict[str, Any]
 #: SQLite starts its write-ahead log again at 4 MB, unless a query still needs it.
 _LOG_BYTES: Final = 6 * 2**20
+#: Recent tasks whose row numbers stay in memory, because a lookup in the word index costs more.
+_MAX_NUMBERS: Final = 50_000
 _SAVE: Final = f"REPLACE INTO tasks VALUES (?{', ?' * len(schema.COLUMNS)})"  # noqa: S608 - constants
 _ADD_TOTALS: Final = """
 INSERT INTO totals VALUES (:step, :time, :name, :queue, :SUCCESS, :FAILURE, :RETRY,
@@ -40,6 +42,7 @@ class Writer:
     def __init__(self, path: Path, *, arguments: bool = True, silent_queues: Collection[str] = ()) -> None:
         self._silent_queues = silent_queues
         self._hidden = {} if arguments else dict.fromkeys(("args", "kwargs", "result"))
+        self._numbers: dict[str, int] = {}
         self._releases: dict[str, str] = {}
         self.database = sqlite3.connect(path)
         try:
@@ -58,7 +61,7 @@ class Writer:
         Producers are not trusted: only their `task-sent` counts, and only for an id that is not yet known.
         """
         now = time.time()
-        batch = _Batch(self.database)
+        batch = _Batch(self.database, self._numbers)
         for event in filter(self._is_wanted, announced):
             if event.get("type") == "task-sent" and (task_id := text(event.get("uuid"))):
                 task = batch.task(task_id)
@@ -105,7 +108,8 @@ class Writer:
 class _Batch:
     """The changes of one transaction, so that a task's row is read and written once for all its events."""
 
-    def __init__(self, database: sqlite3.Connection) -> None:
+    def __init__(self, database: sqlite3.Connection, numbers: dict[str, int]) -> None:
+        self._numbers = numbers
         self._database = database
         self._tasks: dict[str, Task] = {}
         #: The row number, the task, and its indexed text before this batch.
@@ -115,7 +119,7 @@ class _Batch:
 
     def task(self, task_id: str) -> Task:
         if task_id not in self._tasks:
-            if row := schema.find(self._database, task_id):
+            if row := schema.find(self._database, task_id, self._numbers.get(task_id)):
                 task = schema.from_row(row)
                 self._rows.append((row[0], task, schema.words(task)))
             else:
@@ -123,6 +127,7 @@ class _Batch:
                 self._last_number += 1
                 self._rows.append((self._last_number, task, ""))
             self._tasks[task_id] = task
+            self._numbers[task_id] = self._rows[-1][0]
         return self._tasks[task_id]
 
     def count(self, kind: str, at: float, task: Task, attempt: Attempt) -> None:
