@@ -109,6 +109,8 @@ class _Batch:
     """The changes of one transaction, so that a task's row is read and written once for all its events."""
 
     def __init__(self, database: sqlite3.Connection, numbers: dict[str, int]) -> None:
+        if len(numbers) > _MAX_NUMBERS:
+            numbers.clear()
         self._numbers = numbers
         self._database = database
         self._tasks: dict[str, Task] = {}

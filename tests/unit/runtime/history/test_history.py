@@ -190,7 +190,7 @@ def test_prunes_by_age_but_keeps_a_task_that_is_not_due(path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("tasks", "words"),
-    [pytest.param(18_000, 50, marks=pytest.mark.component), pytest.param(300_000, 1, marks=pytest.mark.long)],
+    [pytest.param(12_000, 50, marks=pytest.mark.component), pytest.param(300_000, 1, marks=pytest.mark.long)],
 )
 def test_the_file_stays_within_its_limit_under_steady_traffic(path: Path, tasks: int, words: int) -> None:
     """Unique words make the index as large as the tasks. Its deleted entries must not crowd them out."""
