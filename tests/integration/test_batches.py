@@ -317,6 +317,7 @@ def observe(
     entries += [
         [event.get("uuid"), "event", event | {"clock": 0, "pid": event["pid"] == stats["pid"]}]
         for event in events
+        if event["type"] != "task-sent"  # it can arrive after the task has ended
     ]
     seen: dict[str, list[str]] = defaultdict(list)
     for task_id, *entry in entries:

@@ -265,8 +265,8 @@ EXPIRY = "operator-policies", "expiry", {"pattern": "^default$", "definition": {
 def test_refuses_a_release_on_unsafe_servers(cluster: LocalCluster, source: Path, setting: str) -> None:
     before = cluster.running()
     new_version(source, "refused")
-    # The new node and the command need 12 connections, so the limit would do if none were in use.
-    unsafe = EXPIRY if setting == "message-ttl" else ("vhost-limits", setting, {"value": 13})
+    # The new node and the command need 16 connections, so the limit would do if none were in use.
+    unsafe = EXPIRY if setting == "message-ttl" else ("vhost-limits", setting, {"value": 17})
     with broker_setting(cluster, *unsafe):
         assert f"`{setting}`" in cluster.make("cluster-release", code=4).stderr
     assert cluster.running() == before

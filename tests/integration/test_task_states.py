@@ -281,12 +281,11 @@ def test_a_task_that_a_pause_or_a_shutdown_returns_is_waiting_again(
 ) -> None:
     app = live.producer()
     operator = session.operator_app(live.model)
-    options = ("--concurrency", "1", "--prefetch-multiplier", "4", "--max-tasks-per-child", "1")
+    options = ("--concurrency", "1", "--prefetch-multiplier", "4")
     node = workers.launch("statesapp", *options)
-    app.send_task("go", ["send"], task_id="parent")  # its process exits at once
     app.send_task("go", ["hold"], task_id="running")
     app.send_task("go", task_id="next", time_limit=HOUR)
-    watch.wait_for({"parent-child": "PENDING", "running": "STARTED", "next": "RECEIVED"})
+    watch.wait_for({"running": "STARTED", "next": "RECEIVED"})
     pausing.save(operator.backend.client, "default", "test", "a test")
     pausing.sync_pauses(operator, 1)
     watch.wait_for({"next": "REQUEUED"})
@@ -295,3 +294,10 @@ def test_a_task_that_a_pause_or_a_shutdown_returns_is_waiting_again(
     watch.wait_for({"next": "RECEIVED"})
     workers.stop(node)
     watch.wait_for({"next": "REQUEUED", "running": "STARTED"})
+
+
+@pytest.mark.long
+def test_a_pool_process_announces_its_last_task(live: LiveCluster, watch: Watch, workers: Workers) -> None:
+    workers.launch("statesapp", "--concurrency", "1", "--max-tasks-per-child", "1")
+    live.producer().send_task("go", ["send"], task_id="parent")
+    watch.wait_for({"parent-child": "PENDING"})
