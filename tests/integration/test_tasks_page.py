@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import sqlite3
 import time
 import uuid
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import browser
@@ -19,6 +21,7 @@ from playwright.sync_api import Locator, Page
 from clusterkit.ops.inventory.model import Producer
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.credentials import secrets
+from clusterkit.runtime._history import schema
 from clusterkit.runtime._store import revokes
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.task_listing import ListedTask
@@ -146,6 +149,21 @@ def test_a_purged_task_is_not_shown_as_waiting(page: Page, cluster: LiveCluster,
         connection.default_channel.queue_purge("io")
     assert "UNKNOWN" in wait_for(page, f"/tasks?search={task_id}", "Last seen WAITING").inner_text()
     wait_for(page, f"/task/{task_id}", "○ UNKNOWN")
+
+
+def test_a_search_says_if_the_size_limit_has_shortened_its_period(page: Page, cluster: LiveCluster) -> None:
+    def warns(query: str) -> bool:
+        return "raise history_max_mib" in page.request.get(f"/tasks?search=nobody{query}").text()
+
+    assert not warns("")
+    now = time.time()
+    with closing(sqlite3.connect(cluster.home / "flower/state" / schema.FILE)) as database:
+        with database:
+            database.execute("UPDATE progress SET since = ?, pruned = ?", (now - 7_200, now - 3_600))
+        assert warns("")
+        assert not warns("&since=30m")
+        with database:
+            database.execute("UPDATE progress SET pruned = 0")
 
 
 def test_the_commands_say_what_is_wrong(cluster: LiveCluster, app: Celery) -> None:

@@ -96,8 +96,8 @@ class Coverage(NamedTuple):
     """The start of the totals: when recording began, or what pruning has left."""
     until: float
     """The recorder has read all events that the broker had at this time."""
-    oldest_task: float | None
-    """Older tasks were pruned. Their totals may remain."""
+    pruned: float
+    """The last event of the newest deleted task, or 0. It is after `since` if the size limit has cut in."""
 
 
 @dataclass(frozen=True)
@@ -178,7 +178,7 @@ class History:
 
     def coverage(self) -> Coverage:
         """Return the period that the history covers."""
-        return Coverage(*self._rows("SELECT since, until, (SELECT min(updated) FROM tasks) FROM progress")[0])
+        return Coverage(*self._rows("SELECT since, until, pruned FROM progress")[0])
 
     def gaps(self, since: float = 0) -> list[Gap]:
         """Return the gaps that end after ``since``, oldest first. The last ends now if the recorder lags."""

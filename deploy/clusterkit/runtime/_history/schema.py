@@ -46,7 +46,7 @@ CREATE TABLE IF NOT EXISTS totals (
 ) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS releases (time, name);
 CREATE TABLE IF NOT EXISTS gaps (since PRIMARY KEY, until, reason);
-CREATE TABLE IF NOT EXISTS progress (since, until, digests);
+CREATE TABLE IF NOT EXISTS progress (since, until, pruned DEFAULT 0, digests);
 INSERT OR IGNORE INTO progress (rowid, since, until) VALUES (1, strftime('%s') + 0, strftime('%s') + 0);
 """  # noqa: S608 - constants
 #: Its first parameter is "delete" to remove an entry, and None to add one.

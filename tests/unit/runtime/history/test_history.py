@@ -188,6 +188,23 @@ def test_prunes_by_age_but_keeps_a_task_that_is_not_due(path: Path) -> None:
     assert history.by_name(0, time.time())["shop.pay"].succeeded == 1
 
 
+@pytest.mark.parametrize(("delayed", "is_spared"), [(600, True), (2_000, False)])
+def test_the_size_limit_spares_unfinished_tasks_unless_they_would_crowd_out_the_rest(
+    path: Path, *, delayed: int, is_spared: bool
+) -> None:
+    announced = [event("sent", f"later-{n}", THEN - 9_999 + n, eta="2999-01-01") for n in range(delayed)]
+    events = [each for n in range(2_500) for each in run(f"done-{n}", THEN + n, args="x" * 1_900)]
+    history = record(path, events, announced)
+    with closing(Writer(path).database) as database:
+        assert Pruner(database).by_size(24 * MIB)
+    assert (history.task("later-0") is not None) == is_spared
+    assert history.task(f"later-{delayed - 1}")
+    oldest = history.earliest(Filter(state="SUCCESS"))
+    assert oldest
+    assert oldest.id != "done-0"
+    assert history.coverage().pruned == oldest.updated - 1
+
+
 @pytest.mark.parametrize(
     ("tasks", "words"),
     [pytest.param(12_000, 50, marks=pytest.mark.component), pytest.param(300_000, 1, marks=pytest.mark.long)],

@@ -117,11 +117,16 @@ class TasksPage(TaskView):
             states = task_info.summaries(None, events)
             warnings.append("The result store does not answer, so a revoked task may be shown as waiting.")
         coverage = HISTORY.coverage()
+        if not has_more and max(coverage.since, wanted.since or 0) < coverage.pruned:
+            warnings.append(
+                f"Tasks that ended before {_utc(coverage.pruned)} UTC were deleted early to save disk space."
+                " To keep more, raise history_max_mib."
+            )
         return {
             "tasks": [cast("ListedTask", _row(task) | states[task.id]) for task in tasks],
             "total": total,
             "summary": self._summary(wanted, total),
-            "history_since": iso_time(max(coverage.since, coverage.oldest_task or 0)) or "",
+            "history_since": iso_time(max(coverage.since, coverage.pruned)) or "",
             "warnings": warnings,
             "page": page,
             "has_more": has_more,
