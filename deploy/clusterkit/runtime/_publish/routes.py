@@ -65,7 +65,7 @@ class Router(celery.app.routes.Router):
             ) from None
         if queue not in self.queues and self._cluster and self._cluster.producer:
             self.queues.add(*queues([queue], declare=False))
-        merged = lpmerge({} if isinstance(route, str) else route, options)
+        merged = lpmerge({} if isinstance(route, str) else dict(route), options)  # merges in place
         # The broker may still route the key, as for a retry from a queue that has left the inventory.
         if queue not in self.queues and _key_on_cluster_exchange(merged) == queue:
             return {**merged, **self.expand_destination(self.app.conf.task_default_queue)}

@@ -119,6 +119,21 @@ def test_routes_apply_if_the_router_is_created_before_the_configuration_is_loade
     assert stockcelery.run(program, tmp_path) == ["cpu"]
 
 
+TWO_CALLS = """
+import celery
+
+router = celery.Celery().amqp.router
+router.route({"queue": "default", "priority": 7, "headers": {"tenant": "acme"}}, "add")
+second = router.route({}, "add")
+print(second["queue"].name, second["priority"], second.get("headers"), sep="\\n")
+"""
+
+
+def test_a_call_does_not_inherit_the_options_of_an_earlier_one(tmp_path: Path) -> None:
+    export(Producer(name="web"), cluster_file(queues=("default", "cpu"), tasks={"add": "cpu"}), tmp_path)
+    assert stockcelery.run(TWO_CALLS, tmp_path) == ["cpu", "None", "None"]
+
+
 CUSTOM_OPTIONS = """
 from celery import Celery
 from kombu.transport.pyamqp import Channel

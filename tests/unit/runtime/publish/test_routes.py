@@ -57,6 +57,14 @@ def test_call_options_select_the_queue(app: Celery, options: dict[str, Any]) -> 
     assert key(app, "other", **options) == "feeds"
 
 
+def test_a_call_does_not_change_the_route_that_a_router_returned(app: Celery) -> None:
+    shared = {"queue": "feeds", "priority": 3}
+    app.conf.task_routes = [lambda *_, **__: shared]
+    app.amqp.flush_routes()
+    assert key(app, "import", queue="default", headers={"tenant": "acme"}) == "default"
+    assert shared == {"queue": "feeds", "priority": 3}
+
+
 def test_task_routes_select_the_queue(app: Celery) -> None:
     assert {name: key(app, name) for name in ("import", "keyed", "other")} == {
         "import": "feeds",

@@ -141,7 +141,7 @@ def _route(  # noqa: PLR0913, PLR0917 - Celery's signature
             "correct the name, or add the queue to the cluster's inventory and regenerate the settings"
             " with `clusterkit producer export`",
         )
-    merged = lpmerge({} if isinstance(route, str) else route, options)
+    merged = lpmerge({} if isinstance(route, str) else dict(route), options)  # merges in place
     return {
         # `send_task` would use priority 0, which waits behind all other tasks from RabbitMQ 4.3 on.
         "priority": None if router.app.loader.has_redis_order else router.app.conf.task_default_priority,
