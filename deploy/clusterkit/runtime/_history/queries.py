@@ -39,10 +39,11 @@ _CONDITIONS: Final = {
     "received_since": "json_extract(attempts, '$[#-1].received') >= :received_since",
     "received_until": "json_extract(attempts, '$[#-1].received') <= :received_until",
 }
-_TOTALS: Final = """sum(succeeded), sum(failed), sum(retried),
-    1.0 * sum(wait_sum) / sum(waits), max(wait_max), 1.0 * sum(run_sum) / sum(runs), max(run_max)
-    FROM totals WHERE step = :rows AND time > :since - :rows AND time < :until
+_FROM_TOTALS: Final = """FROM totals WHERE step = :rows AND time > :since - :rows AND time < :until
     AND :name IN ('', name) AND :queue IN ('', queue)"""
+_TOTALS: Final = f"""sum(succeeded), sum(failed), sum(retried),
+    1.0 * sum(wait_sum) / sum(waits), max(wait_max), 1.0 * sum(run_sum) / sum(runs), max(run_max)
+    {_FROM_TOTALS}"""
 
 
 class HistoryError(Exception):
@@ -125,12 +126,6 @@ class History:
         query = f"SELECT count(*) FROM (SELECT 1 FROM {source} LIMIT :limit)"
         return int(self._rows(query, limit=limit, **values)[0][0])
 
-    def earliest(self, wanted: Filter) -> Task | None:
-        """Return the matching task with the least `Task.updated`, or None."""
-        source, values = _selection(wanted)
-        rows = self._rows(f"SELECT tasks.* FROM {source} ORDER BY updated LIMIT 1", **values)
-        return self._tasks(rows)[0] if rows else None
-
     def children(self, ids: Sequence[str]) -> dict[str, list[str]]:
         """Return the ids of the first 10,000 tasks that each of these tasks has sent."""
         query = f"SELECT id FROM {schema.MATCHING} WHERE words MATCH ? AND parent_id = ? LIMIT 10000"
@@ -171,6 +166,22 @@ class History:
             queue=queue,
         )
         return {row[0]: Totals(*row[1:]) for row in rows}
+
+    def first_failure(self, since: int, until: int, name: str, queue: str) -> tuple[float, str]:
+        """Return the time and the release (or "") of the first failure in one minute or hour that has one."""
+        query = f"SELECT min(first_failure), first_release {_FROM_TOTALS}"
+        at, release = self._rows(query, rows=until - since, since=since, until=until, name=name, queue=queue)[
+            0
+        ]
+        return at or since, release or ""
+
+    def last_failure(self, since: int, until: int, name: str, queue: str) -> float:
+        """Return the time of the last failure in one minute or hour that has one."""
+        query = f"SELECT max(last_failure) {_FROM_TOTALS}"
+        return (
+            self._rows(query, rows=until - since, since=since, until=until, name=name, queue=queue)[0][0]
+            or until
+        )
 
     def releases(self, since: float = 0) -> list[tuple[float, str]]:
         """Return when the first node of each release or rollback was seen, and the release; oldest first."""

@@ -42,6 +42,7 @@ CREATE INDEX IF NOT EXISTS by_state ON tasks (state, updated);
 CREATE VIRTUAL TABLE IF NOT EXISTS words USING fts5 (text, content='', detail=none, columnsize=0);
 CREATE TABLE IF NOT EXISTS totals (
     step, time, name, queue, succeeded, failed, retried, waits, wait_sum, wait_max, runs, run_sum, run_max,
+    first_failure, first_release, last_failure,
     PRIMARY KEY (step, time, name, queue)
 ) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS releases (time, name);

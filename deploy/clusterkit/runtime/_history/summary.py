@@ -82,7 +82,7 @@ def _ranked(tasks: list[dict[str, Any]], field: str) -> list[dict[str, Any]]:
 @dataclass
 class _Burst:
     first_point: tuple[int, int]
-    until: int = 0
+    last_point: tuple[int, int]
     failed: int = 0
     excess: float = 0
 
@@ -96,15 +96,15 @@ def _find_bursts(points: Mapping[tuple[int, int], Totals]) -> list[_Burst]:
     excess = 0.0
     failed = 0
     for (start, end), totals in points.items():
-        if excess <= 0 or start - bursts[-1].until >= _CALM:
+        if excess <= 0 or start - bursts[-1].last_point[1] >= _CALM:
             excess = failed = 0
             if not totals.failed:
                 continue
-            bursts.append(_Burst((start, end)))
+            bursts.append(_Burst((start, end), (start, end)))
         failed += totals.failed
         excess += totals.failed - _TOLERATED * (totals.failed + totals.succeeded)
         if excess > bursts[-1].excess:
-            bursts[-1] = _Burst(bursts[-1].first_point, end, failed, excess)
+            bursts[-1] = _Burst(bursts[-1].first_point, (start, end), failed, excess)
     return [burst for burst in bursts if burst.excess >= _MIN_EXCESS]
 
 
@@ -118,23 +118,20 @@ def _bursts_of(history: History, name: str, queue: str, since: int, now: float) 
     }
     releases = history.releases()
     for burst in _find_bursts(points):
-        if burst.until <= since:
+        until = burst.last_point[1]
+        if until <= since:
             continue
         start, end = burst.first_point
         failures = Filter(name=name, queue=queue, state="FAILURE", since=start, until=end)
-        first = history.earliest(failures)  # None if these tasks have been pruned or retried since
-        began = first.updated if first else start
+        began, ran_on = history.first_failure(start, end, name, queue)
         # The latest release may be a withdrawn canary, so prefer the one that ran the task.
-        ran_on = first.attempts[-1].get("release") if first else None
-        earlier = [
-            (time, release) for time, release in releases if time <= began and ran_on in {None, release}
-        ]
+        earlier = [(time, release) for time, release in releases if time <= began and ran_on in {"", release}]
         yield {
             "kind": "burst",
             "time": began,
-            "is_exact": first is not None,
-            "is_current": burst.until > now - MINUTE,
-            "until": burst.until,
+            "is_current": until > now - MINUTE,
+            "last": history.last_failure(*burst.last_point, name, queue),
+            "until": until,
             "name": name,
             "failed": burst.failed,
             "after": earlier[-1] if earlier else None,

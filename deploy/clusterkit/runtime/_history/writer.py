@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sqlite3
 import time
 from collections import defaultdict
@@ -24,11 +25,14 @@ _MAX_NUMBERS: Final = 50_000
 _SAVE: Final = f"REPLACE INTO tasks VALUES (?{', ?' * len(schema.COLUMNS)})"  # noqa: S608 - constants
 _ADD_TOTALS: Final = """
 INSERT INTO totals VALUES (:step, :time, :name, :queue, :SUCCESS, :FAILURE, :RETRY,
-    :waited, :waited_sum, :waited_max, :runtime, :runtime_sum, :runtime_max)
+    :waited, :waited_sum, :waited_max, :runtime, :runtime_sum, :runtime_max,
+    :first_failure, :first_release, :last_failure)
 ON CONFLICT (step, time, name, queue) DO UPDATE SET
     succeeded = succeeded + :SUCCESS, failed = failed + :FAILURE, retried = retried + :RETRY,
     waits = waits + :waited, wait_sum = wait_sum + :waited_sum, wait_max = max(wait_max, :waited_max),
-    runs = runs + :runtime, run_sum = run_sum + :runtime_sum, run_max = max(run_max, :runtime_max)
+    runs = runs + :runtime, run_sum = run_sum + :runtime_sum, run_max = max(run_max, :runtime_max),
+    first_release = iif(:first_failure < first_failure, :first_release, first_release),
+    first_failure = min(first_failure, :first_failure), last_failure = max(last_failure, :last_failure)
 """
 
 
@@ -75,9 +79,9 @@ class Writer:
                 task = batch.task(task_id)
                 attempt = task.apply(event | self._hidden if self._hidden else event, at)
                 if attempt and not event.get("unsent"):  # the later steps of a failed workflow never ran
-                    batch.count(kind, at, task, attempt)
                     if release := self._releases.get(attempt["node"]):
                         attempt.setdefault("release", release)
+                    batch.count(kind, at, task, attempt)
             elif kind == "worker-offline":
                 self._releases.pop(text(event.get("hostname")), None)
             elif release := text(event.get("release")):
@@ -117,7 +121,9 @@ class _Batch:
         #: The row number, the task, and its indexed text before this batch.
         self._rows: list[tuple[int, Task, str]] = []
         self._last_number = database.execute("SELECT max(number) FROM tasks").fetchone()[0] or 0
-        self._totals: dict[tuple[int, str, str], dict[str, Any]] = defaultdict(lambda: defaultdict(int))
+        self._totals: dict[tuple[int, str, str], dict[str, Any]] = defaultdict(
+            lambda: defaultdict(int, first_failure=math.inf, first_release="")
+        )
 
     def task(self, task_id: str) -> Task:
         if task_id not in self._tasks:
@@ -138,6 +144,10 @@ class _Batch:
             return
         totals = self._totals[int(at - at % schema.MINUTE), task.name, task.queue]
         totals[state] += 1
+        if state == "FAILURE":
+            totals["last_failure"] = max(totals["last_failure"], at)
+            if at < totals["first_failure"]:
+                totals.update(first_failure=at, first_release=attempt.get("release", ""))
         measure = "waited" if state == "STARTED" else "runtime"
         if (seconds := attempt.get(measure)) is not None:
             totals[measure] += 1

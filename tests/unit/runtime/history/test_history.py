@@ -199,8 +199,7 @@ def test_the_size_limit_spares_unfinished_tasks_unless_they_would_crowd_out_the_
         assert Pruner(database).by_size(24 * MIB)
     assert (history.task("later-0") is not None) == is_spared
     assert history.task(f"later-{delayed - 1}")
-    oldest = history.earliest(Filter(state="SUCCESS"))
-    assert oldest
+    oldest = history.search(Filter(state="SUCCESS"), limit=-1)[-1]
     assert oldest.id != "done-0"
     assert history.coverage().pruned == oldest.updated - 1
 

@@ -42,6 +42,15 @@ def test_every_period_names_the_same_start_and_release_of_a_burst(tmp_path: Path
     assert (burst["after"], burst["around"]) == ((NOW - 4_030, "bad"), [])
 
 
+def test_a_burst_keeps_its_times_and_release_after_its_tasks_were_retried(tmp_path: Path) -> None:
+    record(tmp_path / "file", released("default", 900) + ended([285, 279], error="down"))
+    failed = ended(range(290, 280, -1), error="down")
+    record(tmp_path / "file", released("default", 900) + released("canary", 600) + failed)
+    retried = [event for task_id in {event["uuid"] for event in failed} for event in run(task_id, NOW - 99)]
+    (burst,) = bursts(record(tmp_path / "file", retried), "hour")
+    assert (burst["time"], burst["last"], burst["after"]) == (NOW - 290, NOW - 279, (NOW - 900, "default"))
+
+
 def test_lists_bursts_separately_and_only_in_their_period(tmp_path: Path) -> None:
     ages = [2 * HOUR, 5 * HOUR, 100 * HOUR + 7]
     history = record(tmp_path / "file", ended([*ages * 5, 60], error="down"))

@@ -83,7 +83,7 @@ class HomePage(Page):
         """Add the functions that format times and links."""
         return super().get_template_namespace() | {
             "periods": summary.PERIODS,
-            "utc": lambda moment, clock="%H:%M:%S": time.strftime(f"%a %d %b {clock}", time.gmtime(moment)),
+            "utc": lambda moment: time.strftime("%a %d %b %H:%M:%S", time.gmtime(moment)),
             "duration": duration,
             "seconds": functools.partial(costs.shown, "time"),
             "link": self._link,
