@@ -39,6 +39,7 @@ _CONDITIONS: Final = {
     "received_since": "json_extract(attempts, '$[#-1].received') >= :received_since",
     "received_until": "json_extract(attempts, '$[#-1].received') <= :received_until",
 }
+_TEXT: Final = "printf(' %s %s %s %s %s ', id, name, args, kwargs, error)"
 _FROM_TOTALS: Final = """FROM totals WHERE step = :rows AND time > :since - :rows AND time < :until
     AND :name IN ('', name) AND :queue IN ('', queue)"""
 _TOTALS: Final = f"""sum(succeeded), sum(failed), sum(retried),
@@ -235,6 +236,17 @@ class History:
             raise HistoryError(f"cannot read the task history {self.path}: {error}") from error
 
 
+def _patterns(term: str) -> list[str]:
+    """Return the GLOB patterns of a term such as `a.b-c`, in any case. An email address must be whole."""
+    letters = "".join(
+        f"[{letter.lower()}{letter.upper()}]" if letter.isalpha() else letter for letter in term
+    )
+    if not re.fullmatch(r"[^@/]+@[^@/.]+\.[^@/]+", term):
+        return [f"*{letters}*"]
+    before = "*[^0-9A-Za-z_+.-]"
+    return [f"{before}{letters}[^0-9A-Za-z.-]*", f"{before}{letters}.[^0-9A-Za-z]*"]
+
+
 def _selection(wanted: Filter) -> tuple[str, dict[str, Any]]:
     """Return the SQL after FROM, and its parameters."""
     values = asdict(wanted) | {"now": time.time(), "text": text(wanted.text.strip())}
@@ -248,9 +260,10 @@ def _selection(wanted: Filter) -> tuple[str, dict[str, Any]]:
         as_id = f"{schema.id_prefix(sought)}*" if is_prefix else schema.id_word(sought)
         matches.append(f"({as_id} OR ({words}))")
         # The index ignores the order of words, so it would find `ann@b.org, bo@a.org` for `ann@a.org`.
-        for index, term in enumerate(re.findall(r"\w+(?:[-.@/]\w+)+", sought)):
-            values[f"term{index}"] = term
-            conditions.append(f"instr(lower(id || name || args || kwargs || error), lower(:term{index}))")
+        for index, term in enumerate(re.findall(r"\w+(?:[-+.@/]\w+)+", sought)):
+            patterns = {f"term{index}_{number}": pattern for number, pattern in enumerate(_patterns(term))}
+            values |= patterns
+            conditions.append(f"({' OR '.join(f'{_TEXT} GLOB :{name}' for name in patterns)})")
     values["match"] = " AND ".join(matches)
     source = f"{schema.MATCHING} WHERE words MATCH :match" if matches else "tasks WHERE 1"
     if not matches and wanted.state not in {"", "SUCCESS"}:

@@ -129,6 +129,22 @@ def test_finds_tasks_by_id_words_and_fields(path: Path) -> None:
     assert (ids(history, state="WAITING"), ids(history, state="DELAYED")) == (["now"], ["later"])
 
 
+def test_an_address_finds_no_longer_address(path: Path) -> None:
+    wanted = ["('ann@a.org',)", "['Write to ANN@a.org.']", "('<ann@a.org>', 1)"]
+    others = ["('mary.ann@a.org',)", "('ann@a.org.uk',)", "('x+ann@a.org',)", "('jürgen@münchen.de',)"]
+    history = record(
+        path, [each for args in wanted + others for each in run(str(uuid.uuid4()), THEN, args=args)]
+    )
+
+    def arguments(text: str) -> list[str]:
+        return [task.args for task in reversed(history.search(Filter(text)))]
+
+    assert arguments("ann@a.org") == wanted
+    assert arguments("x+ann@a.org") == others[2:3]
+    assert arguments("a.org") == wanted + others[:3]
+    assert arguments("JÜRGEN@MÜNCHEN.de") == others[3:]
+
+
 def test_totals_add_up_across_transactions(path: Path) -> None:
     for each in (*run("a", THEN), *run("b", THEN + 120, error="Boom()")):
         history = record(path, [each])
