@@ -103,6 +103,7 @@ def test_cancels_a_countdown_that_a_short_script_sent(
     row.get_by_role("button", name="Revoke").click()
     browser.confirm(page, "Revoke")
     assert "REVOKED" in row.inner_text()
+    assert task_id in page.request.get("/tasks?state=revoked").text()
     with page.expect_navigation():
         row.get_by_role("link").click()
     assert "REVOKED" in page.locator("h1").inner_text()
@@ -119,6 +120,7 @@ def test_filters_by_error_name_and_period_and_pages_through_the_matches(page: Pa
         page.get_by_role("link", name="Older").click()
     assert rows.count() == 1
     wait_for(page, f"{path}&until={time.time() - 3_600:.0f}", "No task in the history matches")
+    wait_for(page, f"{path}&since=2027-01-02&until=2027-01-02", "the period is empty")
     wait_for(page, f"{path}&since=soon", "neither an age nor a time")
     wait_for(page, f"/task/{uuid.uuid4()}", "○ UNKNOWN")
 

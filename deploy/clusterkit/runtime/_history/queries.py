@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import math
 import re
 import sqlite3
@@ -28,6 +29,8 @@ _TIMEOUT: Final = 10
 _VIEWS: Final = {
     "WAITING": f"state IN {IN_BROKER} AND coalesce(due, 0) <= :now",
     "DELAYED": f"state IN {IN_BROKER} AND due > :now",
+    "REVOKED": f"""state IN {(*IN_BROKER, "REVOKED")}
+        AND (state = 'REVOKED' OR id IN (SELECT value FROM json_each(:revoked)))""",
 }
 _CONDITIONS: Final = {
     "name": "name = :name",
@@ -69,6 +72,8 @@ class Filter:
     received_since: float | None = None
     """With `received_until`, the period in which a node last received the task."""
     received_until: float | None = None
+    revoked: tuple[str, ...] = ()
+    """Ids that REVOKED also matches while they are in the broker, where a revoke causes no event."""
 
 
 class Totals(NamedTuple):
@@ -250,6 +255,7 @@ def _patterns(term: str) -> list[str]:
 def _selection(wanted: Filter) -> tuple[str, dict[str, Any]]:
     """Return the SQL after FROM, and its parameters."""
     values = asdict(wanted) | {"now": time.time(), "text": text(wanted.text.strip())}
+    values["revoked"] = json.dumps(wanted.revoked)
     conditions = [condition for name, condition in _CONDITIONS.items() if values[name]]
     if wanted.state:
         conditions.append(_VIEWS.get(wanted.state, "state = :state"))

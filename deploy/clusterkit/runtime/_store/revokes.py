@@ -75,6 +75,12 @@ def names(store: Any, cursor: int) -> tuple[int, list[bytes]]:
     return cursor, [member.removeprefix(_LONG.encode()) for member, _ in members]
 
 
+def latest(store: Any, count: int) -> list[str]:
+    """Return the ids and stamps among the newest ``count`` entries."""
+    members = (member.decode(errors="replace") for member in store.zrange(KEY, -count, -1))
+    return [member.removeprefix(_LONG) for member in members if not member.startswith((RUNS, ABORT))]
+
+
 def has(store: Any, wanted: list[str]) -> bool:
     """Return whether any of the ``wanted`` ids or stamps is revoked."""
     scores = store.zmscore(KEY, [prefix + name for name in wanted for prefix in ("", _LONG)])

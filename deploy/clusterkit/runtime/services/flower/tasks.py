@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import re
 import time
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -13,7 +14,7 @@ from redis.exceptions import RedisError
 from clusterkit.runtime._history.queries import Filter, HistoryError
 from clusterkit.runtime._history.tasks import STATES
 from clusterkit.runtime._queues.dead_message import Selection
-from clusterkit.runtime._store import task_info
+from clusterkit.runtime._store import revokes, task_info
 from clusterkit.runtime.errors import BadInputError
 from clusterkit.runtime.services.flower.api import HISTORY, iso_time
 from clusterkit.runtime.services.flower.page import Action
@@ -38,6 +39,8 @@ _FILTERS: Final = ("search", "state", "name", "queue", "worker", "since", "until
 _PAGE_SIZE: Final = 50
 _MAX_LISTED: Final = 1_000
 _MAX_COUNTED: Final = 100_000
+#: The newest revokes whose tasks the view Revoked lists before a worker has discarded them.
+_MAX_REVOKES: Final = 10_000
 
 
 class TasksPage(TaskView):
@@ -81,7 +84,16 @@ class TasksPage(TaskView):
             views = ", ".join(_VIEWS.values()).lower()
             raise BadInputError(f"there is no state {filters['state']!r}", next_step=f"use one of {views}")
         period = Selection().between(filters["since"], filters["until"], ("since", "until"))
+        if period.since and period.since == period.until:
+            raise BadInputError(
+                "the period is empty, because a date means its midnight", next_step="choose a later until"
+            )
+        revoked: list[str] = []
+        if filters["state"] == "REVOKED":
+            with contextlib.suppress(RedisError):  # `_listing` warns of that
+                revoked = revokes.latest(self.site.store, _MAX_REVOKES)
         return Filter(
+            revoked=tuple(revoked),
             text=filters["search"],
             name=filters["name"],
             queue=filters["queue"],

@@ -5,6 +5,8 @@ function seconds(value) {
   const [size, unit] = [[3600, "h"], [60, "min"], [1, "s"]].find(([size]) => value >= size) ?? [0.001, "ms"];
   return value ? `${Number((value / size).toPrecision(3))} ${unit}` : "0";
 }
+// The steps of an axis of seconds. uPlot's own would give "1.67 min".
+const DURATIONS = [1e-5, 1e-4, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21600, 86400, 604800, 6048000];
 // Each series has a field, a label and a colour. The first is drawn as bars.
 const CHARTS = {
   throughput: {format: count, series: [["succeeded", "Succeeded", "success"]]},
@@ -78,7 +80,7 @@ function create(name, {format, series}) {
     },
     axes: [
       {...axis, size: 26, incrs: [60, 120, 300, 600, 1200, 3600, 10800, 21600, 43200, 86400, 172800], values: (_, times) => times.map((time) => time % 86400 ? clock(time) : day(time))},
-      {...axis, size: 64, values: (_, values) => values.map(format)},
+      {...axis, size: 64, ...(format === seconds && {incrs: DURATIONS}), values: (_, values) => values.map(format)},
     ],
     series: [
       {label: "Time", value: (_, middle) => middle ? period(middle) : "–"},
