@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from pydantic import TypeAdapter
 
-from clusterkit.ops.build import plain_folder
 from clusterkit.ops.inventory import env_files, rules
 from clusterkit.ops.inventory.app_variables import Environment
 from clusterkit.ops.inventory.model.fields import AppName, Scheduler, queue_name
@@ -17,7 +16,6 @@ from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from pathlib import Path
 
     from clusterkit.ops.build.declared.services import Project, Service
     from clusterkit.ops.build.declared.shell import Command
@@ -111,10 +109,12 @@ def translate(project: Project, app: str) -> Translation:
         elif command.name != "flower":
             _add_command(result, service, command)
             services.append(service)
+            result.omitted += service.omitted
             result.omitted += [f"{place}: `{key}`" for key, place in service.places.items() if key in _UNREAD]
     if services:
         result.worker = services[0]
-        _add_variables(result, services, project.root)
+        _add_variables(result, services)
+    result.omitted = list(dict.fromkeys(result.omitted))
     return result
 
 
@@ -184,7 +184,7 @@ def _node(options: dict[str, Any]) -> tuple[dict[str, Any], set[str]]:
     return node, used
 
 
-def _add_variables(result: Translation, services: list[Service], root: Path) -> None:
+def _add_variables(result: Translation, services: list[Service]) -> None:
     worker = services[0]
     result.env_files = list(worker.env_files)
     result.taken += [
@@ -192,15 +192,10 @@ def _add_variables(result: Translation, services: list[Service], root: Path) -> 
         for name in worker.env_files
     ]
     in_files = {name: value for values in worker.env_files.values() for name, value in values.items()}
-    ignored = plain_folder.ignored(root)
     taken: dict[str, list[str]] = {}
-    for name, (value, place, is_literal) in worker.variables.items():
+    for name, (value, place, is_public) in worker.variables.items():
         if in_files.get(name) == value and env_files.is_passed(name):
             continue
-        # Any of the service's files may have passed a value to its Dockerfile or to a script.
-        sources = [place] if name in worker.places else [place, *worker.places.values()]
-        files = [root / source.partition(":")[0] for source in sources]
-        is_public = is_literal and all(ignored.isdisjoint([file, *file.parents]) for file in files)
         if env_files.UNKNOWN in value:
             result.omitted.append(f"{place}: {name}, whose value is not known without running the project")
         elif not (env_files.is_passed(name) and _is_valid(Environment, {name: value})):

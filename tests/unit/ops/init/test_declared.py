@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import textwrap
 from pathlib import Path
 from typing import Any
 
@@ -241,3 +242,51 @@ def test_names_a_missing_module_that_the_project_has(tmp_path: Path, module: str
     scaffold.init(tmp_path)
     output = f"h1: failed\n{import_error.summary(ModuleNotFoundError(f'No module named {module!r}'))}"
     assert routes.import_failure("", output, loader.load("local", tmp_path)).next_step.startswith(advice)
+
+
+def project(folder: Path, services: str, **files: str) -> Path:
+    """Write a repository whose `compose.yaml` has ``services``, and in which Git ignores `private*`."""
+    compose = "services:\n" + textwrap.indent(services, "  ")
+    write(folder, **{"compose.yaml": compose, "shop.py": APP, ".gitignore": "private*", **files})
+    git(folder, "init")
+    return folder
+
+
+@pytest.mark.parametrize(
+    ("keys", "first_line"),
+    [
+        ("command: ./run", "set -a; . ./.env; set +a"),
+        ("command: ./run", "source private.sh"),
+        ("command: ./run", ". ./link.sh"),
+        ("command: 'sh -c \"WORD=${WORD} ./run\"'", ""),
+        ("command: ./run, extends: {file: private.yaml, service: base}", ""),
+    ],
+)
+def test_a_private_value_stays_secret_in_a_script(tmp_path: Path, keys: str, first_line: str) -> None:
+    files = {
+        ".env": "WORD=hidden",
+        "private.sh": "WORD=hidden",
+        "private.yaml": "services: {base: {environment: {WORD: hidden}}}",
+        "run": f'{first_line}\nexport LOGIN="shop:$WORD" MODE=live\ncelery -A shop worker',
+    }
+    project(tmp_path, f"jobs: {{{keys}}}", **files)
+    (tmp_path / "link.sh").symlink_to("private.sh")
+    declared = detect(tmp_path).declared
+    assert declared.secrets["LOGIN"] == "shop:hidden"
+    assert declared.environment == {"MODE": "live"}
+
+
+def test_an_ignored_file_makes_only_its_own_build_arguments_secret(tmp_path: Path) -> None:
+    files = {
+        "private.yaml": "services: {base: {build: {args: {WORD: hidden}}}}",
+        "Dockerfile": "FROM python\nARG WORD\nENV LOGIN=shop:$WORD UPLOADS=/srv\nCMD celery -A shop worker",
+    }
+    project(tmp_path, "jobs: {extends: {file: private.yaml, service: base}}", **files)
+    declared = detect(tmp_path).declared
+    assert (declared.secrets, declared.environment) == ({"LOGIN": "shop:hidden"}, {"UPLOADS": "/srv"})
+
+
+@pytest.mark.parametrize("line", ["set -a; . .env", "export $(grep -v '^#' .env | xargs)"])
+def test_names_an_env_file_that_a_script_reads(tmp_path: Path, line: str) -> None:
+    project(tmp_path, "jobs: {command: ./run}", run=f"{line}\ncelery -A shop worker", **{".env": "A=b"})
+    assert "run:1: the variables in .env; add that file to `env_file`" in detect(tmp_path).declared.omitted

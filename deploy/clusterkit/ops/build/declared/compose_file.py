@@ -60,7 +60,7 @@ class Definition(BaseModel):
 
     folder: Path
     places: dict[str, str]
-    """`file:line` of each key, of each variable in `environment`, and of the service itself under ""."""
+    """`file:line` of each key, of each `environment.NAME` and `args.NAME`, and of the service under ""."""
     image: str = ""
     build: Annotated[_Build | None, _short_for("context")] = None
     extends: Annotated[_Extends | None, _short_for("service")] = None
@@ -140,8 +140,12 @@ def read(file: Path, root: Path, parents: tuple[Path, ...] = ()) -> dict[str, De
         except ValidationError as error:
             key = error.errors()[0]["loc"][0]
             raise ValueError(f"{place(*path, key)}: the service {service} has an invalid `{key}`") from None
-        services[service].places = dict.fromkeys(services[service].environment, place(*path, "environment"))
-        services[service].places |= {key: place(*path, key) for key in ("", *keys)}
+        definition = services[service]
+        definition.places = {key: place(*path, key) for key in ("", *keys)}
+        for key in definition.environment:
+            definition.places[f"environment.{key}"] = place(*path, "environment")
+        for key in definition.build.args if definition.build else ():
+            definition.places[f"args.{key}"] = place(*path, "build")
     for service, definition in services.items():
         if extends := definition.extends:
             other = (file.parent / extends.file).resolve() if extends.file else file

@@ -8,11 +8,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from clusterkit.ops.build import plain_folder
 from clusterkit.ops.build.declared import compose_file, dockerfile, shell
 from clusterkit.ops.inventory import env_files
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterable, Iterator, Mapping
 
 #: Variables that describe an image or its build, not the app.
 _OF_THE_IMAGE: Final = re.compile(
@@ -23,11 +24,11 @@ _REPLACED: Final = re.compile(r"broker|(result|celery)_backend|backend *=", re.I
 
 
 class Variable(NamedTuple):
-    """A variable's value, and where it is set. ``is_literal`` is false if other variables went into it."""
+    """A variable's value, and where it is set. ``is_public`` is false if a private file went into it."""
 
     value: str
     place: str
-    is_literal: bool = True
+    is_public: bool
 
 
 class _Scope(NamedTuple):
@@ -38,6 +39,9 @@ class _Scope(NamedTuple):
 
     def expand(self, text: str) -> str:
         return env_files.expand(text, {"PWD": ".", **self.dotenv})
+
+    def is_literal(self, text: str) -> bool:
+        return self.expand(text) == env_files.expand(text, {})
 
     def path(self, text: str) -> Path:
         return Path(os.path.normpath(self.folder / self.expand(text).replace(env_files.UNKNOWN, "$VARIABLE")))
@@ -61,6 +65,7 @@ class Service:
     volumes: dict[str, str] = field(default_factory=dict)
     """Path in the container -> the volume's name, or the mounted folder."""
     warnings: list[str] = field(default_factory=list)
+    omitted: list[str] = field(default_factory=list)
 
     @property
     def is_worker(self) -> bool:
@@ -74,6 +79,7 @@ class Project:
     def __init__(self, root: Path) -> None:
         self.root = root
         self.warnings: list[str] = []
+        self._ignored = plain_folder.ignored(root.resolve())
         #: The host names on Compose's network.
         self.hosts: set[str] = set()
         #: The services of each Compose file and of the Procfile, the preferred file first.
@@ -115,13 +121,19 @@ class Project:
     def _name(self, path: Path) -> str:
         return os.path.relpath(path, self.root)
 
+    def _is_public(self, place: str) -> bool:
+        """Return whether ``place`` is in a file of the repository that is neither ignored nor a `.env`."""
+        file = (self.root / place.partition(":")[0]).resolve()
+        is_private = ".env" in file.name or not self._ignored.isdisjoint([file, *file.parents])
+        return file.is_relative_to(self.root.resolve()) and not is_private
+
     def _procfile(self) -> Iterator[Service]:
         for number, line in shell.lines((self.root / "Procfile").read_text(errors="replace")):
             name, _, command = line.partition(":")
             service = Service(name.strip(), self.root, dockerfile.Image(files=[("/", self.root)]))
             if (self.root / ".env").is_file():  # as `heroku local` and foreman do
                 self._add_env_file(service, self.root / ".env")
-            self._scan(service, command, f"Procfile:{number}")
+            self._scan(service, command, f"Procfile:{number}", is_public=True)
             yield service
 
     def _compose(self, files: list[Path]) -> list[Service]:
@@ -132,9 +144,13 @@ class Project:
                     definitions[name] = definition.over(definitions.get(name))
             except ValueError as error:
                 self.warnings.append(f"{error}; continuing without {self._name(file)}")
-        builds = {each.image: each.build for each in definitions.values() if each.image and each.build}
+        builds = {each.image: each for each in definitions.values() if each.image and each.build}
         for name, definition in definitions.items():
-            definition.build = definition.build or builds.get(definition.image)
+            if not definition.build and (builder := builds.get(definition.image)):
+                definition.build = builder.build
+                definition.places |= {
+                    key: at for key, at in builder.places.items() if key.startswith("args.")
+                }
             self.hosts |= {name, definition.container_name, definition.hostname, "host.docker.internal"}
         self.hosts.discard("localhost")
         services = [self._service(name, definition) for name, definition in definitions.items()]
@@ -181,23 +197,31 @@ class Project:
             image.command = ""
         command = image.command if definition.command is None else scope.expand(definition.command)
         place = places.get("command") or places.get("entrypoint") or service.image_place
-        self._scan(service, f"{image.entrypoint} {command}", place)
+        is_public = all(
+            scope.is_literal(text) and self._is_public(places[key])
+            for key, text in (("entrypoint", definition.entrypoint), ("command", definition.command))
+            if text
+        )
+        self._scan(service, f"{image.entrypoint} {command}", place, is_public=is_public)
         return service
 
     def _add_variables(self, service: Service, definition: compose_file.Definition, scope: _Scope) -> None:
-        arguments = " ".join(definition.build.args.values()) if definition.build else ""
-        private = {name: value for name, value in scope.dotenv.items() if name in arguments}
+        def variable(key: str, text: str) -> Variable:
+            place = definition.places[key]
+            return Variable(scope.expand(text), place, scope.is_literal(text) and self._is_public(place))
+
+        build_args = definition.build.args if definition.build else {}
+        arguments = [variable(f"args.{name}", text) for name, text in build_args.items()]
+        private = [argument.value for argument in arguments if not argument.is_public]
         for name, value in service.image.variables.items():
             if not _OF_THE_IMAGE.fullmatch(name):
-                service.variables[name] = Variable(value, service.image_place, _is_free_of(value, private))
+                is_public = self._is_public(service.image_place) and _is_free_of(value, private)
+                service.variables[name] = Variable(value, service.image_place, is_public)
         inline = {
-            name: Variable(
-                scope.expand(text), definition.places[name], scope.expand(text) == env_files.expand(text, {})
-            )
-            for name, text in definition.environment.items()
+            name: variable(f"environment.{name}", text) for name, text in definition.environment.items()
         }
         # Unlike a copy of the value, the file follows later edits.
-        if any(not each.is_literal and each.value == scope.dotenv.get(name) for name, each in inline.items()):
+        if any(not each.is_public and each.value == scope.dotenv.get(name) for name, each in inline.items()):
             self._add_env_file(service, scope.path(".env"))
         for entry in definition.env_file:
             if entry.required or scope.path(entry.path).exists():
@@ -219,9 +243,9 @@ class Project:
         service.env_files.pop(name, None)  # the last mention decides the order
         service.env_files[name] = self._read_env_file(service, path)
         for key, value in service.env_files[name].items():
-            service.variables[key] = Variable(value, name, is_literal=False)
+            service.variables[key] = Variable(value, name, is_public=False)
 
-    def _scan(self, service: Service, command: str, place: str) -> None:
+    def _scan(self, service: Service, command: str, place: str, *, is_public: bool) -> None:
         def script(word: str) -> tuple[str, str] | None:
             file = service.image.source_of(word)
             if not file or file.suffix not in {"", ".sh", ".bash"} or not os.access(file, os.R_OK):
@@ -231,10 +255,18 @@ class Project:
         scanner = shell.Scanner(
             {name: variable.value for name, variable in service.variables.items()}, script
         )
-        private = {
-            name: variable.value for name, variable in service.variables.items() if not variable.is_literal
-        }
         scanner.scan(command, place)
+        private = [variable.value for variable in service.variables.values() if not variable.is_public]
+        private += [
+            value
+            for value, origin in scanner.assigned
+            if not self._is_public(origin) or (origin == place and not is_public)
+        ]
+        service.omitted += [
+            f"{origin}: the variables in {file}; add that file to `env_file`"
+            for file, origin in scanner.variable_files.items()
+            if self._name(service.image.source_of(file) or self.root / file) not in service.env_files
+        ]
         service.commands = scanner.commands
         service.migrations = scanner.migrations
         for name, (value, origin) in scanner.exported.items():
@@ -242,5 +274,5 @@ class Project:
                 service.variables[name] = Variable(value, origin, _is_free_of(value, private))
 
 
-def _is_free_of(text: str, variables: Mapping[str, str]) -> bool:
-    return not any(value in text for value in variables.values() if not env_files.SWITCH.fullmatch(value))
+def _is_free_of(text: str, values: Iterable[str]) -> bool:
+    return not any(value in text for value in values if not env_files.SWITCH.fullmatch(value))

@@ -20,6 +20,10 @@ _ASSIGNMENT: Final = re.compile(r"[A-Za-z_]\w*=")
 #: The program, or its entry point as watchfiles takes it.
 _CELERY: Final = re.compile(r"(\S*/)?celery|celery\.__main__\.main")
 _MIGRATION: Final = re.compile(r"\b(manage\.py migrate|alembic upgrade|flask db upgrade)\b")
+#: A file such as `.env.local` that a line sources, or reads in another way, as in `export $(cat .env)`.
+_ENV_FILE: Final = re.compile(
+    r"""(?:(?<!\S)\.|source|cat|grep .*|<|-file|dotenv -f)[ ="']+([\w./-]*\.env\b[\w.-]*)"""
+)
 
 
 class Command(NamedTuple):
@@ -62,11 +66,16 @@ class Scanner:
     commands: list[Command] = field(default_factory=list)
     exported: dict[str, tuple[str, str]] = field(default_factory=dict)
     migrations: dict[str, str] = field(default_factory=dict)
+    assigned: list[tuple[str, str]] = field(default_factory=list)
+    """The value and place of every assignment, exported or not."""
+    variable_files: dict[str, str] = field(default_factory=dict)
+    """Each `.env` file that a line reads -> the line's place."""
     _seen: set[str] = field(default_factory=set)
 
     def scan(self, line: str, place: str, *, is_conditional: bool = False) -> None:
         """Read one ``line`` of shell code."""
         self.migrations |= dict.fromkeys(_MIGRATION.findall(line), place)
+        self.variable_files |= dict.fromkeys(_ENV_FILE.findall(line), place)
         for words in split(line):
             if words[0] in {"echo", "printf"}:
                 continue
@@ -78,6 +87,7 @@ class Scanner:
                     continue
                 value = text if f"{name}='" in line else expand(text, self.variables)
                 self.variables[name] = UNKNOWN if is_conditional else value
+                self.assigned.append((value, place))
                 if words[0] == "export" or start is not None:
                     self.exported[name] = (self.variables[name], place)
             if start is None:
