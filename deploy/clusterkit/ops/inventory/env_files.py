@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 _SECRET_NAME: Final = re.compile(
-    r"SECRET|PASS|PWD|TOKEN|KEY|CREDENTIAL|PRIVATE|AUTH|SALT|DSN|HOOK", re.IGNORECASE
+    r"SECRET|PASS|PWD|PW(?![A-Z])|TOKEN|KEY|CREDENTIAL|PRIVATE|AUTH|SALT|DSN|HOOK", re.IGNORECASE
 )
 #: A URL with a login, a password in a connection string, or a long run of letters and digits.
 _SECRET_VALUE: Final = re.compile(r"://\S*@|(password|pwd|token|key)=|(?=[a-z]*\d)[a-z\d]{16}", re.IGNORECASE)

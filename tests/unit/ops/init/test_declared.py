@@ -290,3 +290,8 @@ def test_an_ignored_file_makes_only_its_own_build_arguments_secret(tmp_path: Pat
 def test_names_an_env_file_that_a_script_reads(tmp_path: Path, line: str) -> None:
     project(tmp_path, "jobs: {command: ./run}", run=f"{line}\ncelery -A shop worker", **{".env": "A=b"})
     assert "run:1: the variables in .env; add that file to `env_file`" in detect(tmp_path).declared.omitted
+
+
+def test_a_name_that_abbreviates_password_is_secret(tmp_path: Path) -> None:
+    write(tmp_path, Procfile="jobs: DB_PW=a DBPW=b UPWARD=c celery -A shop worker")
+    assert detect(tmp_path).declared.secrets == {"DB_PW": "a", "DBPW": "b"}
