@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from pydantic import TypeAdapter
 
 from clusterkit.ops.inventory import env_files, rules
-from clusterkit.ops.inventory.app_variables import Environment
+from clusterkit.ops.inventory.app_variables import REMAP_SIGTERM_EFFECT, Environment
 from clusterkit.ops.inventory.model.fields import AppName, Scheduler, queue_name
 from clusterkit.ops.inventory.model.workers import WorkerNode
 from clusterkit.runtime.errors import BadInputError
@@ -196,7 +196,9 @@ def _add_variables(result: Translation, services: list[Service]) -> None:
     for name, (value, place, is_public) in worker.variables.items():
         if in_files.get(name) == value and env_files.is_passed(name):
             continue
-        if env_files.UNKNOWN in value:
+        if name == "REMAP_SIGTERM":
+            result.omitted.append(f"{place}: {name}, which {REMAP_SIGTERM_EFFECT}")
+        elif env_files.UNKNOWN in value:
             result.omitted.append(f"{place}: {name}, whose value is not known without running the project")
         elif not (env_files.is_passed(name) and _is_valid(Environment, {name: value})):
             result.omitted.append(f"{place}: {name}, which is reserved or invalid")

@@ -16,8 +16,9 @@ APP_VARIABLES: Final = ("environment", "secrets")
 #: The `PATH` of a service, before the app's programs are put in front.
 SYSTEM_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
-#: Set by clusterkit, or able to make a service load code from outside its release.
-RESERVED_VARIABLES = re.compile(r"CLUSTERKIT_.*|PYTHONPATH|PYTHONHOME|NOTIFY_SOCKET")
+#: Set by clusterkit, or able to make a service load code from outside its release or skip its warm shutdown.
+RESERVED_VARIABLES = re.compile(r"CLUSTERKIT_.*|PYTHONPATH|PYTHONHOME|NOTIFY_SOCKET|REMAP_SIGTERM")
+REMAP_SIGTERM_EFFECT: Final = "would make a stopping worker kill its running tasks"
 _NO_SOURCE: Final = (
     "must name the source of the secret, not its value. Use"
     " {file: secrets.yml}, {variable: NAME} or {command: pass show NAME}"
@@ -29,6 +30,8 @@ def _variable_name(value: str) -> str:
         raise ValueError(
             f"invalid variable name {value!r}: use letters, digits and _, not starting with a digit"
         )
+    if value == "REMAP_SIGTERM":
+        raise ValueError(f"{value} {REMAP_SIGTERM_EFFECT}: remove it, and limit the wait with `stop_timeout`")
     if RESERVED_VARIABLES.fullmatch(value):
         raise ValueError(f"{value} is reserved by clusterkit: choose another name")
     return value

@@ -23,7 +23,7 @@ from clusterkit.ops.operations.deploy import check
 from clusterkit.ops.remote import playbook
 from clusterkit.ops.state.credentials import app_environment
 from clusterkit.runtime._deploy import import_error
-from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.errors import BadInputError, ClusterkitError
 from tests.unit.ops.build.test_app_wheel import git, write
 from tests.unit.ops.init.test_detect import APP
 
@@ -295,3 +295,16 @@ def test_names_an_env_file_that_a_script_reads(tmp_path: Path, line: str) -> Non
 def test_a_name_that_abbreviates_password_is_secret(tmp_path: Path) -> None:
     write(tmp_path, Procfile="jobs: DB_PW=a DBPW=b UPWARD=c celery -A shop worker")
     assert detect(tmp_path).declared.secrets == {"DB_PW": "a", "DBPW": "b"}
+
+
+def test_no_worker_gets_remap_sigterm(tmp_path: Path) -> None:
+    procfile = "jobs: REMAP_SIGTERM=SIGQUIT celery -A shop worker"
+    write(tmp_path, Procfile=procfile, **{".env": "REMAP_SIGTERM=SIGQUIT"})
+    assert "Procfile:1: REMAP_SIGTERM, which would make" in detect(tmp_path).declared.omitted[0]
+    scaffold.init(tmp_path)
+    cluster = loader.load("local", tmp_path)
+    assert check.dotenv_only(cluster, app_environment.load(cluster)) == ["REMAP_SIGTERM"]
+    with (tmp_path / "deploy/clusters/local/group_vars/all.yml").open("a") as settings:
+        settings.write("\n  - {name: more, environment: {REMAP_SIGTERM: SIGQUIT}}\n")
+    with pytest.raises(ClusterkitError, match="kill its running tasks"):
+        loader.load("local", tmp_path)
