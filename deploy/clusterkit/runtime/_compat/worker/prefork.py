@@ -187,6 +187,8 @@ def write_jobs(pool: BasePool, hub: Any) -> None:
 
 def discard_unsent_jobs(pool: BasePool) -> dict[int, Any]:
     """Discard the jobs that ``pool`` has not yet sent to a process. Return the remaining jobs by id."""
+    if inner(pool) is None:  # a cold shutdown stops the pool before the consumer
+        return {}
     pool._pool.outbound_buffer.clear()
     for job in jobs(pool).values():
         if not job._write_to:
@@ -233,8 +235,8 @@ def _lower_limit_first(set_limits: Callable[..., None]) -> Callable[..., None]:
 
 
 def process_ids(pool: BasePool) -> list[int]:
-    """Return the process ids of a prefork ``pool``."""
-    return [process.pid for process in pool._pool._pool]
+    """Return the process ids of a prefork ``pool``. A stopped pool has none."""
+    return [process.pid for process in pool._pool._pool] if inner(pool) else []
 
 
 def resize(pool: BasePool, wanted: int, max_starts: int, *, by_index: bool = False) -> None:
