@@ -308,3 +308,25 @@ def test_no_worker_gets_remap_sigterm(tmp_path: Path) -> None:
         settings.write("\n  - {name: more, environment: {REMAP_SIGTERM: SIGQUIT}}\n")
     with pytest.raises(ClusterkitError, match="kill its running tasks"):
         loader.load("local", tmp_path)
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        {"compose.yaml": "services: {jobs: {extends: {file: ops/base.yaml, service: jobs}}}"},
+        {
+            "compose.yaml": "include: [ops/base.yaml]",
+            "compose.override.yaml": "services: {jobs: {tty: true}}",
+        },
+        {
+            "compose.yaml": "include: [{path: [ops/base.yaml, more.yaml]}]",
+            "more.yaml": "services: {jobs: {}}",
+        },
+    ],
+)
+def test_paths_start_at_the_folder_of_the_file_that_has_them(tmp_path: Path, files: dict[str, str]) -> None:
+    base = "services: {jobs: {build: .., env_file: .env, volumes: ['./run:/start'], command: /start}}"
+    write(tmp_path / "ops", run="celery -A shop worker", **{"base.yaml": base, ".env": "A=1"})
+    write(tmp_path, Dockerfile="FROM python:3.12", **{".env": "A=2"}, **files)
+    found = detect(tmp_path)
+    assert (found.declared.env_files, found.python) == (["ops/.env"], "3.12")

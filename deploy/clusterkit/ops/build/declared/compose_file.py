@@ -80,8 +80,22 @@ class Definition(BaseModel):
         """Return this service merged into ``base``, as an override file or `extends` does."""
         if base is None:
             return self
-        merged = _merged(base.model_dump(exclude_unset=True), self.model_dump(exclude_unset=True))
+        merged = _merged(base.seen_from(self.folder), self.model_dump(exclude_unset=True))
         return Definition.model_validate(merged)
+
+    def seen_from(self, folder: Path) -> dict[str, Any]:
+        """Return the keys that are set, with their relative paths starting at ``folder``."""
+
+        def moved(path: str) -> str:
+            is_fixed = folder == self.folder or re.match(r"[/~]|\$\{?PWD\b", path)
+            return path if is_fixed else f"./{os.path.relpath(self.folder, folder)}/{path}"
+
+        keys = self.model_dump(exclude_unset=True)
+        if self.build:
+            keys["build"]["context"] = moved(self.build.context)
+        for entry in keys.get("env_file", ()):
+            entry["path"] = moved(entry["path"])
+        return keys | {"volumes": [moved(text) if text.startswith(".") else text for text in self.volumes]}
 
 
 def _merged(base: Any, own: Any) -> Any:
@@ -112,8 +126,14 @@ def _rank(path: Path) -> tuple[object, ...]:
     return len(path.parts), not is_default, not re.search("dev|local", path.stem), path.stem, path
 
 
-def read(file: Path, root: Path, parents: tuple[Path, ...] = ()) -> dict[str, Definition]:
-    """Return the services of ``file``. Raise ValueError, with the file and line, if it is malformed."""
+def read(
+    file: Path, root: Path, parents: tuple[Path, ...] = (), folder: Path | None = None
+) -> dict[str, Definition]:
+    """Return the services of ``file``, whose relative paths start at ``folder`` or else at its own.
+
+    Raises:
+        ValueError: the file is malformed. The message has the file and line.
+    """
     document = yaml_source.read(file, as_text=True)
     name = os.path.relpath(file, root)
 
@@ -136,7 +156,9 @@ def read(file: Path, root: Path, parents: tuple[Path, ...] = ()) -> dict[str, De
             raise ValueError(f"{place(*path)}: the service {service} must be a mapping")  # noqa: TRY004
         keys = {key: value for key, value in entry.items() if value is not None}
         try:
-            services[service] = Definition.model_validate(keys | {"folder": file.parent, "places": {}})
+            services[service] = Definition.model_validate(
+                keys | {"folder": folder or file.parent, "places": {}}
+            )
         except ValidationError as error:
             key = error.errors()[0]["loc"][0]
             raise ValueError(f"{place(*path, key)}: the service {service} has an invalid `{key}`") from None
@@ -144,8 +166,8 @@ def read(file: Path, root: Path, parents: tuple[Path, ...] = ()) -> dict[str, De
         definition.places = {key: place(*path, key) for key in ("", *keys)}
         for key in definition.environment:
             definition.places[f"environment.{key}"] = place(*path, "environment")
-        for key in definition.build.args if definition.build else ():
-            definition.places[f"args.{key}"] = place(*path, "build")
+        arguments = definition.build.args if definition.build else {}
+        definition.places |= {f"args.{key}": place(*path, "build") for key in arguments}
     for service, definition in services.items():
         if extends := definition.extends:
             other = (file.parent / extends.file).resolve() if extends.file else file
@@ -159,7 +181,16 @@ def _included(document: yaml_source.Document, root: Path, parents: tuple[Path, .
     services: dict[str, Definition] = {}
     includes = document.data.get("include") if isinstance(document.data, dict) else None
     for entry in includes if isinstance(includes, list) else ():
-        other = (file.parent / str(entry.get("path") if isinstance(entry, dict) else entry)).resolve()
-        if other.is_file() and other not in {file, *parents} and not _is_exported(other):
-            services |= read(other, root, (*parents, file))
+        options = entry if isinstance(entry, dict) else {"path": entry}
+        names = options["path"] if isinstance(options.get("path"), list) else [options.get("path")]
+        files = [(file.parent / str(name)).resolve() for name in names]
+        if not files or any(
+            not path.is_file() or path in {file, *parents} or _is_exported(path) for path in files
+        ):
+            continue
+        # The paths in all files of one entry start at the same folder.
+        folder = file.parent / str(options.get("project_directory") or files[0].parent)
+        for other in files:
+            for name, definition in read(other, root, (*parents, file), folder).items():
+                services[name] = definition.over(services.get(name))
     return services
