@@ -49,8 +49,6 @@ _COVERED: Final = {
     "broker",
     "result_backend",
 }
-#: Keys of a Compose service that affect a worker, and are not translated.
-_UNREAD: Final = ("deploy", "scale", "cpus", "mem_limit", "gpus", "secrets", "configs", "volumes_from")
 #: The cluster's own scheduler does the job of these, and has more guarantees than a class that is named.
 _BUILT_IN: Final = re.compile(r"django|(celery\.beat|django_celery_beat|redbeat)[.:].*")
 
@@ -63,6 +61,7 @@ class Translation:
     worker: Service | None = None
     nodes: list[dict[str, Any]] = field(default_factory=list)
     scheduler: str = ""
+    stop_timeout: int = 0
     env_files: list[str] = field(default_factory=list)
     environment: dict[str, str] = field(default_factory=dict)
     secrets: dict[str, str] = field(default_factory=dict, repr=False)
@@ -110,7 +109,9 @@ def translate(project: Project, app: str) -> Translation:
             _add_command(result, service, command)
             services.append(service)
             result.omitted += service.omitted
-            result.omitted += [f"{place}: `{key}`" for key, place in service.places.items() if key in _UNREAD]
+    if periods := [each.grace_period for each in services if each.is_worker and each.grace_period]:
+        result.stop_timeout, place = max(periods)
+        result.taken.append(f"{place}: the longest grace period, as `stop_timeout: {result.stop_timeout}`")
     if services:
         result.worker = services[0]
         _add_variables(result, services)

@@ -330,3 +330,18 @@ def test_paths_start_at_the_folder_of_the_file_that_has_them(tmp_path: Path, fil
     write(tmp_path, Dockerfile="FROM python:3.12", **{".env": "A=2"}, **files)
     found = detect(tmp_path)
     assert (found.declared.env_files, found.python) == (["ops/.env"], "3.12")
+
+
+def test_takes_the_grace_period_and_names_the_other_keys(tmp_path: Path) -> None:
+    services = (
+        "a: {command: celery -A shop worker, stop_grace_period: 1m30s, restart: always, user: app}\n"
+        "b: {command: celery -A shop worker, stop_grace_period: $WAIT, stop_signal: SIGINT}"
+    )
+    found = scaffold.init(project(tmp_path, services)).found
+    assert loader.load("compose", tmp_path).stop_timeout == 90
+    assert found
+    assert found.declared.omitted == [
+        "compose.yaml:2: `user`",
+        "compose.yaml:3: `stop_grace_period`",
+        "compose.yaml:3: `stop_signal`",
+    ]

@@ -69,6 +69,7 @@ class Definition(BaseModel):
     working_dir: str = ""
     container_name: str = ""
     hostname: str = ""
+    stop_grace_period: str = ""
     environment: _Variables = {}
     env_file: Annotated[
         list[Annotated[_EnvFile, _short_for("path")]],

@@ -21,6 +21,10 @@ _OF_THE_IMAGE: Final = re.compile(
 )
 #: Names of the settings that the cluster replaces.
 _REPLACED: Final = re.compile(r"broker|(result|celery)_backend|backend *=", re.IGNORECASE)
+#: Keys of a Compose service that do not change how tasks run, or whose job the cluster does by itself.
+_COVERED: Final = re.compile(
+    r"|x-.*|(environment|args)\..*|depends_on|restart|init|tty|stdin_open|networks|links|expose|pull_policy"
+)
 
 
 class Variable(NamedTuple):
@@ -56,8 +60,8 @@ class Service:
     image: dockerfile.Image
     image_place: str = ""
     commands: list[shell.Command] = field(default_factory=list)
-    places: dict[str, str] = field(default_factory=dict)
-    """`file:line` of each key of a Compose service."""
+    grace_period: tuple[int, str] | None = None
+    """The seconds and the place of `stop_grace_period`."""
     migrations: dict[str, str] = field(default_factory=dict)
     variables: dict[str, Variable] = field(default_factory=dict)
     env_files: dict[str, dict[str, str]] = field(default_factory=dict)
@@ -168,11 +172,17 @@ class Project:
     def _service(self, name: str, definition: compose_file.Definition) -> Service:
         folder = definition.folder
         places = definition.places
-        service = Service(
-            name, folder, dockerfile.Image(definition.image), places.get("image", ""), places=places
-        )
+        service = Service(name, folder, dockerfile.Image(definition.image), places.get("image", ""))
         dotenv = self._read_env_file(service, folder / ".env") if (folder / ".env").is_file() else {}
         scope = _Scope(folder, dotenv)
+        unread = places.keys() - compose_file.Definition.model_fields.keys()
+        if seconds := _seconds(scope.expand(definition.stop_grace_period)):
+            service.grace_period = (seconds, places["stop_grace_period"])
+        elif definition.stop_grace_period:
+            unread.add("stop_grace_period")
+        service.omitted += [
+            f"{places[key]}: `{key}`" for key in sorted(unread) if not _COVERED.fullmatch(key)
+        ]
         if build := definition.build:
             service.folder = scope.path(build.context)
             file = scope.path(f"{build.context}/{build.dockerfile}")
@@ -272,6 +282,13 @@ class Project:
         for name, (value, origin) in scanner.exported.items():
             if not _OF_THE_IMAGE.fullmatch(name):
                 service.variables[name] = Variable(value, origin, _is_free_of(value, private))
+
+
+def _seconds(duration: str) -> int:
+    """Convert a Compose duration such as `1m30s`. Return 0 unless it has whole hours, minutes and seconds."""
+    match = re.fullmatch(r"(?:(\d+)h)?(?:(\d+)m)?(?:(\d+)s)?", duration)
+    hours, minutes, seconds = map(int, match.groups("0")) if match else (0, 0, 0)
+    return hours * 3600 + minutes * 60 + seconds
 
 
 def _is_free_of(text: str, values: Iterable[str]) -> bool:
