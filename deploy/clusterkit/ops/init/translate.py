@@ -105,6 +105,10 @@ def translate(project: Project, app: str) -> Translation:
     for service, command in sorted(commands, key=lambda pair: pair[1].name != "worker"):
         if len(packages) > 1 and _package(_app(service, command)) != _package(result.app):
             result.omitted.append(f"{command.place}: {service.name} runs another app")
+        elif doubt := _doubt(service, command, commands):
+            result.omitted.append(
+                f"{command.place}: {doubt}; if you need it, add it and its variables by hand"
+            )
         elif command.name != "flower":
             _add_command(result, service, command)
             services.append(service)
@@ -117,6 +121,18 @@ def translate(project: Project, app: str) -> Translation:
         _add_variables(result, services)
     result.omitted = list(dict.fromkeys(result.omitted))
     return result
+
+
+def _doubt(service: Service, command: Command, commands: list[tuple[Service, Command]]) -> str:
+    """Return why ``service`` may not run ``command``, or "". ``commands`` are those of all services."""
+    if not service.is_enabled:
+        return f"{service.name}, whose Compose profile is not in the COMPOSE_PROFILES of .env"
+    if command.name == "worker" and command.is_conditional:
+        queues = {each.options.get("queues") for each in service.commands if each.name == "worker"}
+        users = {user.name for user, each in commands if each.place == command.place and user.is_enabled}
+        if len(queues) > 1 or len(users) > 1:
+            return f"a worker that {' or '.join(sorted(users))} may start, depending on a condition"
+    return ""
 
 
 def _is_valid(kind: Any, value: object) -> bool:

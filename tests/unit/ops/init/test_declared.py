@@ -345,3 +345,31 @@ def test_takes_the_grace_period_and_names_the_other_keys(tmp_path: Path) -> None
         "compose.yaml:3: `stop_grace_period`",
         "compose.yaml:3: `stop_signal`",
     ]
+
+
+def test_omits_a_service_whose_profile_is_not_selected(tmp_path: Path) -> None:
+    services = "".join(f"{name}: {{command: celery -A shop worker, profiles: [{name}]}}\n" for name in "ab")
+    found = detect(project(tmp_path, services, **{".env": "COMPOSE_PROFILES=web,a"}))
+    assert found.nodes() == [{"name": "a"}]
+    assert found.declared.omitted[0].startswith("compose.yaml:3: b, whose Compose profile")
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        'case "$1" in\na) celery -A shop worker -Q a;;\nb) celery -A shop worker -Q b;;\nesac',
+        'if [ "$1" = a ]; then celery -A shop worker; else gunicorn shop; fi',
+        '[ "$1" = a ] && exec celery -A shop worker',
+    ],
+)
+def test_omits_a_worker_that_depends_on_a_condition(tmp_path: Path, script: str) -> None:
+    found = detect(project(tmp_path, "a: {command: ./run a}\nb: {command: ./run b}", run=script))
+    assert (found.app, found.nodes()) == ("shop", [{"name": "default"}])
+    assert "a worker that a or b may start" in found.declared.omitted[0]
+
+
+def test_names_what_depends_on_the_arguments_of_a_script(tmp_path: Path) -> None:
+    script = 'export ROLE=$1\ncelery -A shop worker "$@"'
+    declared = detect(project(tmp_path, "jobs: {command: ./run -c 2}", run=script)).declared
+    assert declared.omitted[0] == "run:2: options in a variable"
+    assert not declared.environment

@@ -70,6 +70,7 @@ class Definition(BaseModel):
     container_name: str = ""
     hostname: str = ""
     stop_grace_period: str = ""
+    profiles: list[str] = []
     environment: _Variables = {}
     env_file: Annotated[
         list[Annotated[_EnvFile, _short_for("path")]],

@@ -60,6 +60,8 @@ class Service:
     image: dockerfile.Image
     image_place: str = ""
     commands: list[shell.Command] = field(default_factory=list)
+    is_enabled: bool = True
+    """False if the service needs a Compose profile that `.env` does not select."""
     grace_period: tuple[int, str] | None = None
     """The seconds and the place of `stop_grace_period`."""
     migrations: dict[str, str] = field(default_factory=dict)
@@ -175,6 +177,8 @@ class Project:
         service = Service(name, folder, dockerfile.Image(definition.image), places.get("image", ""))
         dotenv = self._read_env_file(service, folder / ".env") if (folder / ".env").is_file() else {}
         scope = _Scope(folder, dotenv)
+        selected = {name.strip() for name in dotenv.get("COMPOSE_PROFILES", "").split(",")}
+        service.is_enabled = not definition.profiles or not selected.isdisjoint(["*", *definition.profiles])
         unread = places.keys() - compose_file.Definition.model_fields.keys()
         if seconds := _seconds(scope.expand(definition.stop_grace_period)):
             service.grace_period = (seconds, places["stop_grace_period"])

@@ -20,6 +20,10 @@ _ASSIGNMENT: Final = re.compile(r"[A-Za-z_]\w*=")
 #: The program, or its entry point as watchfiles takes it.
 _CELERY: Final = re.compile(r"(\S*/)?celery|celery\.__main__\.main")
 _MIGRATION: Final = re.compile(r"\b(manage\.py migrate|alembic upgrade|flask db upgrade)\b")
+#: A script's arguments, such as `$1` and `$@`.
+_POSITIONAL: Final = re.compile(r"\$[1-9@*]|\$\{[1-9@*][^{}]*\}")
+#: How a word changes the number of open conditions.
+_NESTING: Final = {"if": 1, "case": 1, "fi": -1, "esac": -1}
 #: A file such as `.env.local` that a line sources, or reads in another way, as in `export $(cat .env)`.
 _ENV_FILE: Final = re.compile(
     r"""(?:(?<!\S)\.|source|cat|grep .*|<|-file|dotenv -f)[ ="']+([\w./-]*\.env\b[\w.-]*)"""
@@ -33,6 +37,7 @@ class Command(NamedTuple):
     options: dict[str, Any]
     """The unconverted values by Celery's parameter names. Options that Celery lacks have the value None."""
     place: str
+    is_conditional: bool = False
 
 
 def lines(text: str) -> Iterator[tuple[int, str]]:
@@ -71,12 +76,14 @@ class Scanner:
     variable_files: dict[str, str] = field(default_factory=dict)
     """Each `.env` file that a line reads -> the line's place."""
     _seen: set[str] = field(default_factory=set)
+    _depth: int = 0
 
     def scan(self, line: str, place: str, *, is_conditional: bool = False) -> None:
         """Read one ``line`` of shell code."""
         self.migrations |= dict.fromkeys(_MIGRATION.findall(line), place)
         self.variable_files |= dict.fromkeys(_ENV_FILE.findall(line), place)
         for words in split(line):
+            self._depth += _NESTING.get(words[0], 0)
             if words[0] in {"echo", "printf"}:
                 continue
             start = next((index for index, word in enumerate(words) if _CELERY.fullmatch(word)), None)
@@ -98,7 +105,10 @@ class Scanner:
                 # The word may come twice, as in `gosu celery celery worker`.
                 while arguments[:1] in (["celery"], ["--args"]):
                     del arguments[0]
-                self.commands += _parse(arguments, place)
+                in_branch = is_conditional or self._depth > 0 or line.startswith(("[", "test "))
+                self.commands += [
+                    each._replace(is_conditional=in_branch) for each in _parse(arguments, place)
+                ]
 
     def _follow(self, word: str, place: str) -> None:
         if word in self._seen:
@@ -109,7 +119,7 @@ class Scanner:
                 self.scan(line, place)
         elif script := self.script(expand(word, self.variables)):
             name, text = script
-            for number, line in lines(text):
+            for number, line in lines(_POSITIONAL.sub(UNKNOWN, text)):
                 self.scan(line, f"{name}:{number}", is_conditional=line[0].isspace())
 
 
