@@ -145,7 +145,7 @@ def _inventories(root: Path, found: Detected, existing: str, package: str) -> di
     ]
     files = {
         root / SHARED_SETTINGS: _render(
-            "shared", found=found, nodes=fixed, source=source, version=__version__
+            "shared", found=found, nodes=fixed, variables={}, source=source, version=__version__
         )
     }
     port_bases = {"local": _port_base(root)}
@@ -153,7 +153,12 @@ def _inventories(root: Path, found: Detected, existing: str, package: str) -> di
     for name in (*_CLUSTERS, "compose"):
         folder = root / CLUSTERS / name
         files[folder / "group_vars" / "all.yml"] = _render(
-            name, found=found, nodes=nodes, port_base=port_bases.get(name), existing=name == existing
+            name,
+            found=found,
+            nodes=fixed if name == "compose" else nodes,
+            variables={} if name == "production" else found.declared.node_variables,
+            port_base=port_bases.get(name),
+            existing=name == existing,
         )
         if name == "compose":
             hosts = (resources.KIT / CLUSTERS / name / loader.HOSTS_FILE).read_text(encoding="utf-8")
@@ -174,7 +179,8 @@ def _missing_secrets(root: Path) -> dict[Path, str]:
         file = root / CLUSTERS / name / loader.SECRETS_FILE
         with suppress(ClusterkitError):  # other commands report a missing or invalid inventory
             cluster = loader.load(name, root)
-            wanted = [key for key, source in cluster.secrets.items() if source.file == file.name]
+            sources = [cluster.secrets, *(node.secrets for node in cluster.worker_nodes)]
+            wanted = {key for secrets in sources for key in secrets if secrets[key].file == file.name}
             if wanted and not file.exists():
                 declared = translate(Project(root), cluster.celery_app).secrets
                 if values := {key: declared[key] for key in wanted if key in declared}:

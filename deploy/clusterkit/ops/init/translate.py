@@ -10,6 +10,7 @@ from pydantic import TypeAdapter
 
 from clusterkit.ops.inventory import env_files, rules
 from clusterkit.ops.inventory.app_variables import REMAP_SIGTERM_EFFECT, Environment
+from clusterkit.ops.inventory.loader import SECRETS_FILE
 from clusterkit.ops.inventory.model.fields import AppName, Scheduler, queue_name
 from clusterkit.ops.inventory.model.workers import WorkerNode
 from clusterkit.runtime.errors import BadInputError
@@ -17,7 +18,7 @@ from clusterkit.runtime.errors import BadInputError
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from clusterkit.ops.build.declared.services import Project, Service
+    from clusterkit.ops.build.declared.services import Project, Service, Variable
     from clusterkit.ops.build.declared.shell import Command
 
 
@@ -65,6 +66,10 @@ class Translation:
     env_files: list[str] = field(default_factory=list)
     environment: dict[str, str] = field(default_factory=dict)
     secrets: dict[str, str] = field(default_factory=dict, repr=False)
+    """The values of the secrets of the cluster and of its nodes."""
+    common_secrets: list[str] = field(default_factory=list)
+    node_variables: dict[str, dict[str, Any]] = field(default_factory=dict)
+    """The keys `environment` and `secrets` of each node that has its own variables."""
     taken: list[str] = field(default_factory=list)
     omitted: list[str] = field(default_factory=list)
 
@@ -102,6 +107,7 @@ def translate(project: Project, app: str) -> Translation:
         result.app = next(iter(apps))
         result.taken.append(f"{apps[result.app]}: the app {result.app}")
     services = []
+    workers: dict[str, Service] = {}
     for service, command in sorted(commands, key=lambda pair: pair[1].name != "worker"):
         if len(packages) > 1 and _package(_app(service, command)) != _package(result.app):
             result.omitted.append(f"{command.place}: {service.name} runs another app")
@@ -111,6 +117,7 @@ def translate(project: Project, app: str) -> Translation:
             )
         elif command.name != "flower":
             _add_command(result, service, command)
+            workers |= {node["name"]: service for node in result.nodes[len(workers) :]}
             services.append(service)
             result.omitted += service.omitted
     if periods := [each.grace_period for each in services if each.is_worker and each.grace_period]:
@@ -118,7 +125,7 @@ def translate(project: Project, app: str) -> Translation:
         result.taken.append(f"{place}: the longest grace period, as `stop_timeout: {result.stop_timeout}`")
     if services:
         result.worker = services[0]
-        _add_variables(result, services)
+        _add_variables(result, workers or {"": services[0]}, services)
     result.omitted = list(dict.fromkeys(result.omitted))
     return result
 
@@ -201,16 +208,58 @@ def _node(options: dict[str, Any]) -> tuple[dict[str, Any], set[str]]:
     return node, used
 
 
-def _add_variables(result: Translation, services: list[Service]) -> None:
+def _add_variables(result: Translation, workers: dict[str, Service], services: list[Service]) -> None:
+    """Give the cluster the variables that all ``workers`` (by node name) share, and each node its own."""
     worker = services[0]
-    result.env_files = list(worker.env_files)
+    result.env_files = [
+        name for name in worker.env_files if all(name in each.env_files for each in workers.values())
+    ]
     result.taken += [
         f"{name}: all its variables, through `env_file`; `environment` overrides them"
-        for name in worker.env_files
+        for name in result.env_files
     ]
-    in_files = {name: value for values in worker.env_files.values() for name, value in values.items()}
+    in_files = {name: value for file in result.env_files for name, value in worker.env_files[file].items()}
+    shared = set.intersection(*map(_values, workers.values()))
+    common = {name: each for name, each in worker.variables.items() if (name, each.value) in shared}
+    for service in workers.values():  # a value is private if it is private in any service
+        common |= {
+            name: each for name, each in service.variables.items() if name in common and not each.is_public
+        }
+    result.environment, result.common_secrets = _sort_variables(result, common, in_files, "")
+    for node, service in workers.items():
+        own = {name: variable for name, variable in service.variables.items() if name not in common}
+        environment, secrets = _sort_variables(result, own, in_files, f", only for the node {node}")
+        keys = {"environment": environment, "secrets": {name: {"file": SECRETS_FILE} for name in secrets}}
+        if environment or secrets:
+            result.node_variables[node] = {key: value for key, value in keys.items() if value}
+    for service in services:
+        if service not in workers.values() and (
+            names := sorted(name for name, _ in _values(service) - shared)
+        ):
+            result.omitted.append(
+                f"{service.name}: its own values of {', '.join(names)}; the scheduler gets only the top-level"
+                " `environment` and, for passwords and tokens, `secrets`"
+            )
+    if any(each.variables or each.env_files for each in workers.values()):
+        result.omitted.append("the variables for `production`: only `local` and `compose` get these values")
+    if worker.image.installs_packages:
+        result.omitted.append(
+            f"{worker.image_place}: its packages; list those that tasks need in `system_packages`"
+        )
+
+
+def _values(service: Service) -> set[tuple[str, str]]:
+    return {(name, variable.value) for name, variable in service.variables.items()}
+
+
+def _sort_variables(
+    result: Translation, variables: dict[str, Variable], in_files: dict[str, str], scope: str
+) -> tuple[dict[str, str], list[str]]:
+    """Return the plain ``variables`` and the names of the secret ones, except what ``in_files`` provides."""
+    environment = {}
+    secrets = []
     taken: dict[str, list[str]] = {}
-    for name, (value, place, is_public) in worker.variables.items():
+    for name, (value, place, is_public) in variables.items():
         if in_files.get(name) == value and env_files.is_passed(name):
             continue
         if name == "REMAP_SIGTERM":
@@ -220,23 +269,15 @@ def _add_variables(result: Translation, services: list[Service]) -> None:
         elif not (env_files.is_passed(name) and _is_valid(Environment, {name: value})):
             result.omitted.append(f"{place}: {name}, which is reserved or invalid")
         elif env_files.SWITCH.fullmatch(value) or (is_public and not env_files.looks_secret(name, value)):
-            result.environment[name] = value
+            environment[name] = value
             taken.setdefault(place, []).append(name)
-        else:
-            result.secrets[name] = value
+        elif result.secrets.setdefault(name, value) == value:
+            secrets.append(name)
             taken.setdefault(place, []).append(f"{name} (as a secret)")
-    result.taken += [f"{place}: {', '.join(names)}" for place, names in taken.items()]
-    common = {(name, variable.value) for name, variable in worker.variables.items()}
-    for service in services[1:]:
-        if names := [
-            name for name, variable in service.variables.items() if (name, variable.value) not in common
-        ]:
+        else:
             result.omitted.append(
-                f"{service.name}: its own values of {', '.join(names)}; set them in `environment`"
+                f"{place}: {name}{scope}; {SECRETS_FILE} has another node's value, so name another source in"
+                " this node's `secrets`"
             )
-    if worker.variables or worker.env_files:
-        result.omitted.append("the variables for `production`: only `local` and `compose` get these values")
-    if worker.image.installs_packages:
-        result.omitted.append(
-            f"{worker.image_place}: its packages; list those that tasks need in `system_packages`"
-        )
+    result.taken += [f"{place}: {', '.join(names)}{scope}" for place, names in taken.items()]
+    return environment, secrets

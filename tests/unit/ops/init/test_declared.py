@@ -373,3 +373,20 @@ def test_names_what_depends_on_the_arguments_of_a_script(tmp_path: Path) -> None
     declared = detect(project(tmp_path, "jobs: {command: ./run -c 2}", run=script)).declared
     assert declared.omitted[0] == "run:2: options in a variable"
     assert not declared.environment
+
+
+@pytest.mark.parametrize("name", ["local", "compose"])
+def test_each_node_gets_only_the_variables_of_its_service(tmp_path: Path, name: str) -> None:
+    services = (
+        "a: {command: celery -A shop worker, env_file: .env, environment: [TZ=UTC, ROLE=a, KEY=hidden-a]}\n"
+        "b: {command: celery -A shop worker, environment: [TZ=UTC, ROLE=no, KEY=hidden-b, TOKEN=hidden-t]}"
+    )
+    found = scaffold.init(project(tmp_path, services, **{".env": "OWN=hidden-o"})).found
+    environment = app_environment.load(loader.load(name, tmp_path))
+    assert environment.of("worker-a") == {"TZ": "UTC", "ROLE": "a", "KEY": "hidden-a", "OWN": "hidden-o"}
+    assert environment.of("worker-b") == {"TZ": "UTC", "ROLE": "no", "TOKEN": "hidden-t"}
+    assert found
+    assert found.declared.omitted[0].startswith("compose.yaml:3: KEY, only for the node b; ")
+    assert not run(["git", "ls-files", "-o", "--exclude-standard", "deploy/**/secrets.yml"], "", tmp_path)
+    assert not any("hidden" in file.read_text() for file in tmp_path.rglob("all.yml"))
+    assert not app_environment.load(loader.load("production", tmp_path)).of("worker-b")
