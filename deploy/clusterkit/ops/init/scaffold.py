@@ -81,7 +81,11 @@ def init(
         if not loader.clusters(root):
             done.found = of_package(root, app, package) if package else detect(root, app)
             done.warnings += done.found.warnings
-        new = _inventories(root, done.found, existing, package) if done.found else _missing_secrets(root)
+        new = (
+            _inventories(root, done.found, existing, package)
+            if done.found
+            else _missing_secrets(root, done.warnings)
+        )
         new |= schema.documents(root / CLUSTERS) | (_workflow(root) if github else {})
         additions = {root / ".gitignore": _ignore_lines(root / ".gitignore")}
         worker = done.found.declared.worker if done.found else None
@@ -172,8 +176,8 @@ def _inventories(root: Path, found: Detected, existing: str, package: str) -> di
     return files
 
 
-def _missing_secrets(root: Path) -> dict[Path, str]:
-    """Return the secrets files that an earlier `init` took from the project, and that a new clone lacks."""
+def _missing_secrets(root: Path, warnings: list[str]) -> dict[Path, str]:
+    """Return the secrets files that a new clone lacks. Secrets without a source add to ``warnings``."""
     files = {}
     for name in ("local", "compose"):
         file = root / CLUSTERS / name / loader.SECRETS_FILE
@@ -185,6 +189,11 @@ def _missing_secrets(root: Path) -> dict[Path, str]:
                 declared = translate(Project(root), cluster.celery_app).secrets
                 if values := {key: declared[key] for key in wanted if key in declared}:
                     files[file] = yaml.safe_dump(values)
+                if missing := sorted(wanted - declared.keys()):
+                    warnings.append(
+                        f"found no value for {', '.join(missing)} in a Compose file's or Procfile's workers:"
+                        f" write a `NAME: value` line for each to {file.relative_to(root)}, with mode 600"
+                    )
     return files
 
 

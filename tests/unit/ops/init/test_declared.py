@@ -390,3 +390,12 @@ def test_each_node_gets_only_the_variables_of_its_service(tmp_path: Path, name: 
     assert not run(["git", "ls-files", "-o", "--exclude-standard", "deploy/**/secrets.yml"], "", tmp_path)
     assert not any("hidden" in file.read_text() for file in tmp_path.rglob("all.yml"))
     assert not app_environment.load(loader.load("production", tmp_path)).of("worker-b")
+
+
+def test_names_the_secrets_that_a_new_clone_cannot_get_again(shop: Path) -> None:
+    scaffold.init(shop)
+    (shop / "deploy/clusters/compose/secrets.yml").unlink()
+    write(shop, **{"compose.yaml": "services: {web: {command: gunicorn shop}}"})
+    warning = scaffold.init(shop).warnings[0]
+    assert "DATABASE_URL" in warning
+    assert "deploy/clusters/compose/secrets.yml" in warning
