@@ -240,6 +240,11 @@ def _add_variables(result: Translation, workers: dict[str, Service], services: l
                 f"{service.name}: its own values of {', '.join(names)}; the scheduler gets only the top-level"
                 " `environment` and, for passwords and tokens, `secrets`"
             )
+    if result.secrets:
+        result.omitted.append(
+            f"later changes to {', '.join(result.secrets)}: each {SECRETS_FILE} has a copy, so edit it too"
+            " when you change a value in .env or elsewhere"
+        )
     if any(each.variables or each.env_files for each in workers.values()):
         result.omitted.append("the variables for `production`: only `local` and `compose` get these values")
     if worker.image.installs_packages:

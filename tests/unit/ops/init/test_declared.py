@@ -399,3 +399,8 @@ def test_names_the_secrets_that_a_new_clone_cannot_get_again(shop: Path) -> None
     warning = scaffold.init(shop).warnings[0]
     assert "DATABASE_URL" in warning
     assert "deploy/clusters/compose/secrets.yml" in warning
+
+
+def test_says_that_a_secret_is_a_copy(shop: Path) -> None:
+    (notice,) = [line for line in detect(shop).declared.omitted if line.startswith("later changes")]
+    assert "PARTNER" in notice
