@@ -183,6 +183,10 @@ def _add_command(result: Translation, service: Service, command: Command) -> Non
         unused -= used
         name = f"{name}-{len(result.nodes) + 1}" if namesakes else name
         result.nodes.append({"name": name, **node})
+        if "autoscale" in used:
+            result.omitted.append(
+                f"{command.place}: --autoscale for `compose`, which runs the maximum instead"
+            )
         details = [f"{option.replace('_', ' ')} {options[option]}" for option in _KEYS if option in used]
         result.taken.append(f"{command.place}: " + "; ".join([f"the worker node {name}", *details]))
     if unused:
