@@ -398,3 +398,20 @@ def test_app_containers_get_the_app_environment(cluster: Cluster, passwords: Sec
         "scheduler": packed({"A": "all"}),
         **{f"worker-{node.name}": packed({"A": node.name}) for node in nodes},
     }
+
+
+@pytest.mark.parametrize(
+    ("patterns", "warns"),
+    [
+        (".cluster/", True),
+        ("secrets", True),
+        ("*\n!cluster", True),
+        ("/cluster/", False),
+        ("**/secrets", False),
+    ],
+)
+def test_warns_if_the_apps_image_can_get_the_secrets(tmp_path: Path, patterns: str, warns: bool) -> None:
+    (tmp_path / ".dockerignore").write_text(patterns)
+    assert not export._docker_warnings(tmp_path, tmp_path / "cluster")
+    (tmp_path / "Dockerfile").touch()
+    assert bool(export._docker_warnings(tmp_path, tmp_path / "cluster")) == warns
