@@ -123,6 +123,12 @@ def _append(path: Path, text: str) -> str:
     return "appended"
 
 
+def _one_line(value: object) -> str:
+    text = yaml.safe_dump(value, default_flow_style=True, width=10_000, sort_keys=False)
+    text = text.removesuffix("\n...\n").strip()
+    return json.dumps(value, ensure_ascii=False) if "\n" in text else text
+
+
 def _render(template: str, **values: Any) -> str:
     environment = jinja2.Environment(  # noqa: S701 - YAML, not HTML
         loader=jinja2.FileSystemLoader(Path(__file__).with_name("templates")),
@@ -130,9 +136,7 @@ def _render(template: str, **values: Any) -> str:
         trim_blocks=True,
         keep_trailing_newline=True,
     )
-    environment.filters["yaml"] = lambda value: yaml.safe_dump(
-        value, default_flow_style=True, width=10_000, sort_keys=False
-    ).splitlines()[0]
+    environment.filters["yaml"] = _one_line
     environment.filters["quoted"] = lambda text: json.dumps(text, ensure_ascii=False)
     return environment.get_template(f"{template}.yml.j2").render(values)
 

@@ -408,3 +408,9 @@ def test_says_that_a_secret_is_a_copy(shop: Path) -> None:
 
 def test_says_that_compose_does_not_autoscale(shop: Path) -> None:
     assert any("--autoscale for `compose`" in line for line in detect(shop).declared.omitted)
+
+
+def test_a_nodes_variable_can_have_several_lines(tmp_path: Path) -> None:
+    services = 'a: {command: celery -A shop worker}\nb: {extends: a, environment: {TEXT: "x\\ny"}}'
+    scaffold.init(project(tmp_path, services))
+    assert loader.load("local", tmp_path).worker_nodes[1].environment == {"TEXT": "x\ny"}
