@@ -11,6 +11,7 @@ from pydantic import TypeAdapter
 from clusterkit.ops.inventory import env_files, rules
 from clusterkit.ops.inventory.app_variables import REMAP_SIGTERM_EFFECT, Environment
 from clusterkit.ops.inventory.loader import SECRETS_FILE
+from clusterkit.ops.inventory.model.cluster import LOCAL_STOP_TIMEOUT
 from clusterkit.ops.inventory.model.fields import AppName, Scheduler, queue_name
 from clusterkit.ops.inventory.model.workers import WorkerNode
 from clusterkit.runtime.errors import BadInputError
@@ -121,8 +122,12 @@ def translate(project: Project, app: str) -> Translation:
             services.append(service)
             result.omitted += service.omitted
     if periods := [each.grace_period for each in services if each.is_worker and each.grace_period]:
-        result.stop_timeout, place = max(periods)
-        result.taken.append(f"{place}: the longest grace period, as `stop_timeout: {result.stop_timeout}`")
+        seconds, place = max(periods)
+        if seconds > LOCAL_STOP_TIMEOUT:
+            result.stop_timeout = seconds
+            result.taken.append(f"{place}: the longest grace period, as `stop_timeout: {seconds}`")
+        else:
+            result.omitted.append(f"{place}: `stop_grace_period`; tasks get {LOCAL_STOP_TIMEOUT} s to finish")
     if services:
         result.worker = services[0]
         _add_variables(result, workers or {"": services[0]}, services)

@@ -347,6 +347,13 @@ def test_takes_the_grace_period_and_names_the_other_keys(tmp_path: Path) -> None
     ]
 
 
+@pytest.mark.parametrize(("period", "seconds"), [("3s", None), ("2m", 120)])
+def test_a_grace_period_shortens_no_stop_timeout(tmp_path: Path, period: str, seconds: int | None) -> None:
+    scaffold.init(project(tmp_path, f"a: {{command: celery -A shop worker, stop_grace_period: {period}}}"))
+    assert loader.load("local", tmp_path).stop_timeout == seconds
+    assert "stop_timeout" not in (tmp_path / "deploy/clusters/shared.yml").read_text()
+
+
 def test_omits_a_service_whose_profile_is_not_selected(tmp_path: Path) -> None:
     services = "".join(f"{name}: {{command: celery -A shop worker, profiles: [{name}]}}\n" for name in "ab")
     found = detect(project(tmp_path, services, **{".env": "COMPOSE_PROFILES=web,a"}))
