@@ -40,6 +40,19 @@ class Root(_Headed):
         "Test clusters and tools": "lab, compose, drill, compare, bundle, schema",
     }
 
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        """Return the command that ``args`` names. For a subcommand without its group, suggest the group."""
+        name = args[0]
+        if name not in self.commands and not ctx.resilient_parsing:
+            matches = [
+                f"'clusterkit {group} {name}'"
+                for group, command in self.commands.items()
+                if name in getattr(command, "commands", ())
+            ]
+            if matches:
+                ctx.fail(f"No such command {name!r}. Did you mean {' or '.join(matches)}?")
+        return super().resolve_command(ctx, args)
+
 
 class Cluster(_Headed):
     """The group of `clusterkit cluster`."""

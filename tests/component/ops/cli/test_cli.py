@@ -30,6 +30,9 @@ def clusterkit(*arguments: str) -> subprocess.CompletedProcess[str]:
     ("arguments", "code", "output"),
     [
         (("cluster", "upp"), 2, "upp"),
+        (("status",), 2, "Did you mean 'clusterkit cluster status' or "),
+        (("undrain", "h1"), 2, "Did you mean 'clusterkit host undrain'?"),
+        (("clustr",), 2, "Did you mean 'cluster'?"),
         (("host", "autoscale"), 2, "external nodes"),
         (("cluster", "status", "--probe", "--deadline=5"), 2, "status --timeout"),
         (("host", "upgrade", "--to", "forky"), 2, "clusterkit host drain"),
