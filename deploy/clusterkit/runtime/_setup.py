@@ -72,9 +72,10 @@ def configure(app: Celery) -> Celery:
     """Prepare ``app`` to run on a cluster, and return it.
 
     The cluster's services and hooks do this automatically; call it in your own programs that submit tasks.
-    It may be called again, before or after the app's configuration. If ``$CLUSTERKIT_CONFIG`` names a cluster
-    file (addresses and credentials), the app connects to that cluster. If the variable is unset, as in tests,
-    the app only gains clusterkit's built-in tasks and keeps Celery's settings, routing and worker.
+    Call it after the app's configuration, because a later assignment to ``app.conf`` can replace a setting
+    that prevents task loss. It may be called again. If ``$CLUSTERKIT_CONFIG`` names a cluster file (addresses
+    and credentials), the app connects to that cluster. If the variable is unset, as in tests, the app only
+    gains clusterkit's built-in tasks and keeps Celery's settings, routing and worker.
 
     Raises:
         NoClusterError: ``$CLUSTERKIT_CONFIG`` names a file that does not exist.

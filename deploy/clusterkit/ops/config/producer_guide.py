@@ -48,6 +48,9 @@ print(result.id)$wait
 
 If the tasks' code is installed, `my_task.delay(...)` also works.
 
+If your program has its own Celery app, call `configure` after the app's configuration, as shown below. A
+later assignment to `app.conf` can replace a setting that prevents task loss.
+
 ## Without the client library
 
 A program that has Celery 5.4 or later needs neither the wheel nor a code change. Give it the variables in
@@ -70,8 +73,9 @@ from celery import Celery
 from clusterkit.runtime import configure
 
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "mysite.settings")
-app = configure(Celery("mysite"))
+app = Celery("mysite")
 app.config_from_object("django.conf:settings", namespace="CELERY")
+configure(app)
 ```
 
 ```python

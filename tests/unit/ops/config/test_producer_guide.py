@@ -36,3 +36,9 @@ def test_examples_are_valid_python_and_send_only_the_probe(queues: tuple[str, ..
 def test_examples_do_not_wait_without_result_permission() -> None:
     blind = Producer(name="web", queues=("cpu",), results=False)
     assert "client.wait" not in producer_guide.texts(blind, FILE, "runtime.whl")["README.md"]
+
+
+def test_examples_call_configure_after_the_apps_configuration() -> None:
+    readme = producer_guide.texts(Producer(name="web", queues=("cpu",)), FILE, "runtime.whl")["README.md"]
+    for example in re.findall("```python\n(.+?)```", readme, re.DOTALL):
+        assert not re.search(r"config_from_object|\.conf\b", example.partition("configure(")[2])
