@@ -144,11 +144,15 @@ def _of_broker(cluster: Cluster, node: Node, host: str | None, *, alive: bool) -
     return [Finding(problem.what, advice[problem.rule]) for problem in of_broker(node, alive=alive)]
 
 
-def of_node(cluster: Cluster, node: NodeStatus) -> Finding:
-    """Return the problem of the worker ``node``, with advice on how to fix it."""
+def of_node(cluster: Cluster, node: NodeStatus, services: tuple[ServiceStatus, ...] = ()) -> Finding:
+    """Return the problem of the worker ``node``, with advice. ``services`` shows if its host is down."""
+    host = node.name.partition("@")[2]
+    silent = [service for service in services if service.host == host and service.state in NO_ANSWER]
     advice = restart(cluster, f"worker-{node.name.partition('@')[0]}")
     if node.problem == STRAY:
         advice = stop_stray(cluster, node.name)
+    elif silent and not node.answers:
+        advice = f"its host {host} does not answer either; {_service_advice(cluster, silent[0])}"
     elif not node.answers:
         advice = f"{_IF_PERSISTENT}, {advice}"
     elif node.name.partition("@")[0] not in cluster.external:

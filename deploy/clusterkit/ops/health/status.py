@@ -183,7 +183,7 @@ def judge(facts: Facts) -> Status:
 
 def _of_node(facts: Facts, node: NodeStatus) -> Finding:
     blocked = None if node.answers else hang_problems.of_silent_node(node.name, facts.recent_hangs)
-    return blocked or problems.of_node(facts.cluster, node)
+    return blocked or problems.of_node(facts.cluster, node, facts.hosts.services)
 
 
 def nodes(cluster: Cluster, app: Celery) -> tuple[NodeStatus, ...]:

@@ -781,3 +781,14 @@ def test_shows_recovered_message_and_slot_leaks() -> None:
     )
     node = next(node for node in found.to_json()["nodes"] if node["name"] == "cpu@localhost")
     assert node["stuck"]["last"][0]["id"] == "1"
+
+
+@pytest.mark.parametrize("state", ["unreachable", "no answer in time"])
+def test_does_not_advise_restarting_the_workers_of_a_dead_host(state: str) -> None:
+    control = Control()
+    control.stats = dict  # type: ignore[method-assign]
+    dead = collect(control, services=[ServiceStatus("localhost", "host", state, 0, 0)])
+    assert any("its host localhost does not answer either" in problem for problem in dead.problems)
+    assert [problem for problem in dead.problems if "cluster restart" in problem] == []
+    other = collect(control, services=[ServiceStatus("h2", "host", state, 0, 0)])
+    assert any("cluster restart" in problem for problem in other.problems)
