@@ -70,6 +70,8 @@ FREE_SPACE = "free up space on the host; `df -h` and `du -xhd3 / | sort -h | tai
 
 #: Role -> the hosts on which a run applies it.
 Plays = dict[str, list[str]]
+#: The `remedies` of the role `rabbitmq`. Running the failed command again does not fix an error that has one.
+_BROKER_REMEDY = re.compile(r"clusterkit broker (replace|remove|restart) ")
 
 
 class Task(StrEnum):
@@ -629,10 +631,13 @@ def _error(cluster: Cluster, outcome: Outcome, runner: Any, playbook: str, secre
             redacted(str(outcome.failures[0]), secrets),
             cluster,
         )
+    logs = cluster.command("cluster logs")
+    next_step = f"run the command again to resume; to see the services' logs, run `{logs}`"
+    if any(_BROKER_REMEDY.search(failure.message) for failure in outcome.failures):
+        next_step = "run the `clusterkit broker` command that the error names"
     return app_start_error(outcome, secrets) or PlaybookError(
         redacted("\n".join(map(str, deduplicate(outcome.failures))), secrets),
         outcome.plays,
-        next_step="run the command again to resume;"
-        f" to see the services' logs, run `{cluster.command('cluster logs')}`",
+        next_step=next_step,
         lost=(failure.host for failure in outcome.failures if failure.result.get("unreachable")),
     )

@@ -375,3 +375,17 @@ def test_a_retry_replaces_only_the_steps_of_the_retried_hosts() -> None:
     kept, old, new = (playbook.Step(f"Task {n}", "ping", host, {}) for n, host in enumerate("abb"))
     outcome = playbook.Outcome(steps=[old, kept]).retried(["b"], playbook.Outcome(steps=[new]))
     assert outcome.steps == [kept, new]
+
+
+@pytest.mark.parametrize("remedy", ["broker replace", "broker remove", "broker restart --host"])
+def test_does_not_advise_a_second_run_if_the_error_names_a_remedy(inventory: Inventory, remedy: str) -> None:
+    cluster = inventory.load()
+
+    def next_step(message: str) -> str:
+        outcome = playbook.Outcome(failures=[playbook.Failure("Check the node", "h2", {"msg": message})])
+        error = playbook._error(cluster, outcome, None, "converge", [])
+        assert isinstance(error, playbook.PlaybookError)
+        return error.next_step
+
+    assert "again" not in next_step(f"its host has no data: {cluster.command(remedy, 'h2')}")
+    assert "again" in next_step("the node does not respond")
