@@ -16,6 +16,7 @@ from clusterkit.ops.common.tables import new_table
 from clusterkit.ops.config import urls
 from clusterkit.ops.health.models import RETIRING
 from clusterkit.ops.health.preflight.report import Verdict
+from clusterkit.ops.state.sharing import host_ssh
 from clusterkit.runtime._util.durations import duration
 from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime.contract.cluster_file import ClusterFile
@@ -374,7 +375,10 @@ def _answers(probes: Probes, node: NodeStatus) -> str:
 
 def show_up(cluster: Cluster, summary: str, status: str, console: Console) -> None:
     """Print the URLs, a deployment's ``summary`` and next commands, including the command ``status``."""
-    for name, url in urls.pages(cluster).items():
+    pages = urls.pages(cluster)
+    if cluster.on_hosts and host_ssh.proxied(cluster, cluster.group("monitors")):
+        pages = {"flower": f"run `{cluster.command('flower')}`, which forwards the pages through the bastion"}
+    for name, url in pages.items():
         _print(console, name, url)
     _print(console, "up", summary, "green")
     show_next(cluster, status, console)

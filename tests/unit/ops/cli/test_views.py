@@ -19,6 +19,7 @@ from clusterkit.ops.health.status import Status
 from clusterkit.ops.operations.release.rollout import KnownRelease
 from clusterkit.ops.state.credentials.secrets import generate
 from clusterkit.ops.state.records import drain_marks, releases
+from clusterkit.ops.state.sharing import host_ssh
 from clusterkit.runtime.contract.replies import Leaks, Sizing
 
 if TYPE_CHECKING:
@@ -88,3 +89,19 @@ def test_shows_size_and_reason_of_autosizing_node() -> None:
     assert list(views.sizing_lines([node, replace(node, retiring=True), replace(node, sizing={})])) == [
         "cpu@h1: concurrency 4 (range 1 to 4, needs 7) for 2m, because 9 tasks waited, of 2 s each"
     ]
+
+
+@pytest.mark.component
+@pytest.mark.parametrize("options", [[], ["-o", "ProxyJump=bastion"]])
+def test_prints_no_address_that_is_behind_a_bastion(
+    inventory: Inventory, monkeypatch: pytest.MonkeyPatch, options: list[str]
+) -> None:
+    monkeypatch.setattr(host_ssh, "logins", lambda *_: {"h1": ["ssh", "-F", "none", *options, "h1"]})
+    cluster = inventory.load()
+    cluster.state_dir.mkdir(parents=True)
+    file = cluster_files.cluster_file(cluster, generate(), "producer", {})
+    cluster_files.write(file, cluster.state_dir / "client.json")
+    output = io.StringIO()
+    views.show_up(cluster, "no change", "cluster status", Console(file=output))
+    assert ("https://" in output.getvalue()) is not bool(options)
+    assert ("through the bastion" in output.getvalue()) is bool(options)
