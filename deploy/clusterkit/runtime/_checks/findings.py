@@ -52,6 +52,8 @@ class Rule:
     acceptable: bool
     explanation: str
     check: Check
+    plural: str
+    """What the subjects are, for a shortened list: "and 7 more cases"."""
 
     def apply(self, cluster: Cluster, manifest: Manifest) -> Finding | None:
         """Return the finding for the app that ``manifest`` describes, or None if nothing is concerned."""
@@ -65,7 +67,9 @@ class Rule:
 RULES: Final[dict[str, Rule]] = {}
 
 
-def rule(severity: Severity, title: str, *, fix: str, acceptable: bool = False) -> Callable[[Check], Check]:
+def rule(
+    severity: Severity, title: str, *, fix: str, acceptable: bool = False, plural: str = "cases"
+) -> Callable[[Check], Check]:
     """Return a decorator that registers a function, which yields a line for each task or setting concerned.
 
     The function's name, with dashes, is the finding's id. Inventories list ids, so never rename one. Its
@@ -79,7 +83,7 @@ def rule(severity: Severity, title: str, *, fix: str, acceptable: bool = False) 
             raise ValueError(f"two rules have the id {name}")
         explanation = inspect.cleandoc(check.__doc__ or "")
         may_accept = acceptable or severity != "error"
-        RULES[name] = Rule(name, severity, title, fix, may_accept, explanation, check)
+        RULES[name] = Rule(name, severity, title, fix, may_accept, explanation, check, plural)
         return check
 
     return register

@@ -117,7 +117,7 @@ class Report:
     def _paragraph(self, finding: Finding, *, short: bool) -> str:
         lines = list(finding.subjects)
         if short and len(lines) > _SHORT:
-            lines[_SHORT - 1 :] = [f"and {len(lines) - _SHORT + 1} more"]
+            lines[_SHORT - 1 :] = [f"and {len(lines) - _SHORT + 1} more {RULES[finding.id].plural}"]
         label = "accepted" if finding.id in self.accepted else finding.severity
         head = f"{label} {finding.id}: {finding.title}"
         return "\n  ".join([head, *lines, f"fix: {finding.fix}"])
@@ -142,7 +142,7 @@ def _cut(finding: Finding) -> Finding:
     first, *rest = finding.subjects
     if finding.severity != "warning" or len(rest) < _SHORT:
         return finding
-    return replace(finding, subjects=(first, f"and {len(rest)} more"))
+    return replace(finding, subjects=(first, f"and {len(rest)} more {RULES[finding.id].plural}"))
 
 
 def _mark(finding: Finding, subject: str) -> str:

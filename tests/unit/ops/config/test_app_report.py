@@ -203,7 +203,7 @@ def test_the_exit_code_follows_the_severity(
     )
     assert (text.exit_code, as_json.exit_code) == (code, code)
     omitted = 7 if limits == (4, 4) else 3  # a long warning shows one task, and an error five
-    assert (f"and {omitted} more" in text.stdout) is (limits != (None, None))
+    assert (f"and {omitted} more cases" in text.stdout) is (limits != (None, None))
     assert "docs/reference/differences.md" in text.stdout
     assert all(finding["id"] in text.stdout for finding in json.loads(as_json.stdout)["findings"])
 
@@ -221,3 +221,10 @@ def test_warns_that_an_adaptive_prefetch_defeats_priorities(
     assert subjects("priorities-and-prefetch", cluster, {"urgent": ["mail"]}) == expected
     from_redis = cluster.model_copy(update={"priority_order": "redis"})
     assert subjects("priorities-and-prefetch", from_redis, {}) == expected
+
+
+def test_says_what_a_shortened_finding_omits(inventory: Inventory) -> None:
+    degraded = {"celery": "5.4.0", "suspended": [f"guarantee {number}" for number in range(14)]}
+    report = Report.of(inventory.load(), limited() | {"degraded": degraded})
+    assert "and 14 more lines, each a guarantee that does not hold" in report.brief()
+    assert "more lines, each a guarantee that does not hold" in report.text()

@@ -102,6 +102,7 @@ def async_on_untested_celery(_: Cluster, manifest: Manifest) -> Iterator[str]:
     "some guarantees do not hold with the app's Celery version",
     fix=f"use {describe_tested()}; if a dependency pins another version, set `dependency_overrides`"
     " (docs/support.md)",
+    plural="lines, each a guarantee that does not hold",
 )
 def untested_celery(_: Cluster, manifest: Manifest) -> Iterator[str]:
     """The app runs in [degraded mode](../support.md#degraded-mode), on Celery's own worker and producer.
