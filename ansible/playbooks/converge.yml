@@ -1,7 +1,7 @@
 ---
 # Converges everything that does not run from a release.
 # First, so that the start-up logs of the other services are shipped too.
-- name: Logs to a collector
+- name: Logging
   ansible.builtin.import_playbook: log_shipping.yml
 
 - name: The servers
@@ -11,5 +11,5 @@
   ansible.builtin.import_playbook: proxy.yml
 
 # After the proxy, whose certificate the Alertmanagers use with each other.
-- name: Prometheus
+- name: Monitoring
   ansible.builtin.import_playbook: prometheus.yml

@@ -4,7 +4,7 @@
 - name: The packages
   ansible.builtin.import_playbook: packages.yml
 
-- name: Logs to a collector
+- name: Logging
   ansible.builtin.import_playbook: log_shipping.yml
 
 - name: Start the servers

@@ -1,6 +1,6 @@
 ---
 # Starts or stops shipping service logs to the inventory's collector.
-- name: Logs to a collector
+- name: Logging
   hosts: "{{ cluster_plays.logs | default('all') }}"
   gather_facts: false
   any_errors_fatal: true

@@ -1,6 +1,6 @@
 ---
 # Runs Prometheus and Alertmanager, or stops them if the inventory no longer has `prometheus: true`.
-- name: Prometheus
+- name: Monitoring
   hosts: "{{ cluster_plays.prometheus | default('monitors') }}"
   gather_facts: false
   any_errors_fatal: true

@@ -14,6 +14,7 @@ from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.config import monitoring, network, urls
 from clusterkit.ops.config.roles import prometheus as role
 from clusterkit.ops.inventory.loader import load
+from clusterkit.ops.remote import playbook
 from clusterkit.ops.state.credentials import app_environment, secrets
 
 if TYPE_CHECKING:
@@ -142,3 +143,10 @@ def test_alertmanager_peer_port_is_open_only_to_monitors() -> None:
     assert any(argument.startswith("--cluster.tls-config=") for argument in command)
     (opened,) = [rule for rule in network.firewall(cluster)[first] if rule["name"] == "alertmanager_peers"]
     assert (opened["sources"], opened["control"]) == (["192.0.2.2"], False)
+
+
+def test_no_phase_is_named_after_a_component_that_is_off(inventory: Inventory) -> None:
+    # These plays also run without the component, to remove it.
+    phases = " ".join(playbook.phases(inventory.load(), "up"))
+    assert "Prometheus" not in phases
+    assert "collector" not in phases
