@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 
     from rich.console import Console
 
+    from clusterkit.ops.common.progress import Detail
     from clusterkit.ops.inventory.model import Cluster
 
 _FILE: Final = "lock"
@@ -122,9 +123,12 @@ def cluster_lock(
 
 
 @contextlib.contextmanager
-def locked_progress(cluster: Cluster, action: str, phases: list[str], console: Console) -> Iterator[Progress]:
+def locked_progress(
+    cluster: Cluster, action: str, phases: list[str], console: Console, detail: Detail = "normal"
+) -> Iterator[Progress]:
     """Hold `cluster_lock`, and yield a progress display of ``phases`` titled "cluster NAME: ``action``"."""
-    with cluster_lock(cluster), Progress(f"cluster {cluster.name}: {action}", phases, console) as progress:
+    title = f"cluster {cluster.name}: {action}"
+    with cluster_lock(cluster), Progress(title, phases, console, detail=detail) as progress:
         yield progress
 
 

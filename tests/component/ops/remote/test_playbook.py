@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import signal
@@ -15,11 +16,13 @@ import psutil
 import pytest
 import yaml
 from harness import NOT_LINUX, WAIT_TIMEOUT, eventually
+from rich.console import Console
 from statehosts import PREAMBLE
 
 from clusterkit.ops.common import resources
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory import loader
+from clusterkit.ops.operations.deploy import down
 from clusterkit.ops.remote import orphans, playbook, stopping
 from clusterkit.ops.state import lock
 from clusterkit.runtime._deploy.environment import packed
@@ -389,3 +392,12 @@ def test_does_not_advise_a_second_run_if_the_error_names_a_remedy(inventory: Inv
 
     assert "again" not in next_step(f"its host has no data: {cluster.command(remedy, 'h2')}")
     assert "again" in next_step("the node does not respond")
+
+
+def test_down_and_destroy_print_no_ansible_task(inventory: Inventory) -> None:
+    cluster = with_playbook(inventory, {"name": "Stop a service", "raw": "true"})
+    output = io.StringIO()
+    down._run(cluster, "sample", Console(file=output))
+    steps = [line for line in output.getvalue().splitlines() if "waiting" not in line]
+    assert len(steps) == 2  # the title and the phase
+    assert "Stop a service" not in "".join(steps)
