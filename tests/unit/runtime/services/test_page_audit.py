@@ -4,23 +4,30 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from harness import eventually
 from livecluster import LiveCluster
 
+from clusterkit.ops.queues import dead_letters, transport
 from clusterkit.ops.remote import session
 from clusterkit.ops.state import audit
 from clusterkit.runtime._queues import pausing
+from clusterkit.runtime._queues.dead_message import DEAD, Selection
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.contract import counters, pauses
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
 from clusterkit.runtime.contract.store_keys import AUDIT
+from clusterkit.runtime.services.flower.failures import FailuresPage
+from clusterkit.runtime.services.flower.page import Page
 from clusterkit.runtime.services.flower.queues import QueuesPage
 from clusterkit.runtime.services.flower.site import Site
+
+OpenPage = Callable[[type[Page], dict[str, str]], Any]
 
 
 @pytest.fixture
@@ -30,30 +37,61 @@ def store(live: LiveCluster) -> Iterator[Any]:
         client.delete(AUDIT, pauses.PREFIX + "io", pauses.PREFIX + "cpu")
 
 
+@pytest.fixture
+def open_page(live: LiveCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> OpenPage:
+    """A function that returns a page of the administrator's Flower, for a request with some arguments."""
+    for role in ("flower", "retry"):
+        (tmp_path / role).write_text(json.dumps(live.file(role).to_json()))
+    monkeypatch.setenv(CONFIG_VARIABLE, str(tmp_path / "flower"))
+
+    def opened(kind: type[Page], arguments: dict[str, str]) -> Any:
+        page: Any = object.__new__(kind)
+        page.site = Site(str(tmp_path / "retry"), "http://127.0.0.1:1/api/")
+        page.application = SimpleNamespace(capp=session.operator_app(live.model))
+        page.request = SimpleNamespace(headers={"Authorization": "Basic YWRtaW46"})
+        page.get_body_argument = page.get_query_argument = arguments.get
+        page.get_argument = lambda name, default, **_: arguments.get(name, default)
+        return page
+
+    return opened
+
+
 @pytest.mark.usefixtures("store")
 @pytest.mark.parametrize(("queue", "outcome"), [("io", ("failed", 7)), ("cpu", ("ok", 0))])
 def test_a_pause_that_a_node_has_not_applied_is_not_audited_as_ok(
-    live: LiveCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, queue: str, outcome: tuple[str, int]
+    live: LiveCluster,
+    open_page: OpenPage,
+    monkeypatch: pytest.MonkeyPatch,
+    queue: str,
+    outcome: tuple[str, int],
 ) -> None:
     """The only node consumes `io`. It has reported recently, but does not answer."""
     report = counters.Report("prefork", "r1", 1, 0, ("io",), final=False, tasks={})
     counters.write(store_client(live.file("worker"), retry_for=0), "io@h1", report)
-    for role in ("flower", "retry"):
-        (tmp_path / role).write_text(json.dumps(live.file(role).to_json()))
-    monkeypatch.setenv(CONFIG_VARIABLE, str(tmp_path / "flower"))
     monkeypatch.setattr(pausing, "_REPLY_TIMEOUT", 0.1)
-    form = {"do": "pause", "queue": queue, "reason": "a test"}
-    page: Any = object.__new__(QueuesPage)
-    page.site = Site(str(tmp_path / "retry"), "http://127.0.0.1:1/api/")
-    page.application = SimpleNamespace(capp=session.operator_app(live.model))
-    page.request = SimpleNamespace(headers={"Authorization": "Basic YWRtaW46"})
-    page.get_body_argument = form.get
+    page = open_page(QueuesPage, {"do": "pause", "queue": queue, "reason": "a test"})
     shown = asyncio.run(page._audited(asyncio.run(page.action())))
     assert shown.startswith(f"Queue {queue} is paused.")
     assert session.merge_page_actions(live.model) == ""
     (entry,) = (entry for entry in audit.entries(live.model, 0) if f"queue pause {queue}" in entry.command)
     assert (entry.outcome, entry.code) == outcome
     assert ("io@h1 has not confirmed" in entry.error) is (queue == "io")
+
+
+def test_a_deletion_is_audited_with_the_ids_of_its_messages_whatever_the_form_says(
+    live: LiveCluster, store: Any, open_page: OpenPage
+) -> None:
+    with transport.connected(live.model) as connection:
+        connection.Producer().publish(
+            [[], {}, {}], routing_key=DEAD.queue, headers={"id": "real-id", "task": "tasks.real"}
+        )
+    ((_, letter),) = eventually(
+        lambda: list(dead_letters.read(live.model, Selection(source=DEAD), print)), what="it is queued"
+    )
+    form = {"do": "drop", "source": DEAD.name, "confirmed": "yes", "keys": f"{letter.key} gone"}
+    page = open_page(FailuresPage, form | {"names": "other-id", "task": "tasks.other"})
+    asyncio.run(page._audited(asyncio.run(page.action())))
+    assert json.loads(store.lindex(AUDIT, -1))["command"] == f"page: {DEAD.command('drop')} count=1 real-id"
 
 
 def test_the_store_keeps_only_the_newest_actions_once_the_log_has_them(live: LiveCluster, store: Any) -> None:

@@ -62,6 +62,8 @@ class Job:
     is_retry: bool
     keys: frozenset[str]
     seen: set[str] = field(default_factory=set)
+    removed: dict[str, tuple[str, str]] = field(default_factory=dict)
+    """The id and the task name of each message that was retried or deleted, by its key."""
     done: Replayed = field(default_factory=Replayed)
     warnings: list[str] = field(default_factory=list)
     error: ClusterkitError | None = None
@@ -178,7 +180,7 @@ class Index:
 
     def run(self, app: Celery, file: ClusterFile, job: Job) -> None:
         """Carry out ``job`` after all earlier jobs. A message is removed once its copy is confirmed."""
-        queue, removed = self.source.queue, set[str]()
+        queue = self.source.queue
         try:
             with (
                 self._acting,
@@ -198,12 +200,12 @@ class Index:
                     if not job.is_retry:
                         reader.remove(dead.message)
                     if not job.is_retry or results.replay(dead, destination, publisher, reader, job.done):
-                        removed.add(key)
+                        job.removed[key] = dead.name, dead.task
                     job.seen.add(key)
         except Exception as error:  # noqa: BLE001 - the page shows it
             job.error = _reported(error)
         if self.messages:
-            self.messages = [message for message in self.messages if message.key not in removed]
+            self.messages = [message for message in self.messages if message.key not in job.removed]
         job.ended = time.time()
 
 

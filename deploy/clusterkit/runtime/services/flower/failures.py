@@ -128,11 +128,9 @@ class FailuresPage(Page):
         source, is_retry = self.source, self.get_body_argument("do", "") != "drop"
         verb = "Retry" if is_retry else "Delete"
         command = source.command("retry" if is_retry else "drop").split()
-        command += [f"--{name}={value}" for name, value in self.filters.items() if name != "id"]
         if self.get_body_argument("confirmed", ""):
             self._job = Job(is_retry, frozenset(self.get_body_argument("keys").split()))
-            names = self.get_body_argument("names", "").split()
-            return Action((*command, f"count={len(self._job.keys)}", *names), "", verb)
+            return Action(tuple(command), "", verb)
         selected, note = await asyncio.to_thread(self._selected)
         if not selected:
             advice = f"select some that are still listed. {note}"
@@ -146,13 +144,12 @@ class FailuresPage(Page):
             if is_retry
             else "This cannot be undone: no backup is saved."
         )
-        names = [message.name for message in selected.values()] if len(selected) <= _SHOWN else []
         return Action(
             tuple(command),
             f"{verb} {counted(len(selected), source.noun)}?",
             verb,
             f"{'; '.join(counts)}. {effect} Later failures are not affected. {note}",
-            fields=(("keys", " ".join(selected)), ("names", " ".join(names))),
+            fields=(("keys", " ".join(selected)),),
         )
 
     def _selected(self) -> tuple[dict[str, DeadLetter], str]:
@@ -180,6 +177,13 @@ class FailuresPage(Page):
         if job.done.left and not (job.done.number or job.done.succeeded):
             raise BadInputError(f"every selected {self.source.noun} was skipped")
         return ""
+
+    def affected(self) -> list[str]:
+        """Return the number of messages that the job removed, and their ids or, if many, their tasks."""
+        removed = self._job.removed.values()
+        ids = [task_id for task_id, _ in removed]
+        tasks = sorted({task for _, task in removed})[:_SHOWN]
+        return [f"count={len(ids)}", *(ids if len(ids) <= _SHOWN else tasks)]
 
 
 def _progress(job: Job) -> dict[str, Any]:

@@ -106,6 +106,10 @@ class Page(BaseHandler):
         """
         raise NotImplementedError
 
+    def affected(self) -> list[str]:
+        """Return what `act` has changed, if only `act` can know. The audit log adds it to the command."""
+        return []
+
     def initialize(self, site: Site | None, admin: tuple[str, str]) -> None:
         """Store the connections, or else the URL and login of the administrator's Flower."""
         self._admin, self.may_act = admin, site is not None
@@ -187,9 +191,8 @@ class Page(BaseHandler):
 
     async def _audited(self, action: Action, *path: str) -> str:
         """Call `act`, and record it as an `AuditEntry` in the result store and in Flower's log."""
-        started, command = datetime.now().astimezone(), readable(AUDIT_PREFIX + shlex.join(action.command))
-        entry = {"since": started.isoformat(timespec="seconds"), "who": self.who, "command": command}
-        logger.warning("%s starts %s", self.who, command)
+        started = datetime.now().astimezone()
+        logger.warning("%s starts %s", self.who, readable(AUDIT_PREFIX + shlex.join(action.command)))
         result: dict[str, Any] = {"outcome": "failed", "code": 1}
         try:
             outcome = await self.act(*path)
@@ -201,6 +204,8 @@ class Page(BaseHandler):
             result |= {"code": error.exit_code, "error": readable(str(error).partition("\n")[0])}
             raise
         finally:
+            command = readable(AUDIT_PREFIX + shlex.join([*action.command, *self.affected()]))
+            entry = {"since": started.isoformat(timespec="seconds"), "who": self.who, "command": command}
             result |= {"seconds": round(time.time() - started.timestamp(), 1), "id": uuid.uuid4().hex}
             line, note = json.dumps(entry | result | {"pid": os.getpid()}), ""
             logger.warning("audit: %s", line)
