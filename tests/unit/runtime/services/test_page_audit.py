@@ -22,10 +22,12 @@ from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.contract import counters, pauses
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE
 from clusterkit.runtime.contract.store_keys import AUDIT
+from clusterkit.runtime.errors import ClusterkitError
 from clusterkit.runtime.services.flower.failures import FailuresPage
 from clusterkit.runtime.services.flower.page import Page
 from clusterkit.runtime.services.flower.queues import QueuesPage
 from clusterkit.runtime.services.flower.site import Site
+from clusterkit.runtime.services.flower.stack import StackPage
 
 OpenPage = Callable[[type[Page], dict[str, str]], Any]
 
@@ -103,3 +105,14 @@ def test_the_store_keeps_only_the_newest_actions_once_the_log_has_them(live: Liv
     assert session.merge_page_actions(live.model) == ""
     assert set(lines) <= set(audit.lines(live.model))
     assert [entry.decode() for entry in store.lrange(AUDIT, 0, -1)] == lines[200:]
+
+
+@pytest.mark.parametrize(
+    ("query", "commands"), [({}, []), ({"sample": "yes"}, ["page: task stack no-such-task --seconds=10"])]
+)
+def test_sampling_a_stack_is_audited(
+    store: Any, open_page: OpenPage, query: dict[str, str], commands: list[str]
+) -> None:
+    with pytest.raises(ClusterkitError):
+        asyncio.run(open_page(StackPage, query).contents("no-such-task"))
+    assert [json.loads(line)["command"] for line in store.lrange(AUDIT, 0, -1)] == commands

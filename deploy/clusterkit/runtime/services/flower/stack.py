@@ -11,7 +11,7 @@ from tornado import web
 
 from clusterkit.runtime._queues import running
 from clusterkit.runtime.contract.replies import stack_text
-from clusterkit.runtime.services.flower.page import Page
+from clusterkit.runtime.services.flower.page import Action, Page
 
 
 class StackPage(Page):
@@ -28,6 +28,17 @@ class StackPage(Page):
 
     async def contents(self, *path: str) -> dict[str, Any]:
         """Return the task with its stack, and its samples as a file for speedscope."""
-        seconds = self.seconds if self.get_query_argument("sample", "") else 0
-        task = await asyncio.to_thread(running.stack, self.capp, self.site.store, path[0], seconds)
+        if self.get_query_argument("sample", ""):
+            command = ("task", "stack", *path, f"--seconds={self.seconds}")
+            await self._audited(Action(command, "", "Sample"), *path)
+            task = self._sampled
+        else:
+            task = await asyncio.to_thread(running.stack, self.capp, self.site.store, path[0], 0)
         return {"task": task, "speedscope": base64.b64encode(running.speedscope(task).encode()).decode()}
+
+    async def act(self, *path: str) -> str:
+        """Sample the task. This is audited because it gives the worker work, unlike other views."""
+        self._sampled = await asyncio.to_thread(
+            running.stack, self.capp, self.site.store, path[0], self.seconds
+        )
+        return ""
