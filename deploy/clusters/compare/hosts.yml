@@ -7,5 +7,4 @@ all:
     brokers: {hosts: {localhost: {}}}
     results: {hosts: {localhost: {}}}
     workers: {hosts: {localhost: {}}}
-    schedulers: {hosts: {localhost: {}}}
     monitors: {hosts: {localhost: {}}}

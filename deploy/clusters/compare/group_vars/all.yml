@@ -5,6 +5,7 @@ app_source: deploy/clusterkit/extras/comparison
 
 service_backend: supervisor
 port_base: 23000
+external_scheduler: true  # the app has no schedule, so no scheduler is started
 
 default_queue: prefork
 queues:
