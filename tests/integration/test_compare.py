@@ -74,6 +74,19 @@ def test_all_systems_produce_the_same_results(comparing: LocalCluster, names: tu
     assert files == {report.PAGE, report.PICTURE, report.TABLE, report.DATA}
 
 
+def test_prints_each_table_before_it_measures_the_next_workload(comparing: LocalCluster) -> None:
+    command = [str(BIN / "clusterkit"), "compare", "--cluster", str(comparing.directory), "--work", "cpu"]
+    output = subprocess.check_output(
+        [*command, "--only", "threading", "--repeats", "1"],
+        cwd=ROOT,
+        env=ENVIRONMENT,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=MAKE_TIMEOUT,
+    )
+    assert output.index("count the primes") < output.index("mandelbrot")
+
+
 def test_kept_cluster_refuses_functions_that_are_not_allowed(comparing: LocalCluster) -> None:
     app = client.connect(path=comparing.home / "client.json")
     with pytest.raises(TaskFailedError, match="may not be called here"):

@@ -28,7 +28,10 @@ def compare(
     ] = "[]",
     work: Annotated[Selection, typer.Option(help="Built-in workload to run.")] = "all",
     only: Annotated[list[str] | None, typer.Option(help="Run only these systems (comma-separated).")] = None,
-    calls: Annotated[int | None, typer.Option("-n", "--calls", min=1, help="Calls per workload.")] = None,
+    calls: Annotated[
+        int | None,
+        typer.Option("-n", "--calls", min=1, help="Calls per round. Default: sized to this machine."),
+    ] = None,
     repeats: Annotated[int, typer.Option(min=1, help="Number of rounds; the median is shown.")] = 3,
     concurrency: Annotated[
         int | None, typer.Option(min=1, help="Concurrent calls. Default: each pool's `auto` value.")
@@ -47,6 +50,7 @@ def compare(
     \b
     Examples:
       clusterkit compare
+      clusterkit compare -n 60      # the long form: steadier figures, in a few minutes
       clusterkit compare --work cpu --only multiprocessing,prefork --repeats 5
       clusterkit compare mymodule:resize --args '["picture.png", 200]'      # the same arguments in every call
       clusterkit compare mymodule:resize --args '[["a.png", 200], ["b.png", 200]]' -n 40   # 40 calls in total
@@ -62,11 +66,13 @@ def compare(
     wanted = runs.Wanted(work, names, repeats, calls, concurrency, function, arguments, keep)
     if cluster == "compare":
         _provide_inventory()
-    comparison, directory = runs.run(load(cluster), wanted, stderr)
+    comparison, directory = runs.run(
+        load(cluster), wanted, stderr, lambda work: None if as_json else tables.show(work, stdout)
+    )
     if as_json:
         print_json({**comparison.to_json(), "directory": str(directory)})
     else:
-        tables.show(comparison, stdout)
+        tables.show_legend(comparison, stdout)
         for file in (report.PAGE, report.PICTURE, report.TABLE):
             print_line(directory / file)
     if comparison.problems:

@@ -18,7 +18,9 @@ if TYPE_CHECKING:
 _WIDTH, _NAMES, _GAP, _VALUE = 960, 150, 14, 84
 _ROW, _BAR, _HEAD, _FOOT = 19, 13, 50, 18
 _TOP: Final = 10
-_LEGEND: Final = "grey: the plain loop; blue: local pools; green: Celery's pools"
+_LEGEND: Final = (
+    "grey: the plain loop; blue: local pools; green: Celery's pools; line: slowest to fastest round"
+)
 
 #: Per panel: the title, the value of a bar, its pale part, and the number format.
 _PANELS: Final[
@@ -43,6 +45,7 @@ _STYLE: Final = """
 .cmp .title { font-size:14px; font-weight:600 } .cmp .bad { fill:var(--bad) }
 .cmp .plain { fill:var(--plain) } .cmp .local { fill:var(--local) } .cmp .celery { fill:var(--celery) }
 .cmp .servers { fill:var(--ground); fill-opacity:.55 } .cmp .one { stroke:var(--ink); stroke-dasharray:2 3 }
+.cmp .spread { stroke:var(--ink) }
 """
 
 
@@ -85,6 +88,8 @@ def _panel(compared: Compared, number: int, first: int) -> str:
     left = _NAMES + number * _PANEL_WIDTH
     max_width = _PANEL_WIDTH - _GAP - _VALUE
     largest = max((value(result) for result in compared.ran), default=0.0) or 1.0
+    if not number:
+        largest = max((max(result.rates) for result in compared.ran), default=1.0)
     parts = [f'<text x="{left:.1f}" y="{first - 10}">{title}</text>']
     for row, result in enumerate(compared.measurements):
         if not result.ran or result.problem:
@@ -100,6 +105,8 @@ def _panel(compared: Compared, number: int, first: int) -> str:
         text = form.format(value(result))
         if not number:
             text = f"{text} ({compared.times(result):.1f}x)"
+            start, width = (rate / largest * max_width for rate in (min(result.rates), max(result.rates)))
+            parts.append(f'<path class="spread" d="M{left + start:.1f} {y + _BAR / 2}H{left + width:.1f}"/>')
         parts.append(f'<text x="{left + width + 4:.1f}" y="{y + _BAR - 2}">{text}</text>')
     if not number:  # mark the rate of the plain loop
         x = left + value(compared.plain) / largest * max_width

@@ -41,6 +41,8 @@ class Child:
         return self
 
     def __exit__(self, *_: object) -> None:
+        if self._process.returncode is not None:
+            return  # its process id may have been reused
         for process in usage.tree(self.pid):
             with contextlib.suppress(psutil.Error):
                 process.kill()
@@ -61,6 +63,7 @@ class Child:
         try:
             line = self._lines.get(timeout=timeout)
         except queue.Empty:
+            self.__exit__()  # a late reply would be taken for the answer to the next request
             raise ChildError(f"the benchmark process timed out after {timeout:.0f} s") from None
         if not line:
             self._stderr_reader.join(1)  # with a timeout, because a grandchild may keep the pipe open
@@ -70,6 +73,10 @@ class Child:
     def request(self, line: str, timeout: float) -> dict[str, Any]:
         """Send `line` and return the JSON reply. Raise `ChildError` if the process fails or times out."""
         self.send(line)
+        return self.reply(timeout)
+
+    def reply(self, timeout: float) -> dict[str, Any]:
+        """Return the next JSON reply. Raise `ChildError` if the process fails or times out."""
         response: dict[str, Any] = json.loads(self.read_line(timeout))
         if "error" in response:
             raise ChildError(response["error"])

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import statistics
+import time
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
@@ -16,7 +18,7 @@ from clusterkit.extras.comparison.app import AWAIT, CALL
 from clusterkit.runtime.errors import TaskFailedError
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
     import psutil
 
@@ -44,14 +46,31 @@ class Setting:
     cluster: Cluster
 
 
-@dataclass
-class _Trial:
-    """One system under benchmark: its processes, each round's measurements, and its error if it failed."""
+@dataclass(frozen=True)
+class System:
+    """A running system: the process that makes its calls, and the ids of its worker nodes and servers."""
 
     variant: Variant
+    at_once: int
     child: Child
     nodes: list[int]
     servers: list[int]
+
+    def own(self) -> list[psutil.Process]:
+        """Return the calling process and the workers."""
+        return [process for pid in (self.child.pid, *self.nodes) for process in usage.tree(pid)]
+
+    def shared(self) -> list[psutil.Process]:
+        """Return the processes of the broker and the result store."""
+        return [process for pid in self.servers for process in usage.tree(pid)]
+
+
+@dataclass
+class _Trial:
+    """One system on one workload: each round's measurements, and its error if it failed."""
+
+    system: System
+    calls: int
     seconds: list[float] = field(default_factory=list)
     queued: list[float] = field(default_factory=list)
     processor: list[float] = field(default_factory=list)
@@ -60,32 +79,48 @@ class _Trial:
     digests: list[str] = field(default_factory=list)
     problem: str = ""
 
-    def own(self) -> list[psutil.Process]:
-        return [process for pid in (self.child.pid, *self.nodes) for process in usage.tree(pid)]
 
-    def shared(self) -> list[psutil.Process]:
-        return [process for pid in self.servers for process in usage.tree(pid)]
-
-
-def compare(work: Work, variants: Sequence[Variant], setting: Setting, progress: Progress) -> Compared:
-    """Benchmark `work` on each system in `variants`. Raise `TaskFailedError` if it fails in a plain loop."""
+@contextlib.contextmanager
+def started(variants: Sequence[Variant], setting: Setting) -> Iterator[list[System]]:
+    """Start a process for each of `variants`, all at once, and yield the systems."""
+    cluster, systems = setting.cluster, []
     with contextlib.ExitStack() as stack:
-        trials = []
         for variant in variants:
-            progress.doing(f"{variant.title}: warming up")
-            trials.append(_prepare(variant, work, setting, stack))
-        plain = trials[0]
-        for number in range(1, setting.rounds + 1):
-            for trial in trials:
-                progress.doing(f"round {number} of {setting.rounds}: {trial.variant.title}")
-                _measure(trial, _round_timeout(plain))
-            _check_baseline(plain, work)
-            progress.done(f"{work.name}, round {number} of {setting.rounds}")
+            at_once = variant.at_once(setting.cores, setting.concurrency)
+            job = {
+                "variant": variant.name,
+                "at_once": at_once,
+                "paths": setting.paths,
+                "client_file": str(cluster.state_dir / "client.json"),
+                "task": AWAIT if variant.kind == "coroutines" else CALL,
+            }
+            child = stack.enter_context(Child("runner"))
+            child.send(json.dumps(job))
+            nodes = usage.of_node(cluster, variant.name) if variant.celery else []
+            servers = usage.of_servers(cluster) if variant.celery else []
+            systems.append(System(variant, at_once, child, nodes, servers))
+        yield systems
+
+
+def compare(work: Work, systems: Sequence[System], setting: Setting, progress: Progress) -> Compared:
+    """Benchmark `work` on each of `systems`. Raise `TaskFailedError` if it fails in a plain loop."""
+    progress.doing("warming up")
+    trials = _warm_up(systems, work)
+    plain = trials[0]
+    start, foreign = time.monotonic(), usage.foreign_seconds(setting.cluster)
+    for number in range(1, setting.rounds + 1):
         for trial in trials:
-            _verify_results(trial, plain)
+            progress.doing(f"round {number} of {setting.rounds}: {trial.system.variant.title}")
+            _measure(trial, _round_timeout(plain))
         _check_baseline(plain, work)
-        measurements = tuple(_summarize(trial, work, setting) for trial in trials)
-    return Compared(work.name, work.limit, work.what, measurements)
+    foreign = usage.foreign_seconds(setting.cluster) - foreign
+    share = foreign / (setting.cores * (time.monotonic() - start))
+    for trial in trials:
+        _verify_results(trial, plain)
+    _check_baseline(plain, work)
+    return Compared(
+        work.name, work.limit, work.what, tuple(map(_summarize, trials)), min(max(share, 0.0), 1.0)
+    )
 
 
 def sized(work: Work, setting: Setting) -> Work:
@@ -94,47 +129,35 @@ def sized(work: Work, setting: Setting) -> Work:
     Raises:
         TaskFailedError: The workload's function failed in the trial run.
     """
-    with contextlib.ExitStack() as stack:
-        trial = _prepare(VARIANTS[0], work, setting, stack)
+    with started(VARIANTS[:1], setting) as systems:
+        (trial,) = _warm_up(systems, work)
         _measure(trial, _FIRST_TIMEOUT)
         _check_baseline(trial, work)
         return work.filled(workloads.own_count(trial.seconds[0] / len(work.calls)))
 
 
-def _prepare(variant: Variant, work: Work, setting: Setting, stack: contextlib.ExitStack) -> _Trial:
-    child = stack.enter_context(Child("runner"))
-    cluster = setting.cluster
-    trial = _Trial(
-        variant,
-        child,
-        usage.of_node(cluster, variant.name) if variant.celery else [],
-        usage.of_servers(cluster) if variant.celery else [],
-    )
-    job = {
-        "variant": variant.name,
-        "function": work.function,
-        "calls": work.calls,
-        "at_once": variant.at_once(setting.cores, setting.concurrency),
-        "paths": setting.paths,
-        "client_file": str(cluster.state_dir / "client.json"),
-        "task": AWAIT if variant.kind == "coroutines" else CALL,
-    }
-    child.send(json.dumps(job))
-    try:
-        child.request("warm", _FIRST_TIMEOUT)
-    except ChildError as error:
-        trial.problem = str(error)
-    return trial
+def _warm_up(systems: Sequence[System], work: Work) -> list[_Trial]:
+    trials = []
+    for system in systems:  # nothing is timed, so all systems warm up at once
+        calls = work.calls_for(system.at_once)
+        system.child.send(f"warm {json.dumps([work.function, calls])}")
+        trials.append(_Trial(system, len(calls)))
+    for trial in trials:
+        try:
+            trial.system.child.reply(_FIRST_TIMEOUT)
+        except ChildError as error:
+            trial.problem = str(error)
+    return trials
 
 
 def _measure(trial: _Trial, timeout: float) -> None:
     if trial.problem:
         return
     try:
-        shared = usage.processor_seconds(trial.shared())
-        with usage.Usage(trial.own) as own:
-            response = trial.child.request("run", timeout)
-        shared = usage.processor_seconds(trial.shared()) - shared
+        shared = usage.processor_seconds(trial.system.shared())
+        with usage.Usage(trial.system.own) as own:
+            response = trial.system.child.request("run", timeout)
+        shared = usage.processor_seconds(trial.system.shared()) - shared
     except ChildError as error:
         trial.problem = str(error)
         return
@@ -153,17 +176,17 @@ def _verify_results(trial: _Trial, plain: _Trial) -> None:
     if trial.problem:
         return
     try:
-        trial.digests = trial.child.request("digests", _TIMEOUT)["digests"]
+        trial.digests = trial.system.child.request("digests", _TIMEOUT)["digests"]
     except ChildError as error:
         trial.problem = f"cannot compare the results as JSON: {error}"
         return
-    if len(trial.digests) != len(plain.digests):
-        trial.problem = f"{len(trial.digests)} results, not the plain loop's {len(plain.digests)}"
+    if len(trial.digests) != trial.calls:
+        trial.problem = f"{len(trial.digests)} results of {trial.calls} calls"
         return
-    pairs = zip(trial.digests, plain.digests, strict=True)
+    pairs = zip(trial.digests, itertools.cycle(plain.digests))  # see `Work.calls_for`
     differ = [number for number, (own, expected) in enumerate(pairs) if own != expected]
     if differ:
-        count = f"{len(differ)} of {len(plain.digests)} results"
+        count = f"{len(differ)} of {trial.calls} results"
         trial.problem = f"{count} differ from the plain loop's, starting with call {differ[0] + 1}"
 
 
@@ -175,9 +198,8 @@ def _check_baseline(plain: _Trial, work: Work) -> None:
         )
 
 
-def _summarize(trial: _Trial, work: Work, setting: Setting) -> Measurement:
-    variant, calls = trial.variant, len(work.calls)
-    at_once = variant.at_once(setting.cores, setting.concurrency)
+def _summarize(trial: _Trial) -> Measurement:
+    variant, at_once, calls = trial.system.variant, trial.system.at_once, trial.calls
     result = Measurement(variant.name, variant.title, variant.kind, at_once, calls, problem=trial.problem)
     if not trial.seconds:
         return result
@@ -188,4 +210,6 @@ def _summarize(trial: _Trial, work: Work, setting: Setting) -> Measurement:
         servers=statistics.median(trial.server_processor) / calls,
         queued=statistics.median(trial.queued),
         memory=trial.memory,
+        rates=tuple(calls / seconds for seconds in trial.seconds),
+        processors=tuple(seconds / calls for seconds in trial.processor),
     )

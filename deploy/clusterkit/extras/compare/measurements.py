@@ -16,7 +16,7 @@ from clusterkit.ops.common import resources
 from clusterkit.ops.inventory.model import POOLS
 
 MEGABYTE: Final = 1_000_000
-#: Rates are unreliable if the plain loop spent this fraction of its time waiting for a core.
+#: Rates are unreliable if other programs took this fraction of the CPU.
 DISTURBED: Final = 0.15
 #: The packages whose versions the report lists.
 _PACKAGES: Final = ("celery", "kombu", "gevent", "eventlet")
@@ -34,6 +34,8 @@ class Measurement:
         servers: The CPU time that the broker and the result store used per call.
         queued: How long the process that made the calls waited for a free CPU core.
         memory: The peak memory use, in bytes.
+        rates: The calls per second of each round.
+        processors: The CPU time per call of each round.
         problem: A description of an error or of wrong results; otherwise empty.
     """
 
@@ -47,6 +49,8 @@ class Measurement:
     servers: float = 0.0
     queued: float = 0.0
     memory: int = 0
+    rates: tuple[float, ...] = ()
+    processors: tuple[float, ...] = ()
     problem: str = ""
 
     @property
@@ -72,12 +76,16 @@ class Measurement:
 
 @dataclass(frozen=True)
 class Compared:
-    """The measurements of all benchmarked systems (variants) on one workload."""
+    """The measurements of all benchmarked systems (variants) on one workload.
+
+    `foreign` is the fraction of the machine's CPU time that other programs took meanwhile.
+    """
 
     work: str
     limit: str
     what: str
     measurements: tuple[Measurement, ...]
+    foreign: float = 0.0
 
     @property
     def plain(self) -> Measurement:
@@ -88,10 +96,15 @@ class Compared:
         """Return the throughput of `result` as a multiple of the throughput of a plain Python loop."""
         return result.rate / self.plain.rate if self.plain.rate else 0.0
 
+    def spread(self, result: Measurement) -> tuple[float, float]:
+        """Return the lowest and highest `times` that any round of `result` and any of the loop give."""
+        plain = self.plain.rates
+        return min(result.rates) / max(plain), max(result.rates) / min(plain)
+
     @property
     def disturbed(self) -> float:
-        """The fraction of its time that the baseline loop waited for a CPU core; high on a busy machine."""
-        return self.plain.queued / self.plain.seconds if self.plain.seconds else 0.0
+        """The fraction of the CPU that other programs took, from the machine or from the baseline loop."""
+        return max(self.foreign, self.plain.queued / self.plain.seconds if self.plain.seconds else 0.0)
 
     @property
     def quiet(self) -> bool:
@@ -100,13 +113,8 @@ class Compared:
 
     @property
     def ran(self) -> list[Measurement]:
-        """The measurements of the systems that completed the workload, fastest first."""
-        return sorted((result for result in self.measurements if result.ran), key=lambda result: -result.rate)
-
-    @property
-    def sound(self) -> list[Measurement]:
-        """The measurements of the systems that returned the same results as the baseline, fastest first."""
-        return [result for result in self.ran if not result.problem]
+        """The measurements of the systems that completed the workload."""
+        return [result for result in self.measurements if result.ran]
 
 
 @dataclass(frozen=True)
@@ -155,6 +163,8 @@ class Comparison:
 def _row(compared: Compared, result: Measurement) -> dict[str, Any]:
     return {
         **asdict(result),
+        "rates": list(result.rates),
+        "processors": list(result.processors),
         "rate": round(result.rate, 2),
         "times_plain": round(compared.times(result), 3),
         "cores_used": round(result.cores, 2),

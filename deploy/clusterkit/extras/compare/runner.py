@@ -1,7 +1,8 @@
 """Run one benchmarked system in a process of its own, so that its CPU time and memory can be measured.
 
-The first input line is the job as JSON: `{"variant": "threading", "function": "module:function", ...}`. Each
-further line is a command, answered in JSON: `warm` warms up, `run` times the calls, `digests` hashes results.
+The first input line is the job as JSON: `{"variant": "threading", "at_once": 10, ...}`. Each further line is
+a command, answered in JSON: `warm [FUNCTION, CALLS]` selects a workload and warms up, `run` times its calls,
+and `digests` hashes their results.
 """
 
 from __future__ import annotations
@@ -20,15 +21,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     Calls = Sequence[Sequence[Any]]
-    #: Runs the calls and returns their results in order.
-    Map = Callable[[Calls], list[Any]]
+    #: Calls a function (`module:function`) with each list of arguments, and returns the results in order.
+    Map = Callable[[str, Calls], list[Any]]
 
 
 @contextlib.contextmanager
-def plain(job: dict[str, Any]) -> Iterator[Map]:
+def plain(_job: dict[str, Any]) -> Iterator[Map]:
     """Yield a function that makes the job's calls one after another: the benchmark's baseline."""
-    target = comparison.resolve(job["function"])
-    yield lambda calls: [target(*arguments) for arguments in calls]
+    yield lambda function, calls: [comparison.invoke(function, arguments) for arguments in calls]
 
 
 @contextlib.contextmanager
@@ -38,7 +38,7 @@ def executor(job: dict[str, Any]) -> Iterator[Map]:
 
     create = futures.ThreadPoolExecutor if job["variant"] == "threading" else futures.ProcessPoolExecutor
     with create(job["at_once"]) as pool:
-        yield lambda calls: list(pool.map(comparison.invoke, [job["function"]] * len(calls), calls))
+        yield lambda function, calls: list(pool.map(comparison.invoke, [function] * len(calls), calls))
 
 
 @contextlib.contextmanager
@@ -48,8 +48,8 @@ def ppft(job: dict[str, Any]) -> Iterator[Map]:
 
     server = pp.Server(ncpus=job["at_once"], ppservers=())
 
-    def submit_all(calls: Calls) -> list[Any]:
-        pending = [server.submit(_invoke, (job["function"], list(arguments))) for arguments in calls]
+    def submit_all(function: str, calls: Calls) -> list[Any]:
+        pending = [server.submit(_invoke, (function, list(arguments))) for arguments in calls]
         return [wait() for wait in pending]
 
     try:
@@ -74,9 +74,9 @@ def celery(job: dict[str, Any]) -> Iterator[Map]:
 
     app = client.connect(path=Path(job["client_file"]))
 
-    def submit_all(calls: Calls) -> list[Any]:
+    def submit_all(function: str, calls: Calls) -> list[Any]:
         tasks = (
-            app.signature(job["task"], (job["function"], list(arguments)), queue=job["variant"])
+            app.signature(job["task"], (function, list(arguments)), queue=job["variant"])
             for arguments in calls
         )
         # No timeout: the parent process enforces one by killing this process.
@@ -104,7 +104,8 @@ def main() -> None:
     os.dup2(2, 1)
     job = json.loads(sys.stdin.readline())
     comparison.add_paths(job["paths"])
-    calls = job["calls"]
+    function = ""
+    calls: Calls = []
     results: list[Any] = []
 
     def respond(**values: Any) -> None:
@@ -113,16 +114,18 @@ def main() -> None:
 
     try:
         with _SYSTEMS.get(job["variant"], celery)(job) as do:
-            for command in sys.stdin:
+            for line in sys.stdin:
+                command, _, workload = line.strip().partition(" ")
                 started = time.perf_counter()
-                match command.strip():
+                match command:
                     case "warm":
+                        function, calls = json.loads(workload)
                         # One call per worker, so that all of them have started and imported the function.
-                        do(calls[: max(job["at_once"], 1)])
+                        do(function, calls[: max(job["at_once"], 1)])
                         respond()
                     case "run":
                         queued = _queued()
-                        results = do(calls)
+                        results = do(function, calls)
                         respond(seconds=time.perf_counter() - started, queued=_queued() - queued)
                     case "digests":
                         respond(digests=[comparison.digest(result) for result in results])

@@ -7,7 +7,7 @@ import json
 import os
 import sysconfig
 import time
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -25,11 +25,11 @@ from clusterkit.ops.remote import session
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from rich.console import Console
 
-    from clusterkit.extras.compare.variants import Variant
+    from clusterkit.extras.compare.measurements import Compared
     from clusterkit.extras.compare.workloads import Selection, Work
     from clusterkit.ops.inventory.model import Cluster
 
@@ -53,8 +53,12 @@ class Wanted:
     keep: bool = False
 
 
-def run(cluster: Cluster, wanted: Wanted, console: Console) -> tuple[Comparison, Path]:
+def run(
+    cluster: Cluster, wanted: Wanted, console: Console, show: Callable[[Compared], None]
+) -> tuple[Comparison, Path]:
     """Run the comparison, write its report, and return the results and the report's directory.
+
+    ``show`` gets each workload's results as soon as they are measured.
 
     Raises:
         BadInputError: An option is invalid.
@@ -75,17 +79,19 @@ def run(cluster: Cluster, wanted: Wanted, console: Console) -> tuple[Comparison,
     with signals_interrupt(), contextlib.ExitStack() as stack:
         on_cluster = any(variant.celery for variant in variants)
         brokers = stack.enter_context(_celery(cluster, wanted, console)) if on_cluster else {}
-        planned = custom or stack.enter_context(_builtin_workloads(wanted))
+        planned = custom or stack.enter_context(_builtin_workloads(wanted, cores))
         if on_cluster:
             _allow(cluster, planned, setting.paths)
-        names = [work.name for work in planned]
-        progress = stack.enter_context(Progress(_title(variants, cores), names, console))
-        found = []
+        systems = stack.enter_context(measure.started(variants, setting))
+        works = []
         for work in planned:
-            progress.start(work.name)
-            found.append(measure.compare(work, variants, setting, progress))
-    compared = Comparison(started, cores, wanted.rounds, machine(brokers), tuple(found))
-    compared = replace(compared, reading=tuple(summary.sentences(compared)))
+            with Progress(_title(len(systems), cores), [work.name], console) as progress:
+                progress.start(work.name)
+                works.append(measure.compare(work, systems, setting, progress))
+            show(works[-1])
+    compared = Comparison(
+        started, cores, wanted.rounds, machine(brokers), tuple(works), summary.paragraphs(works)
+    )
     stamp = time.strftime("%Y%m%d-%H%M%S", time.localtime(started))
     directory = cluster.state_dir / "compare" / stamp
     report.write(compared, directory)
@@ -101,8 +107,8 @@ def _check_cluster(cluster: Cluster) -> None:
         )
 
 
-def _title(variants: Sequence[Variant], cores: int) -> str:
-    return f"compare {len(variants)} systems on {cores} {'core' if cores == 1 else 'cores'}"
+def _title(systems: int, cores: int) -> str:
+    return f"compare {systems} systems on {cores} {'core' if cores == 1 else 'cores'}"
 
 
 def _paths() -> tuple[str, ...]:
@@ -111,13 +117,15 @@ def _paths() -> tuple[str, ...]:
 
 
 @contextlib.contextmanager
-def _builtin_workloads(wanted: Wanted) -> Iterator[list[Work]]:
+def _builtin_workloads(wanted: Wanted, cores: int) -> Iterator[list[Work]]:
     """Yield the built-in workloads. Meanwhile, serve the test website that the crawl workload fetches."""
-    cpu = workloads.cpu_works(wanted.calls) if wanted.selection != "io" else []
+    cpu = []
+    if wanted.selection != "io":
+        cpu = workloads.cpu_works(wanted.calls) if wanted.calls else workloads.sized_cpu_works(cores)
     if wanted.selection == "cpu":
         yield cpu
         return
-    pages = wanted.calls or workloads.CALLS
+    pages = wanted.calls or workloads.PAGES
     with Child("site", str(workloads.PAGE_DELAY), str(pages)) as site:
         try:
             url = site.read_line(_SITE_START)
@@ -126,7 +134,7 @@ def _builtin_workloads(wanted: Wanted) -> Iterator[list[Work]]:
                 f"the test website of the crawl workload did not start: {error}",
                 next_step="try again, or skip that workload with clusterkit compare --work cpu",
             ) from error
-        yield [*cpu, workloads.crawl(url, pages)]
+        yield [*cpu, workloads.crawl(url, wanted.calls)]
 
 
 def _allow(cluster: Cluster, planned: Sequence[Work], paths: Sequence[str]) -> None:

@@ -1,95 +1,85 @@
-"""Summarize the measurements of a comparison in sentences."""
+"""Draw conclusions from the measurements of a workload.
+
+Two runs on one machine must not contradict each other. So a conclusion has to hold for every round, opposite
+conclusions have a gap between their thresholds, and none is drawn on a busy machine.
+"""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
-
-from clusterkit.extras.compare.measurements import MEGABYTE
+from typing import TYPE_CHECKING, Final, Literal
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from clusterkit.extras.compare.measurements import Compared, Comparison, Measurement
+    from clusterkit.extras.compare.measurements import Compared, Measurement
 
-#: A variant with this fraction of the best rate counts as fastest too.
-_CLOSE: Final = 0.9
-#: A speedup up to this factor counts as no gain.
-_NO_FASTER: Final = 1.25
-#: A call that uses at least this fraction of a core is CPU-bound.
-_BUSY: Final = 0.75
-#: A call that uses at most this fraction of a core is I/O-bound.
-_WAITS: Final = 0.5
+Verdict = Literal["faster", "no gain", "unclear"]
+
+#: With fewer rounds, their spread says too little.
+MIN_ROUNDS: Final = 3
+#: As multiples of the plain loop's rate: the most that counts as no gain, and the least that is faster.
+NO_GAIN, FASTER = 1.2, 1.35
+#: The largest share of CPU time in an I/O-bound call, and the smallest in a CPU-bound call.
+_WAITS, _COMPUTES = 0.4, 0.75
+_HEADINGS: Final[dict[Verdict, str]] = {
+    "faster": "Faster than the plain loop in every round",
+    "no gain": "Little or no gain in any round",
+    "unclear": "No conclusion, because the rounds disagree or the gain is small",
+}
 
 
-def sentences(comparison: Comparison) -> Iterator[str]:
-    """Yield a summary paragraph for each workload on which at least two systems returned correct results."""
-    compared = [work for work in comparison.works if len(work.sound) > 1]
-    disturbed = [work for work in compared if not work.quiet]
-    if disturbed:
-        most = max(work.disturbed for work in disturbed)
-        names = " and ".join(work.work for work in disturbed)
+def verdict(compared: Compared, result: Measurement) -> Verdict:
+    """Return how the rate of `result` compares with the plain loop's, whichever rounds are paired."""
+    lowest, highest = compared.spread(result)
+    if lowest >= FASTER:
+        return "faster"
+    return "no gain" if highest <= NO_GAIN else "unclear"
+
+
+def paragraphs(works: Iterable[Compared]) -> tuple[str, ...]:
+    """Return the conclusions as one paragraph for each workload that has any."""
+    return tuple(f"{work.work}: {text}" for work in works if (text := " ".join(sentences(work))))
+
+
+def sentences(compared: Compared) -> Iterator[str]:
+    """Yield the conclusions about the systems that returned correct results, or why there are none."""
+    others = [result for result in compared.ran if result is not compared.plain and not result.problem]
+    if not others:
+        return
+    if not compared.quiet:
         yield (
-            f"The machine was busy: the plain loop waited up to {most:.0%} of its time for a core."
-            f" The rates of {names} are unreliable; CPU time and memory are still valid."
+            f"No conclusion: the machine was busy, and other programs took {compared.disturbed:.0%} of the"
+            " CPU. Run the comparison again when the machine is idle."
         )
-    for work in compared:
-        rates = _rates(work, comparison.cores) if work.quiet else ()
-        yield " ".join([f"{work.work}: {_bound(work)}.", *rates, *_overhead(work)])
+        return
+    if len(compared.plain.rates) < MIN_ROUNDS:
+        yield f"No conclusion: that needs at least {MIN_ROUNDS} rounds (--repeats)."
+        return
+    yield _bound(compared.plain)
+    for kind, heading in _HEADINGS.items():
+        if titles := [result.title for result in others if verdict(compared, result) == kind]:
+            yield f"{heading}: {', '.join(titles)}."
+    yield from _overhead(compared, others)
 
 
-def _rates(compared: Compared, cores: int) -> Iterator[str]:
-    ran = compared.sound
-    fast = [result for result in ran if result.rate >= _CLOSE * ran[0].rate]
-    best = f"{_listed(fast)} {'are' if len(fast) > 1 else 'is'} fastest"
-    yield f"{best}, {compared.times(fast[0]):.1f} times the plain loop{_cores(fast[0], cores)}."
-    slow = [
-        result
-        for result in ran
-        if result not in fast and result is not compared.plain and compared.times(result) <= _NO_FASTER
-    ]
-    if slow:
-        lowest, highest = f"{compared.times(slow[-1]):.1f}", f"{compared.times(slow[0]):.1f}"
-        span = lowest if lowest == highest else f"{lowest} to {highest}"
-        yield f"{_listed(slow)} {'gain' if len(slow) > 1 else 'gains'} little or nothing ({span} times)."
-    small = min(fast, key=lambda result: result.memory)
-    large = max(ran, key=lambda result: result.memory)
-    if small is not large:
+def _bound(plain: Measurement) -> str:
+    shares = [rate * seconds for rate, seconds in zip(plain.rates, plain.processors, strict=True)]
+    text = f"A call takes {1000 / plain.rate:.1f} ms, {min(plain.cores, 1):.0%} of it CPU time"
+    if max(shares) <= _WAITS:
+        return f"{text}, so it is I/O-bound."
+    return f"{text}, so it is CPU-bound." if min(shares) >= _COMPUTES else f"{text}."
+
+
+def _overhead(compared: Compared, others: list[Measurement]) -> Iterator[str]:
+    """Yield the extra CPU time of the fastest Celery pool, if it exceeds the spread of the rounds."""
+    pools = [result for result in others if result.celery and verdict(compared, result) == "faster"]
+    if not pools:
+        return
+    pool, plain = max(pools, key=lambda result: result.rate), compared.plain
+    least = round(1000 * (min(pool.processors) - max(plain.processors)), 1)
+    most = 1000 * (max(pool.processors) - min(plain.processors))
+    if least > 0:
         yield (
-            f"{'Of the fastest, ' if len(fast) > 1 else ''}{small.title} takes"
-            f" {small.memory / MEGABYTE:.0f} MB, {large.title} {large.memory / MEGABYTE:.0f} MB."
+            f"In this run, {pool.title} used {least:.1f} to {most:.1f} ms more CPU per call than the plain"
+            f" loop, plus {1000 * pool.servers:.1f} ms in the broker and the result store."
         )
-
-
-def _bound(compared: Compared) -> str:
-    plain = compared.plain
-    used = plain.processor * plain.calls
-    share = used / max(plain.seconds - plain.queued, used)
-    milliseconds = 1000 * (plain.seconds - plain.queued) / plain.calls
-    if share <= _WAITS:
-        bound = "is I/O-bound"
-    elif share >= _BUSY:
-        bound = "is CPU-bound"
-    else:
-        bound = "both waits and computes"
-    return f"a call takes {milliseconds:.1f} ms, {share:.0%} of it CPU time, so it {bound}"
-
-
-def _cores(fastest: Measurement, cores: int) -> str:
-    busy = fastest.cores
-    return f", and {fastest.title} keeps {busy:.1f} of {cores} cores busy" if busy >= _BUSY else ""
-
-
-def _overhead(compared: Compared) -> Iterator[str]:
-    celery = [result for result in compared.sound if result.celery]
-    if celery and celery[0].kind != "one at a time":
-        best = celery[0]
-        more = 1000 * (best.processor - compared.plain.processor)
-        yield (
-            f"{best.title} uses {more:.1f} ms more CPU per call than the plain loop, plus"
-            f" {1000 * best.servers:.1f} ms in the broker and the result store."
-        )
-
-
-def _listed(measurements: Iterable[Measurement]) -> str:
-    titles = [result.title for result in measurements]
-    return f"{', '.join(titles[:-1])} and {titles[-1]}" if len(titles) > 1 else titles[0]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Final
 
+from clusterkit.extras.compare import summary
 from clusterkit.extras.compare.measurements import MEGABYTE
 from clusterkit.ops.common.tables import new_table
 
@@ -18,16 +19,22 @@ if TYPE_CHECKING:
 #: Column heading -> the function that formats its cell.
 COLUMNS: Final[dict[str, Callable[[Compared, Measurement], str]]] = {
     "calls/s": lambda _, result: f"{result.rate:.1f}",
-    "x plain": lambda compared, result: f"{compared.times(result):.2f}",
+    "spread": lambda _, result: _span(min(result.rates), max(result.rates)),
+    "x plain": lambda compared, result: f"{compared.times(result):.1f}",
     "CPU ms": lambda _, result: f"{1000 * result.processor:.1f}",
-    "servers ms": lambda _, result: f"{1000 * result.servers:.1f}" if result.celery else "",
+    "servers": lambda _, result: f"{1000 * result.servers:.1f}" if result.celery else "",
     "MB": lambda _, result: f"{result.memory / MEGABYTE:.0f}",
 }
 LEGEND: Final = (
-    "calls/s: median of the rounds, excluding pool start-up. CPU ms: user and system time per call in the"
-    " caller and its workers. servers ms: the same in RabbitMQ and the result store. MB: peak memory of the"
-    " caller and its workers (PSS, so shared pages count once)."
+    "calls/s: median of the rounds, excluding pool start-up. spread: the slowest and the fastest round."
+    " CPU ms: user and system time per call in the caller and its workers. servers: the same in RabbitMQ and"
+    " the result store. MB: peak memory of the caller and its workers (PSS, so shared pages count once)."
 )
+
+
+def _span(lowest: float, highest: float) -> str:
+    digits = 1 if lowest < 10 else 0  # noqa: PLR2004 - two significant digits keep the table narrow
+    return f"{lowest:.{digits}f}-{highest:.{digits}f}"
 
 
 def cells(compared: Compared, result: Measurement) -> list[str]:
@@ -37,12 +44,14 @@ def cells(compared: Compared, result: Measurement) -> list[str]:
     return [result.title, str(result.at_once), *shown, results]
 
 
-HEAD: Final = ("system", "at once", *COLUMNS, "results")
+HEAD: Final = ("system", "at once", *COLUMNS, "result")
 
 
 def caption(compared: Compared) -> str:
     """Return a workload's title: its name, its number of calls and its description."""
-    return f"{compared.work}: {compared.plain.calls} calls; {compared.what}"
+    counts = sorted(result.calls for result in compared.measurements)
+    calls = counts[0] if counts[0] == counts[-1] else f"{counts[0]} to {counts[-1]}"
+    return f"{compared.work}: {calls} calls; {compared.what}"
 
 
 def machine(comparison: Comparison) -> str:
@@ -54,15 +63,15 @@ def machine(comparison: Comparison) -> str:
     return f"{when}; {cores} of {comparison.machine['processor']}; {', '.join(facts)}; {rounds}"
 
 
-def show(comparison: Comparison, console: Console) -> None:
-    """Print a table for each workload, then the legend, the summary and the machine's details."""
-    for compared in comparison.works:
-        table = new_table(caption(compared), *HEAD, right=("at once", *COLUMNS), whole=(HEAD[0],))
-        for result in compared.measurements:
-            style = "red" if result.problem else None
-            table.add_row(*cells(compared, result), style=style)
-        console.print(table)
-        console.print()
-    for sentence in (LEGEND, *comparison.reading):
-        console.print(f"{sentence}\n", highlight=False, markup=False)
-    console.print(machine(comparison), highlight=False, markup=False, style="dim")
+def show(compared: Compared, console: Console) -> None:
+    """Print the table of one workload, and the conclusions from it."""
+    table = new_table(caption(compared), *HEAD, right=("at once", *COLUMNS), whole=(HEAD[0],))
+    for result in compared.measurements:
+        table.add_row(*cells(compared, result), style="red" if result.problem else None)
+    console.print(table)
+    console.print("", *summary.sentences(compared), "", sep="\n", highlight=False, markup=False)
+
+
+def show_legend(comparison: Comparison, console: Console) -> None:
+    """Print the meaning of the columns, and the machine's details."""
+    console.print(LEGEND, machine(comparison), sep="\n", highlight=False, markup=False, style="dim")

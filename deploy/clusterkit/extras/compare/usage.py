@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import threading
+import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Self
 
@@ -66,8 +68,25 @@ def processor_seconds(processes: Iterable[psutil.Process]) -> float:
     for process in processes:
         with contextlib.suppress(psutil.Error):
             times = process.cpu_times()
-            total += times.user + times.system + times.children_user + times.children_system
+            total += times.children_user + times.children_system
+            try:
+                # The clock of clock_getcpuclockid(3). The 10 ms ticks of /proc are too coarse for a round.
+                total += time.clock_gettime(~process.pid << 3 | 2)
+            except OSError:
+                total += times.user + times.system
     return total
+
+
+def foreign_seconds(cluster: Cluster) -> float:
+    """Return a counter of the CPU seconds that other programs and virtual machines have taken.
+
+    It covers the cores that this process may use, and excludes this process, its children and `cluster`.
+    """
+    roots = [os.getpid(), *(process.pid for process, _ in of_cluster(cluster))]
+    own = {process for pid in roots for process in tree(pid)}
+    allowed = os.sched_getaffinity(0)
+    cores = [times for number, times in enumerate(psutil.cpu_times(percpu=True)) if number in allowed]
+    return sum(core.user + core.nice + core.system + core.steal for core in cores) - processor_seconds(own)
 
 
 def memory(processes: Iterable[psutil.Process]) -> int:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import math
+import time
 from dataclasses import dataclass, replace
 from typing import Any, Final, Literal
 
@@ -15,8 +17,11 @@ Limit = Literal["cpu", "io", "own"]
 #: The count of numbers that one call tests for primality, and the first number.
 PRIMES_SPAN, PRIMES_START = 7_000, 100_000
 ROW_ITERATIONS: Final = 1_000
-#: Calls per built-in workload.
-CALLS: Final = 60
+#: Without N, the plain loop's target seconds for a CPU-bound workload, and the bounds of its number of calls.
+CPU_SECONDS: Final = 0.2
+CPU_CALLS: Final = (8, 64)
+#: Without N, the pages of the test site, and the most calls that a system makes to it.
+PAGES, CRAWL_CALLS = 6, 60
 #: The latency of the test site in seconds.
 PAGE_DELAY: Final = 0.03
 #: Without N, the plain loop's target seconds for a custom workload, and the bounds of its number of calls.
@@ -35,6 +40,14 @@ class Work:
     what: str
     """A short description of one call."""
     calls: tuple[tuple[Any, ...], ...]
+    most_calls: int = 0
+    """If set, a system repeats `calls` once for each of its concurrent calls, up to this total."""
+
+    def calls_for(self, at_once: int) -> tuple[tuple[Any, ...], ...]:
+        """Return the calls of one round for a system that runs `at_once` calls concurrently."""
+        if not self.most_calls:
+            return self.calls
+        return self.filled(min(len(self.calls) * at_once, self.most_calls)).calls
 
     def filled(self, count: int) -> Work:
         """Return a copy of the workload with exactly `count` calls, repeating its calls as needed."""
@@ -48,9 +61,27 @@ def own_count(seconds: float) -> int:
     return min(max(round(OWN_SECONDS / max(seconds, 1e-6)), least), most)
 
 
-def cpu_works(count: int | None) -> list[Work]:
+def cpu_count(seconds: float, cores: int) -> int:
+    """Return how many calls of `seconds` each fill a round, and divide evenly among `cores` processes."""
+    least, most = CPU_CALLS
+    count = max(round(CPU_SECONDS / max(seconds, 1e-6)), least, 2 * cores)
+    return min(math.ceil(count / cores) * cores, most)
+
+
+def sized_cpu_works(cores: int) -> list[Work]:
+    """Return the CPU-bound workloads, each with a number of calls that suits this machine."""
+    works = []
+    for number, sample in enumerate(cpu_works(CPU_CALLS[0])):
+        started = time.thread_time()  # CPU time, so that a busy machine gets the same work
+        for arguments in sample.calls:
+            comparison.invoke(sample.function, arguments)
+        seconds = (time.thread_time() - started) / len(sample.calls)
+        works.append(cpu_works(cpu_count(seconds, cores))[number])
+    return works
+
+
+def cpu_works(count: int) -> list[Work]:
     """Return the CPU-bound workloads, with `count` calls each."""
-    count = count or CALLS
     name = f"{comparison.__name__}:"
     starts = (PRIMES_START + PRIMES_SPAN * number for number in range(count))
     return [
@@ -71,14 +102,18 @@ def cpu_works(count: int | None) -> list[Work]:
     ]
 
 
-def crawl(site: str, count: int) -> Work:
-    """Return the workload that fetches `count` pages from the URL `site`."""
+def crawl(site: str, count: int | None) -> Work:
+    """Return the workload that fetches `count` pages from the URL `site`.
+
+    Without `count`, a system with more concurrency makes more calls, so that all rounds are about as long.
+    """
     return Work(
         "crawl",
         f"{comparison.__name__}:read_page",
         "io",
         f"read a page of a site on loopback that answers after {PAGE_DELAY * 1000:.0f} ms",
-        tuple((f"{site}/{page}",) for page in range(count)),
+        tuple((f"{site}/{page}",) for page in range(count or PAGES)),
+        0 if count else CRAWL_CALLS,
     )
 
 

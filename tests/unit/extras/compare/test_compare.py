@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import csv
+import itertools
 import json
+import re
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -13,7 +15,7 @@ from xml.etree import ElementTree as ET
 import pytest
 
 from clusterkit.extras.compare import chart, measure, report, runs, summary, tables, workloads
-from clusterkit.extras.compare.child import Child
+from clusterkit.extras.compare.child import Child, ChildError
 from clusterkit.extras.compare.measurements import Compared, Comparison, Measurement
 from clusterkit.extras.compare.site import page
 from clusterkit.extras.compare.variants import VARIANTS, chosen
@@ -25,16 +27,20 @@ from clusterkit.runtime.errors import BadInputError
 MEGABYTES = 1_000_000
 
 
-def measurement(name: str, seconds: float, **values: object) -> Measurement:
+def measurement(name: str, seconds: float, *, spread: float = 0.01, **values: Any) -> Measurement:
+    """Return three rounds of 100 calls, whose times differ from the median by the fraction ``spread``."""
     variant = next(variant for variant in VARIANTS if variant.name == name)
-    base = {"at_once": 2, "calls": 100, "processor": 0.015, "memory": 20 * MEGABYTES, "problem": ""}
-    return Measurement(name, variant.title, variant.kind, seconds=seconds, **{**base, **values})  # type: ignore[arg-type]
+    values = {"at_once": 2, "calls": 100, "processor": 0.015, "memory": 20 * MEGABYTES, **values}
+    factors = (1 - spread, 1, 1 + spread) if seconds else ()
+    values.setdefault("rates", tuple(100 / (seconds * factor) for factor in factors))
+    values.setdefault("processors", tuple(values["processor"] * factor for factor in factors))
+    return Measurement(name, variant.title, variant.kind, seconds=seconds, **values)
 
 
-def comparison_of(*measurements: Measurement) -> Comparison:
-    work = Compared("primes", "cpu", "count the primes <here>", measurements)
-    found = Comparison(0.0, 2, 3, {"processor": "a processor", "Python": "3.11"}, (work,))
-    return Comparison(0.0, 2, 3, found.machine, found.works, tuple(summary.sentences(found)))
+def comparison_of(*measurements: Measurement, foreign: float = 0.0) -> Comparison:
+    works = (Compared("primes", "cpu", "count the primes <here>", measurements, foreign),)
+    machine = {"processor": "a processor", "Python": "3.11"}
+    return Comparison(0.0, 2, 3, machine, works, summary.paragraphs(works))
 
 
 QUIET = comparison_of(
@@ -119,16 +125,82 @@ def test_concurrency_is_auto_unless_given() -> None:
 def test_the_summary_describes_the_measurements() -> None:
     (text,) = QUIET.reading
     assert "CPU-bound" in text
-    assert "multiprocessing and Celery prefork are fastest, 1.9 times the plain loop" in text
-    assert "keeps 1.9 of 2 cores busy" in text
-    assert "threading and Celery gevent gain little or nothing" in text
-    assert "Celery prefork uses 1.0 ms more CPU per call than the plain loop" in text
+    assert "Faster than the plain loop in every round: multiprocessing, Celery prefork." in text
+    assert "Little or no gain in any round: threading, Celery gevent." in text
+    assert "Celery prefork used 0.7 to 1.3 ms more CPU per call than the plain loop" in text
 
 
-def test_the_summary_names_no_winner_on_a_busy_machine() -> None:
-    text = comparison_of(measurement("plain", 3.0, queued=1.4), measurement("threading", 1.0)).reading
-    assert "waited up to 47% of its time" in text[0]
-    assert not any("fastest," in sentence for sentence in text[1:])
+@pytest.mark.parametrize(("queued", "foreign"), [(1.41, 0.0), (0.0, 0.47)], ids=["no core", "one core"])
+def test_draws_no_conclusion_on_a_busy_machine(queued: float, foreign: float) -> None:
+    plain, prefork = measurement("plain", 3.0, queued=queued), measurement("prefork", 2.9, processor=0.02)
+    assert comparison_of(plain, prefork, foreign=foreign).reading == (
+        (
+            "primes: No conclusion: the machine was busy, and other programs took 47% of the CPU."
+            " Run the comparison again when the machine is idle."
+        ),
+    )
+
+
+def test_draws_no_conclusion_from_too_few_rounds() -> None:
+    plain, prefork = measurement("plain", 2.0, rates=(50,)), measurement("prefork", 1.0, rates=(100,))
+    assert comparison_of(plain, prefork).reading == (
+        "primes: No conclusion: that needs at least 3 rounds (--repeats).",
+    )
+
+
+def test_says_so_if_the_rounds_disagree() -> None:
+    (text,) = comparison_of(
+        measurement("plain", 1.5), measurement("prefork", 1.4, rates=(70, 71, 130))
+    ).reading
+    assert text.endswith("the rounds disagree or the gain is small: Celery prefork.")
+
+
+def test_two_runs_with_a_similar_round_never_reach_opposite_verdicts() -> None:
+    verdicts: dict[float, set[str]] = {}
+    for plain in itertools.combinations_with_replacement((60, 95, 100), 3):
+        for rates in itertools.combinations_with_replacement((70, 100, 118, 122, 133, 137, 190), 3):
+            result = measurement("prefork", 1.0, rates=rates)
+            work = Compared("primes", "cpu", "", (measurement("plain", 1.0, rates=plain), result))
+            for rate, baseline in itertools.product(rates, plain):
+                verdicts.setdefault(rate / baseline, set()).add(summary.verdict(work, result))
+    faster = min(ratio for ratio, seen in verdicts.items() if "faster" in seen)
+    no_gain = max(ratio for ratio, seen in verdicts.items() if "no gain" in seen)
+    assert faster > 1.1 * no_gain
+
+
+@pytest.mark.parametrize("processor", [0.0, 0.0149, 0.0152])
+def test_reports_no_extra_cpu_time_within_or_below_the_spread(processor: float) -> None:
+    (text,) = comparison_of(
+        measurement("plain", 1.5), measurement("prefork", 0.8, processor=processor)
+    ).reading
+    assert "more CPU" not in text
+    assert not re.search(r"-\d", text)
+
+
+def test_the_table_shows_the_slowest_and_the_fastest_round() -> None:
+    (work,) = comparison_of(measurement("plain", 1.4, rates=(71, 130, 70))).works
+    assert dict(zip(tables.HEAD, tables.cells(work, work.plain), strict=True))["spread"] == "70-130"
+
+
+@pytest.mark.parametrize(
+    ("seconds", "cores", "count"), [(0.01, 2, 20), (0.01, 3, 21), (1.0, 2, 8), (0.01, 16, 32), (0.0, 128, 64)]
+)
+def test_sizes_a_cpu_workload_to_the_speed_and_the_cores(seconds: float, cores: int, count: int) -> None:
+    assert workloads.cpu_count(seconds, cores) == count
+
+
+def test_the_crawl_grows_with_the_concurrency_unless_its_size_is_given() -> None:
+    for count, expected in ((None, [6, 12, 60]), (7, [7, 7, 7])):
+        work = workloads.crawl("http://site", count)
+        assert [len(work.calls_for(at_once)) for at_once in (1, 2, 100)] == expected
+
+
+def test_a_process_that_timed_out_answers_no_later_request() -> None:
+    with Child("runner") as child:
+        with pytest.raises(ChildError, match="timed out"):
+            child.reply(0)
+        with pytest.raises(ChildError, match="died"):
+            child.request(f"{json.dumps({'variant': 'plain', 'paths': []})}\ndigests", 120)
 
 
 def test_a_variant_with_other_results_is_a_problem_and_no_winner() -> None:
@@ -177,19 +249,19 @@ def test_a_celery_pool_keeps_its_colour_without_server_cpu_time() -> None:
 
 
 def test_fewer_results_than_the_plain_loops_are_a_problem() -> None:
-    def trial(*digests: str) -> measure._Trial:
+    def trial(*digests: str, calls: int = 2) -> measure._Trial:
         child: Any = SimpleNamespace(request=lambda *_: {"digests": list(digests)})
-        return measure._Trial(VARIANTS[0], child, [], [])
+        return measure._Trial(measure.System(VARIANTS[0], 1, child, [], []), calls)
 
     plain = trial("a", "b")
     problems = []
-    for other in (plain, trial("a", "b"), trial("a"), trial("a", "c")):
+    for other in (plain, trial("a", "b", "a", calls=3), trial("a"), trial("a", "c")):
         measure._verify_results(other, plain)
         problems.append(other.problem)
     assert problems == [
         "",
         "",
-        "1 results, not the plain loop's 2",
+        "1 results of 2 calls",
         "1 of 2 results differ from the plain loop's, starting with call 2",
     ]
 
@@ -227,6 +299,6 @@ def test_reports_why_the_test_site_did_not_start(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(workloads, "PAGE_DELAY", "not a number")
     with (
         pytest.raises(ComparisonError, match=r"test website .* did not start: .*ValueError"),
-        runs._builtin_workloads(runs.Wanted("io")),
+        runs._builtin_workloads(runs.Wanted("io"), 2),
     ):
         pass
