@@ -122,6 +122,12 @@ nav:
       - reference/differences.md
       - reference/doctor.md
       - reference/exit-codes.md
+      - reference/deployments.md
+      - reference/status.md
+      - reference/pages.md
+      - reference/failed-tasks.md
+      - reference/scheduler.md
+      - reference/pools.md
       - reference/metrics.md
       - reference/limits.md
       - reference/ports.md

@@ -1,4 +1,4 @@
-"""Check that each running service does its job. docs/howto/operate.md lists the checks.
+"""Check that each running service does its job. docs/reference/status.md lists the checks.
 
 The brokers, the worker nodes, the outbox relay and the store's master already answer `facts.collect`.
 """

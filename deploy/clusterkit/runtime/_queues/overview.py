@@ -29,7 +29,7 @@ _COLUMNS: Final = (
 
 
 def read(get: Callable[[str], Any], store: redis.Redis, names: Sequence[str], vhost: str) -> dict[str, Any]:
-    """Return ``queues`` (see docs/howto/pages.md), their ``problems``, and the number of ``delayed`` tasks.
+    """Return ``queues`` (docs/reference/pages.md), their ``problems`` and the number of ``delayed`` tasks.
 
     ``get`` requests a path of RabbitMQ's HTTP API. Its errors, and those of ``store``, propagate. Delayed
     tasks of all queues share RabbitMQ's delay queues, so the broker cannot count them by queue.

@@ -110,7 +110,7 @@ def whole_id(store: Any, text: str) -> str:
 def describe(
     store: Any, file: ClusterFile, task_id: str, events: Callable[[str], Json] = lambda _: {}
 ) -> Json:
-    """Return what is known about a task, as JSON values (docs/howto/pages.md lists them).
+    """Return what is known about a task, as JSON values (docs/reference/pages.md lists them).
 
     ``events`` returns what the history has for a task id: the fields of Flower's API, and `attempts`.
 

@@ -44,7 +44,7 @@ def _is_stale(report: dict[str, Any]) -> bool:
 
 
 def read(store: Any) -> dict[str, Any]:
-    """Return the active ``scheduler`` ("" if none), ``notes`` and ``entries`` (docs/howto/pages.md)."""
+    """Return the active ``scheduler`` ("" if none), ``notes`` and ``entries`` (docs/reference/pages.md)."""
     stored, is_active = store.get(REPORT), store.exists(LOCK)
     report = json.loads(stored or '{"scheduler": "", "at": null, "notes": [], "entries": []}')
     if not is_active:

@@ -1,4 +1,4 @@
-"""The recipe of the guide to hosts turns another Ansible inventory into a valid hosts.yml."""
+"""The recipe of the reference turns another Ansible inventory into a valid hosts.yml."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ def test_recipe_drops_foreign_hosts_groups_and_variables(inventory: Inventory, t
     hosts = {name: {"ansible_host": address, "zone": "a"} for name, address in addresses.items()}
     cloud = {group: {"hosts": hosts} for group in GROUPS} | {"web": {"hosts": {"www": {"zone": "b"}}}}
     (tmp_path / "cloud.yml").write_text(yaml.safe_dump(cloud))
-    (recipe,) = re.findall(r"```sh\n(ansible-inventory[^`]+)", (ROOT / "docs/howto/hosts.md").read_text())
+    page = (ROOT / "docs/reference/deployments.md").read_text()
+    (recipe,) = re.findall(r"```sh\n(ansible-inventory[^`]+)", page)
     environment = os.environ | {"PATH": f"{BIN}:{os.environ['PATH']}", "ANSIBLE_HOME": str(tmp_path)}
     subprocess.run(["sh", "-c", recipe], cwd=tmp_path, env=environment, stdin=subprocess.DEVNULL, check=True)
     (tmp_path / "hosts.yml").replace(inventory.load().directory / "hosts.yml")

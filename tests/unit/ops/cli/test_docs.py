@@ -118,7 +118,10 @@ def test_every_promise_names_a_test_that_exists() -> None:
 
 @pytest.mark.parametrize(
     ("page", "heading"),
-    [("howto/migrate.md", "## Differences between"), ("howto/operate.md", "## What `healthy` has verified")],
+    [
+        ("howto/migrate.md", "## Differences between"),
+        ("reference/status.md", "## What `healthy` has verified"),
+    ],
 )
 def test_every_row_of_a_guide_names_a_test_that_exists(page: str, heading: str) -> None:
     section = (DOCS / page).read_text(encoding="utf-8").partition(heading)[2]

@@ -68,7 +68,7 @@ class TasksPage(TaskView):
         return f"{self.reverse_url(self.name)}?{query}"
 
     async def contents(self, *_: str) -> dict[str, Any]:
-        """Return the `listing` (see docs/howto/pages.md), or else a `refusal` or `history_error`."""
+        """Return the `listing` (see docs/reference/pages.md), or else a `refusal` or `history_error`."""
         values = {"queues": self.site.file.queues, "names": [], "refusal": "", "history_error": ""}
         try:
             values["names"] = await asyncio.to_thread(HISTORY.names)
