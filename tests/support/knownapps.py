@@ -18,9 +18,27 @@ import yaml
 from harness import ENVIRONMENT, MAKE_TIMEOUT, PORT_BASE, ROOT, WAIT_TIMEOUT, eventually, new_cluster
 from ports import free_ports
 
+from clusterkit.ops.init import scaffold
+
 PAGE = ROOT / "docs" / "known-apps.md"
 #: A code block whose first line is a comment with the file's path.
 _FILE = re.compile(r"^```(?:yaml|python)\n# (\S+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+_INIT = re.compile(r"^clusterkit init --package '?([^'\s]+)'?[\s\\]+--app (\S+)$", re.MULTILINE)
+
+
+def _settings(section: str, additions: str, project: Path) -> str:
+    """Run the section's `init` in ``project``, and return its shared settings with the YAML ``additions``.
+
+    The result is one file, so that a test can edit it and deploy it under its own cluster name.
+    """
+    ((package, app),) = _INIT.findall(section)
+    project.mkdir()
+    scaffold.init(project, app, package=package)
+    shared = yaml.safe_load((project / "deploy/clusters/shared.yml").read_text())
+    replaced = yaml.safe_load(additions)
+    kept = {key: value for key, value in shared.items() if key not in replaced}
+    local = {"service_backend": "supervisor", "port_base": PORT_BASE + 1_000}
+    return yaml.safe_dump(kept | local) + additions
 
 
 class KnownApp:
@@ -40,12 +58,12 @@ class KnownApp:
         sections = (section.partition("\n") for section in PAGE.read_text().split("\n## "))
         section = next(text for title, _, text in sections if title.replace(" ", "").lower() == name)
         section = re.sub(r"/srv/|\.\./", f"{folder}/", section).replace(":8080", f":{self.port}")
-        for path, text in _FILE.findall(section):
+        files = dict(_FILE.findall(section))
+        self.cluster.variables.write_text(_settings(section, files.pop("shared.yml"), folder / "project"))
+        for path, text in files.items():
             file = self.cluster.directory / path
             file.parent.mkdir(parents=True, exist_ok=True)
             file.write_text(text)
-        with self.cluster.variables.open("a") as inventory:
-            inventory.write(f"port_base: {PORT_BASE + 1_000}\n")
 
     @contextlib.contextmanager
     def deployed(self, **secrets: str) -> Iterator[None]:
