@@ -53,46 +53,49 @@ nav:
       - howto/install.md
       - quickstart.md
       - tutorial.md
+      - troubleshooting.md
+  - Deploy your app:
       - howto/bring-your-own-app.md
+      - howto/django.md
+      - howto/flask.md
+      - howto/fastapi.md
+      - howto/producers.md
+      - howto/secrets.md
+      - howto/hosts.md
+      - howto/compose.md
+  - Run it day to day:
+      - howto/release.md
+      - howto/operate.md
+      - howto/pages.md
+      - howto/failed-tasks.md
+      - howto/schedule.md
+      - howto/pools.md
+  - Configure the app:
       - howto/check.md
       - howto/dev.md
-      - troubleshooting.md
-  - Configure the app:
-      - howto/django.md
-      - howto/fastapi.md
       - howto/python.md
-      - howto/secrets.md
       - howto/app-settings.md
       - howto/routing.md
   - Write tasks:
-      - howto/pools.md
       - howto/async.md
-      - howto/schedule.md
       - howto/keys.md
       - howto/long-tasks.md
       - howto/testing.md
   - Submit tasks:
-      - howto/producers.md
       - howto/outbox.md
       - howto/bulk.md
       - howto/executor.md
       - howto/revoke.md
-  - Deploy:
-      - howto/hosts.md
+  - Other ways to deploy:
       - howto/existing-servers.md
       - howto/external-workers.md
       - howto/gpus.md
-      - howto/compose.md
       - howto/migrate.md
-      - howto/release.md
       - howto/signatures.md
       - howto/canary.md
   - Operate:
-      - howto/operate.md
       - howto/server-settings.md
       - howto/patch-hosts.md
-      - howto/pages.md
-      - howto/failed-tasks.md
       - howto/debug.md
       - howto/pause.md
       - howto/sizing.md
@@ -115,6 +118,10 @@ nav:
   - Reference:
       - reference/cli.md
       - reference/inventory.md
+      - reference/init.md
+      - reference/app-build.md
+      - reference/variables.md
+      - reference/producers.md
       - reference/api.md
       - reference/clusterkit-worker.md
       - reference/celery-settings.md

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 #: Supported lock files. Each lists ``[[package]]`` tables with a name and a version.
 _LOCKS: Final = ("uv.lock", "poetry.lock", "pdm.lock")
 _PACKAGING_ADVICE: Final = (
-    "if the app needs them, add them in pyproject.toml (see docs/howto/bring-your-own-app.md)"
+    "if the app needs them, add them in pyproject.toml (see docs/reference/app-build.md)"
 )
 _IGNORED: Final = "files listed in .gitignore and .env files are not deployed"
 #: Files that can contain package URLs, and a URL with a literal password rather than a ${VARIABLE}.

@@ -27,7 +27,7 @@ name = "company"
 version = "1"
 [tool.setuptools]
 """
-#: The settings recommended in docs/howto/bring-your-own-app.md.
+#: The settings recommended in docs/reference/app-build.md.
 EVERYTHING = """
 py-modules = ["settings"]
 packages.find.include = ["company*"]
