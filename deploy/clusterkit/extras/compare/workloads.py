@@ -19,7 +19,7 @@ PRIMES_SPAN, PRIMES_START = 7_000, 100_000
 ROW_ITERATIONS: Final = 1_000
 #: Without N, the plain loop's target seconds for a CPU-bound workload, and the bounds of its number of calls.
 CPU_SECONDS: Final = 0.2
-CPU_CALLS: Final = (8, 64)
+CPU_CALLS: Final = (12, 64)
 #: Without N, the pages of the test site, and the most calls that a system makes to it.
 PAGES, CRAWL_CALLS = 6, 60
 #: The latency of the test site in seconds.

@@ -183,7 +183,8 @@ def test_the_table_shows_the_slowest_and_the_fastest_round() -> None:
 
 
 @pytest.mark.parametrize(
-    ("seconds", "cores", "count"), [(0.01, 2, 20), (0.01, 3, 21), (1.0, 2, 8), (0.01, 16, 32), (0.0, 128, 64)]
+    ("seconds", "cores", "count"),
+    [(0.01, 2, 20), (0.01, 3, 21), (1.0, 2, 12), (0.01, 16, 32), (0.0, 128, 64)],
 )
 def test_sizes_a_cpu_workload_to_the_speed_and_the_cores(seconds: float, cores: int, count: int) -> None:
     assert workloads.cpu_count(seconds, cores) == count
