@@ -23,10 +23,7 @@ $inspect workers. This directory contains its passwords: keep it private.
 ## Install
 
 ```sh
-sudo mkdir -p /etc/clusterkit
-sudo cp -r . /etc/clusterkit/$name          # from this directory, on the machine that runs your program
-sudo chown -R USER /etc/clusterkit/$name    # USER is the user that runs your program
-pip install ./$wheel     # in your program's virtual environment
+${copy}pip install ./$wheel     # in your program's virtual environment
 ```
 
 Your program needs the variable in `$name.env`. Pass the file to systemd (`EnvironmentFile=`) or Docker
@@ -124,11 +121,20 @@ work with these files. After a rotation of the passwords or the certificate auth
 """)
 
 
-def texts(producer: Producer, file: ClusterFile, wheel: str) -> dict[str, str]:
+_COPY: Final = """\
+sudo mkdir -p /etc/clusterkit
+sudo cp -r . {folder}          # from this directory, on the machine that runs your program
+sudo chown -R USER {folder}    # USER is the user that runs your program
+"""
+
+
+def texts(producer: Producer, file: ClusterFile, wheel: str, in_place: str = "") -> dict[str, str]:
     """Return the contents of a producer's README and environment file, by file name.
 
     ``file`` has the producer's connection settings. ``wheel`` is the file name of the client library's wheel.
+    ``in_place`` is the export's directory if the files stay there, instead of in `/etc/clusterkit/NAME`.
     """
+    folder = in_place or f"/etc/clusterkit/{producer.name}"
     known = {
         "name": producer.name,
         "cluster": file.cluster,
@@ -137,9 +143,10 @@ def texts(producer: Producer, file: ClusterFile, wheel: str) -> dict[str, str]:
         "revoke": "revoke" if producer.revoke else "not revoke",
         "inspect": "inspect" if producer.inspect else "not inspect",
         "wheel": wheel,
+        "copy": "" if in_place else _COPY.format(folder=folder),
         "task": PROBE,  # never one of the app's tasks: a pasted sample must have no effect
         "queue": file.default_queue if file.default_queue in producer.queues else producer.queues[0],
         "wait": "\nprint(client.wait(result, timeout=60))" if producer.results else "",
     }
-    environment = f"CLUSTERKIT_CONFIG=/etc/clusterkit/{producer.name}/{CLUSTER_FILE}\n"
+    environment = f"CLUSTERKIT_CONFIG={folder}/{CLUSTER_FILE}\n"
     return {"README.md": _README.substitute(known), f"{producer.name}.env": environment}

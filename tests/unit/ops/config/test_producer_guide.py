@@ -42,3 +42,9 @@ def test_examples_call_configure_after_the_apps_configuration() -> None:
     readme = producer_guide.texts(Producer(name="web", queues=("cpu",)), FILE, "runtime.whl")["README.md"]
     for example in re.findall("```python\n(.+?)```", readme, re.DOTALL):
         assert not re.search(r"config_from_object|\.conf\b", example.partition("configure(")[2])
+
+
+def test_the_export_of_a_local_cluster_works_where_it_is() -> None:
+    texts = producer_guide.texts(Producer(name="web", queues=("cpu",)), FILE, "runtime.whl", "/home/ann/web")
+    assert texts["web.env"] == "CLUSTERKIT_CONFIG=/home/ann/web/cluster.json\n"
+    assert "sudo" not in texts["README.md"]

@@ -36,9 +36,10 @@ def export(cluster: Cluster, name: str, folder: Path) -> list[Path]:
     producer = find(cluster, name)
     file, wheel = start_export(cluster, "producer", name, cluster_files.path_of(cluster, name), folder)
     # Only programs on this machine can reach a cluster without hosts.
-    installed = f"/etc/clusterkit/{name}" if cluster.on_hosts else str(folder.resolve())
+    in_place = "" if cluster.on_hosts else str(folder.resolve())
+    installed = in_place or f"/etc/clusterkit/{name}"
     texts = connection_texts(file) | plain_celery.texts(producer, file, installed, cluster.environment)
-    for filename, text in producer_guide.texts(producer, file, wheel.name).items():
+    for filename, text in producer_guide.texts(producer, file, wheel.name, in_place).items():
         texts[filename] = texts.get(filename, "") + text  # a producer named `celery` has one .env file
     return [wheel, *write_texts(folder, texts), *plain_celery.copy_libraries(producer, file, folder)]
 
