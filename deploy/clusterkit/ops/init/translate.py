@@ -121,6 +121,15 @@ def translate(project: Project, app: str) -> Translation:
             workers |= {node["name"]: service for node in result.nodes[len(workers) :]}
             services.append(service)
             result.omitted += service.omitted
+    _add_stop_timeout(result, services)
+    if services:
+        result.worker = services[0]
+        _add_variables(result, workers or {"": services[0]}, services)
+    result.omitted = list(dict.fromkeys(result.omitted))
+    return result
+
+
+def _add_stop_timeout(result: Translation, services: list[Service]) -> None:
     if periods := [each.grace_period for each in services if each.is_worker and each.grace_period]:
         seconds, place = max(periods)
         if seconds > LOCAL_STOP_TIMEOUT:
@@ -128,11 +137,6 @@ def translate(project: Project, app: str) -> Translation:
             result.taken.append(f"{place}: the longest grace period, as `stop_timeout: {seconds}`")
         else:
             result.omitted.append(f"{place}: `stop_grace_period`; tasks get {LOCAL_STOP_TIMEOUT} s to finish")
-    if services:
-        result.worker = services[0]
-        _add_variables(result, workers or {"": services[0]}, services)
-    result.omitted = list(dict.fromkeys(result.omitted))
-    return result
 
 
 def _doubt(service: Service, command: Command, commands: list[tuple[Service, Command]]) -> str:
