@@ -4,7 +4,8 @@ Celery's `task_send_sent_event` publishes each event on the task's channel, so t
 confirm and shares the event's errors. Here the caller only appends to a list. A thread publishes the list in
 batches, unconfirmed and on its own connection.
 
-Exports for stock Celery have a copy of this module, so it imports nothing from clusterkit.
+Exports for stock Celery have a copy of this module, so it imports nothing from clusterkit. It imports Celery
+late, because every command reads the constants, and would start more slowly.
 """
 
 from __future__ import annotations
@@ -23,9 +24,6 @@ from types import BuiltinFunctionType
 from typing import TYPE_CHECKING, Any, Final
 
 import amqp
-from celery.exceptions import SoftTimeLimitExceeded
-from celery.utils.nodenames import anon_nodename
-from celery.utils.time import utcoffset
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -110,9 +108,11 @@ def send(connection: Any, kind: str, task_id: str, fields: Mapping[str, Any]) ->
         key = (os.getpid(), brokers, connection.virtual_host, connection.userid, connection.password)
         announcer = _announcers.get(key) or _announcers.setdefault(key, _Announcer(connection))
         announcer.add({**announcer.origin, "type": kind, "uuid": task_id, "timestamp": time.time(), **fields})
-    except SoftTimeLimitExceeded:
-        raise
-    except Exception as error:  # noqa: BLE001 - the caller would send its task again
+    except Exception as error:  # if this escaped, the caller would send its task again
+        from celery.exceptions import SoftTimeLimitExceeded  # noqa: PLC0415
+
+        if isinstance(error, SoftTimeLimitExceeded):
+            raise
         logger.warning("cannot report task %s to the task history: %r", task_id, error)
 
 
@@ -126,6 +126,9 @@ class _Announcer:
     """The queued events of one process and login. It has a thread and a connection only while it is busy."""
 
     def __init__(self, connection: Any) -> None:
+        from celery.utils.nodenames import anon_nodename  # noqa: PLC0415
+        from celery.utils.time import utcoffset  # noqa: PLC0415
+
         self._pid = os.getpid()
         self.origin = {"hostname": anon_nodename(), "pid": self._pid, "utcoffset": utcoffset()}
         options = {**connection.transport_options, "confirm_publish": False}
