@@ -44,6 +44,7 @@ def cluster(tmp_path: Path, source: str, pool: str = "gevent") -> Any:
         servers_only=False,
         dependency_groups=(),
         exclude_packages=(),
+        env_file=(),
         command=lambda words: f"clusterkit {words}",
     )
 
