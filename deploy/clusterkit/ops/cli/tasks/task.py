@@ -45,9 +45,9 @@ def search(
     limit: Annotated[int, typer.Option(min=1, max=1_000, help="Maximum number to list.")] = 20,
     as_json: Json = False,
 ) -> None:
-    """Find waiting, delayed, running and finished tasks in the history, newest first.
+    """Find waiting, delayed and finished tasks in the history.
 
-    This is the list on Flower's Tasks page. A warning names each gap in the history.
+    This is the list on Flower's Tasks page, newest first. A warning names each gap in the history.
 
     \b
     Examples:
