@@ -71,7 +71,8 @@ def read(path: Path) -> str:
 def texts() -> dict[str, str]:
     """The text of each product file and guide, by its path."""
     names = subprocess.check_output(["git", "ls-files", *PRODUCT, *GUIDES], cwd=ROOT, text=True).splitlines()
-    return {name: read(ROOT / name) for name in names if (ROOT / name).is_file()}
+    own = (name for name in names if not name.endswith(".min.js"))  # a library's minified code has no prose
+    return {name: read(ROOT / name) for name in own if (ROOT / name).is_file()}
 
 
 def mistakes(text: str) -> Iterator[str]:
