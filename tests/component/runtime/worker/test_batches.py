@@ -361,7 +361,7 @@ def test_a_parsed_message_crosses_at_most_eight_runtime_modules(start: Start) ->
     assert crossed <= MESSAGE_PATH
 
 
-def test_a_message_on_the_fast_path_crosses_only_four_more_modules(
+def test_a_message_on_the_fast_path_crosses_only_five_more_modules(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """From the socket to the acknowledgement, in both processes. A timer publishes the events later."""
@@ -388,7 +388,7 @@ def test_a_message_on_the_fast_path_crosses_only_four_more_modules(
     assert len(json.loads(f"[{','.join(consumer.event_dispatcher.task_events)}]")) == 4 * 3
     crossed.discard("memory")  # `costs` calls it after page faults
     # This process has the wrappers of a main process. A pool process crosses `subprocesses`, not `watchdog`.
-    assert crossed == MESSAGE_PATH | {"fast_path", "wrappers", "costs", "watchdog"}
+    assert crossed == MESSAGE_PATH | {"fast_path", "notices", "wrappers", "costs", "watchdog"}
 
 
 def test_the_fast_path_records_the_history_of_a_group_member_or_a_replay_and_not_of_a_plain_task(
