@@ -163,7 +163,9 @@ def _size_file(cluster: Cluster, node: WorkerNode, cores: int) -> File:
         node.concurrency.model_dump() if isinstance(node.concurrency, Sizes) else node.concurrency_on(cores)
     )
     content = json.dumps({"concurrency": size}) + "\n"
-    return {"path": f"{cluster.home}/worker/sizes/{node.name}.json", "content": content}
+    # One file for each pool, or a prefork node would fork to the size of the gevent node that replaces it.
+    name = node.name if node.pool == "prefork" else f"{node.name}.{node.pool}"
+    return {"path": f"{cluster.home}/worker/sizes/{name}.json", "content": content}
 
 
 def sizes(cluster: Cluster, node: WorkerNode, cores: Mapping[str, int]) -> dict[str, dict[str, Any]]:

@@ -122,7 +122,7 @@ def _services(cluster: Cluster, step: Step) -> Iterator[Change]:
 def _files(cluster: Cluster, step: Step) -> Iterator[Change]:
     for path in step.result["changed_paths"]:
         name = path.removeprefix(f"{cluster.home}/")
-        if size := re.fullmatch(r"worker/sizes/(.+)\.json", name):
+        if size := re.fullmatch(r"worker/sizes/([^.]+)(\.\w+)?\.json", name):
             yield Change("resize", "worker node", size[1], (step.host,))
         elif name == "valkey/memory.conf":
             yield Change("resize", "result store", "valkey", (step.host,))

@@ -72,6 +72,14 @@ def test_concurrency_changes_the_size_file_but_not_the_service(concurrency: Any,
     assert written == size if isinstance(size, int) else size.items() <= written.items()
 
 
+@pytest.mark.parametrize(
+    ("old", "new"), [("prefork", "gevent"), ("prefork", "eventlet"), ("gevent", "prefork")]
+)
+def test_a_change_of_the_pool_does_not_resize_the_old_node(old: str, new: str) -> None:
+    old_file = service_of(pool=old, concurrency=4)["environment"]["CLUSTERKIT_NODE_FILE"]
+    assert old_file not in {file["path"] for file in set_of(pool=new, concurrency=200)["files"]}
+
+
 def test_a_new_host_does_not_change_the_entries_of_other_hosts() -> None:
     nodes = tuple(node.model_copy(update={"hosts": (*node.hosts, "new")}) for node in CLUSTER.worker_nodes)
     members = {**CLUSTER.members, "workers": (*CLUSTER.group("workers"), "new")}
