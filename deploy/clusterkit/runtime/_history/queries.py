@@ -175,19 +175,17 @@ class History:
 
     def first_failure(self, since: int, until: int, name: str, queue: str) -> tuple[float, str]:
         """Return the time and the release (or "") of the first failure in one minute or hour that has one."""
-        query = f"SELECT min(first_failure), first_release {_FROM_TOTALS}"
-        at, release = self._rows(query, rows=until - since, since=since, until=until, name=name, queue=queue)[
-            0
-        ]
+        at, release = self._of_point("min(first_failure), first_release", since, until, name, queue)
         return at or since, release or ""
 
     def last_failure(self, since: int, until: int, name: str, queue: str) -> float:
         """Return the time of the last failure in one minute or hour that has one."""
-        query = f"SELECT max(last_failure) {_FROM_TOTALS}"
-        return (
-            self._rows(query, rows=until - since, since=since, until=until, name=name, queue=queue)[0][0]
-            or until
-        )
+        (at,) = self._of_point("max(last_failure)", since, until, name, queue)
+        return at or until
+
+    def _of_point(self, aggregates: str, since: int, until: int, name: str, queue: str) -> Any:
+        query = f"SELECT {aggregates} {_FROM_TOTALS}"
+        return self._rows(query, rows=until - since, since=since, until=until, name=name, queue=queue)[0]
 
     def releases(self, since: float = 0) -> list[tuple[float, str]]:
         """Return when the first node of each release or rollback was seen, and the release; oldest first."""
