@@ -49,3 +49,12 @@ def record(task: Any, retval: Any, **_: Any) -> None:
         runs.write(f"{task.name}={retval}\n")
     if task.name == "twice" and not task.request.delivery_info["redelivered"]:
         os.kill(os.getpid(), signal.SIGKILL)
+
+
+@signals.before_task_publish.connect(sender="body")  # type: ignore[untyped-decorator]
+def die_once(**_: Any) -> None:
+    """Kill the first process that is about to send the body."""
+    with RUNS.open("a") as runs:
+        runs.write("sending\n")
+    if RUNS.read_text().count("sending") == 1:
+        os.kill(os.getpid(), signal.SIGKILL)

@@ -174,7 +174,8 @@ PATCHES: Final = (
     ),
     Patch(
         "results.django_results:patch_chord_counter",
-        fixes="With django-celery-results, a chord never finishes if a header task is delivered twice.",
+        fixes="With django-celery-results, a chord never finishes if a header task is delivered twice, or"
+        " if the worker dies while it sends the body.",
         versions="django-celery-results 2.6",
         roles=Role.WORKER,
         requires=(),  # the library is optional, and the patch uses only its public names

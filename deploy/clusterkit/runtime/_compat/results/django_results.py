@@ -1,8 +1,9 @@
 """Lets a chord finish with django-celery-results although one of its header tasks ran twice.
 
 Its backend counts down once for each run, not for each task. If the count reaches zero while a header task is
-unfinished, the backend deletes the counter and never sends the body (django-celery-results 2.6). The class is
-patched, not replaced through a setting, because apps such as Nautobot use their own subclass.
+unfinished, the backend deletes the counter and never sends the body (django-celery-results 2.6). It also
+deletes the counter before it sends the body, so a crash in between loses the body. The class is patched, not
+replaced through a setting, because apps such as Nautobot use their own subclass.
 """
 
 from __future__ import annotations
@@ -10,19 +11,19 @@ from __future__ import annotations
 import sys
 from typing import Any
 
+from celery.canvas import maybe_signature
+
 
 def patch_chord_counter() -> None:
-    """Keep a chord's count at 1 until every header task has finished, if the app uses the library."""
+    """Keep a chord's count at 1 until its body is sent, if the app uses the library."""
     if "django_celery_results.models" not in sys.modules:  # Django imports it for an installed app
         return
     from django.db import router  # noqa: PLC0415 - optional dependencies
     from django.db.models import F  # noqa: PLC0415
-    from django_celery_results.backends.database import DatabaseBackend  # noqa: PLC0415
+    from django_celery_results.backends.database import DatabaseBackend, trigger_callback  # noqa: PLC0415
     from django_celery_results.models import ChordCounter  # noqa: PLC0415
 
-    count_down = DatabaseBackend.on_chord_part_return
-
-    def on_chord_part_return(backend: Any, request: Any, *args: Any, **options: Any) -> None:
+    def on_chord_part_return(backend: Any, request: Any, *_: Any, **__: Any) -> None:
         counters = ChordCounter.objects.using(router.db_for_write(ChordCounter)).filter(
             group_id=request.group
         )
@@ -30,7 +31,8 @@ def patch_chord_counter() -> None:
             return
         # A task stores its result before this call, so the last task to finish finds all results.
         counter = counters.first()
-        if counter and counter.group_result(app=backend.app).ready():
-            count_down(backend, request, *args, **options)
+        if counter and (header := counter.group_result(app=backend.app)).ready():
+            trigger_callback(backend.app, maybe_signature(request.chord, app=backend.app), header)
+            counters.delete()
 
     DatabaseBackend.on_chord_part_return = on_chord_part_return
