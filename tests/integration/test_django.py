@@ -84,8 +84,8 @@ def test_a_chord_in_the_database_finishes_although_a_header_task_ran_twice(
         workers.wait_until_ready(workers.launch(ENTRY, "--concurrency", "2", **variables))
         app.send_task("start", queue="default")
         eventually(lambda: "body=3" in runs.read_text(), what="the body runs")
-        counts = [runs.read_text().count(name) for name in ("twice=1", "slow=2", "sending", "body")]
-        assert counts == [2, 1, 2, 1]
+        expected = {"opening": 2, "twice=1": 2, "slow=2": 1, "closing": 2, "body": 1}
+        assert {name: runs.read_text().count(name) for name in expected} == expected
     cluster.healthy()
 
 

@@ -21,7 +21,12 @@ RUNS = Path(os.environ["RUNS"])
 
 def start() -> None:
     """Send a chord whose first header task is delivered twice while the other one runs."""
-    chord([app.signature("twice"), app.signature("slow")], app=app)(app.signature("body"))
+    header = [app.signature(name, immutable=True) for name in ("twice", "slow")]
+    (app.signature("first") | chord(header, app.signature("body"), app=app)).delay()
+
+
+def first() -> None:
+    """Start the chord, as the previous step of a chain."""
 
 
 def twice() -> int:
@@ -38,7 +43,7 @@ def body(numbers: list[int]) -> int:
     return sum(numbers)
 
 
-for function in (start, twice, slow, body):
+for function in (start, first, twice, slow, body):
     app.task(name=function.__name__)(function)
 
 
@@ -51,10 +56,11 @@ def record(task: Any, retval: Any, **_: Any) -> None:
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-@signals.before_task_publish.connect(sender="body")  # type: ignore[untyped-decorator]
-def die_once(**_: Any) -> None:
-    """Kill the first process that is about to send the body."""
-    with RUNS.open("a") as runs:
-        runs.write("sending\n")
-    if RUNS.read_text().count("sending") == 1:
-        os.kill(os.getpid(), signal.SIGKILL)
+@signals.before_task_publish.connect  # type: ignore[untyped-decorator]
+def die_once(sender: str, **_: Any) -> None:
+    """Kill the first process that is about to send the chord's header, and the first to send its body."""
+    if mark := {"twice": "opening", "body": "closing"}.get(sender):
+        with RUNS.open("a") as runs:
+            runs.write(f"{mark}\n")
+        if RUNS.read_text().count(mark) == 1:
+            os.kill(os.getpid(), signal.SIGKILL)

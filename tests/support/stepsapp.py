@@ -9,7 +9,7 @@ from typing import Any
 
 from celery import Celery, current_task, signals
 
-app = Celery("stepsapp")
+app = Celery("stepsapp", backend=os.environ.get("OWN_BACKEND"))
 
 
 def _record(text: str) -> None:
@@ -35,6 +35,8 @@ def held(value: Any) -> None:
 @signals.before_task_publish.connect(sender="held")  # type: ignore[untyped-decorator]
 def hold(**_: Any) -> None:
     """Make the first delivery of a task wait to send `held`, as it does while the broker restarts."""
-    if not current_task.request.delivery_info["redelivered"]:
+    if (
+        current_task and not current_task.request.delivery_info["redelivered"]
+    ):  # a skipped task is not current
         _record("holding")
         time.sleep(3_600)

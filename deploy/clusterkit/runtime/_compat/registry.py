@@ -173,9 +173,25 @@ PATCHES: Final = (
         evidence=("findings/celery-neither-runs-nor-fails-a-chord-with-an-ignored-task.sh",),
     ),
     Patch(
+        "results.chord_cleanup:patch_chord_cleanup",
+        fixes="A chord loses its body or its error callbacks if its last header task is cancelled while it"
+        " sends them, as when the broker restarts.",
+        versions="Celery 5.7",
+        roles=Role.WORKER,
+        requires=()
+        if NEEDS_BACKPORTS
+        else (
+            "celery.backends.redis:CHORD_CLEANUP_LUA",
+            "celery.backends.redis:RedisBackend._chord_cleanup_script",
+        ),
+        test="test_the_next_delivery_sends_what_the_cancelled_task_did_not",
+        evidence=("findings/celery-closes-a-chord-whose-body-was-not-sent.sh",),
+        needed=not NEEDS_BACKPORTS,
+    ),
+    Patch(
         "results.django_results:patch_chord_counter",
         fixes="With django-celery-results, a chord never finishes if a header task is delivered twice, or"
-        " if the worker dies while it sends the body.",
+        " if the worker dies while it sends the header or the body.",
         versions="django-celery-results 2.6",
         roles=Role.WORKER,
         requires=(),  # the library is optional, and the patch uses only its public names

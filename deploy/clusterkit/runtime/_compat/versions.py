@@ -42,7 +42,7 @@ SUSPENDED: Final = (
     "a task that succeeded, or that is running during a release, does not run again",
     "a task that reaches its hard time limit during an outage is requeued",
     "delayed and rate-limited tasks do not block other tasks",
-    "chords and groups finish despite Ignore or ignore_result",
+    "chords and groups finish despite Ignore, ignore_result or a cancelled task",
     "a node leaves an unresponsive broker within seconds",
     "a daylight saving time change skips no scheduled task",
     "failed tasks are kept",

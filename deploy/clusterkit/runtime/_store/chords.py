@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import time
 from contextvars import ContextVar
-from dataclasses import dataclass
 from operator import methodcaller
 from typing import TYPE_CHECKING, Any, Final
 
@@ -45,20 +44,8 @@ return size and ready == size + (more or 0) and 0 or 1
 _COUNT_DIGEST: Final = hashlib.sha1(_COUNT.encode(), usedforsecurity=False).hexdigest()
 #: While a header task finishes: its result (key, value), unless that is stored already.
 _unstored: Final[ContextVar[list[tuple[bytes, Any]] | None]] = ContextVar("unstored", default=None)
-
-
-@dataclass
-class _Count:
-    """What is known about a chord while one of its header tasks is counted."""
-
-    group_id: str
-    #: The stored size of the header, if this task has completed it.
-    size: bytes | None = None
-    #: The arguments of `delete_chord`, if Celery has asked to close the chord.
-    deletion: tuple[list[Any], list[Any]] | None = None
-
-
-_counting: Final[ContextVar[_Count]] = ContextVar("counting")
+#: While a header task is counted: the id of its group.
+_counting: Final[ContextVar[str | None]] = ContextVar("counting", default=None)
 
 
 def _final_tasks(signature: Any) -> Iterator[Any]:
@@ -139,28 +126,12 @@ class ChordBackend(ReplicatedBackend):
             self.store_success(key, value)
 
     def on_chord_part_return(self, request: Any, *args: Any, **options: Any) -> Any:
-        """Count a finished header task. After the last one, send the chord's body or fail the chord.
-
-        If the task is cancelled meanwhile, as after a lost connection, the chord stays open for the task's
-        next delivery. Celery 5.7 closes it in ``finally`` blocks, although nothing may have been sent.
-        """
-        token = _counting.set(count := _Count(request.group))
+        """Count a finished header task. After the last one, send the chord's body or fail the chord."""
+        token = _counting.set(request.group)
         try:
-            outcome = super().on_chord_part_return(request, *args, **options)
-        except BaseException as error:
-            if count.size and not isinstance(error, Exception):  # Celery deletes a failing chord's size
-                self.write_chord_key(self.get_key_for_group(count.group_id, ".s"), count.size)
-            raise
+            return super().on_chord_part_return(request, *args, **options)
         finally:
             _counting.reset(token)
-        if count.deletion:
-            self.delete_chord(*count.deletion)
-        return outcome
-
-    def close_chord(self, keys: list[Any], args: list[Any], **_: Any) -> bool:
-        """Postpone the deletion of a chord's count until `on_chord_part_return` has succeeded."""
-        _counting.get().deletion = keys, args
-        return True
 
     def restore_group(self, group_id: str, *args: Any, **options: Any) -> Any:
         """Return a saved group, but not to a chord that would wait for it forever.
@@ -169,7 +140,7 @@ class ChordBackend(ReplicatedBackend):
         has raised `Ignore` stores none. Without the saved group, Celery uses the counted outcomes instead.
         """
         saved = super().restore_group(group_id, *args, **options)
-        if saved is not None and (count := _counting.get(None)) and group_id == count.group_id:
+        if saved is not None and group_id == _counting.get():
             read = self.client.zrange if self.are_chords_ordered else self.client.lrange
             for outcome in read(self.get_key_for_group(group_id, ".j"), 0, -1):
                 _, task_id, state, _ = self.decode(outcome)
@@ -220,8 +191,6 @@ class ChordBackend(ReplicatedBackend):
                 ready, more, size, claimed = self.ensure(self.replicated, (count,))
                 complete = size and ready == int(size) + int(more or 0)
                 if not complete or claimed or self.client.get(keys[5]) == str(args[7]).encode():
-                    if complete and (counting := _counting.get(None)):
-                        counting.size = size
                     return [ready, more, size, int(bool(complete))]
                 watchdog.beat()  # this may be a worker's main process
                 time.sleep(RETRY_INTERVAL)

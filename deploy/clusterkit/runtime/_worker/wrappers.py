@@ -26,11 +26,12 @@ from clusterkit.runtime._config import task_keys
 from clusterkit.runtime._profiling import stacks
 from clusterkit.runtime._util import server_waits, subprocesses
 from clusterkit.runtime._util.watchdog import watchdog
+from clusterkit.runtime._worker import chord_bodies
 from clusterkit.runtime._worker.admit import unique
 from clusterkit.runtime._worker.execute import revokes
 from clusterkit.runtime._worker.node import costs
 from clusterkit.runtime._worker.receive import duplicates, redelivery
-from clusterkit.runtime._worker.settle import chord_bodies, failures
+from clusterkit.runtime._worker.settle import failures
 from clusterkit.runtime.contract import notices
 from clusterkit.runtime.contract.headers import SENT
 
@@ -186,10 +187,10 @@ def _protect_next_steps(task: Any, body: Callable[..., Any]) -> Callable[..., An
     def call(*args: Any, **kwargs: Any) -> Any:
         request = task.request
         if task.name == "celery.chord_unlock":
-            args = (args[0], chord_bodies.guarded(task, args[1]), *args[2:])
+            args = (args[0], chord_bodies.guarded(task, request, args[1]), *args[2:])
         result = body(*args, **kwargs)
         if request.chord:
-            request.chord = chord_bodies.guarded(task, request.chord)
+            request.chord = chord_bodies.guarded(task, request, request.chord)
         if request.chain or request.callbacks:
             failures.check_storable(task, result)
         return result

@@ -2,8 +2,9 @@
 
 Its backend counts down once for each run, not for each task. If the count reaches zero while a header task is
 unfinished, the backend deletes the counter and never sends the body (django-celery-results 2.6). It also
-deletes the counter before it sends the body, so a crash in between loses the body. The class is patched, not
-replaced through a setting, because apps such as Nautobot use their own subclass.
+deletes the counter before it sends the body, so a crash in between loses the body. And it refuses to start a
+chord again, as a redelivered step of a chain must. The class is patched, not replaced through a setting,
+because apps such as Nautobot use their own subclass.
 """
 
 from __future__ import annotations
@@ -23,10 +24,17 @@ def patch_chord_counter() -> None:
     from django_celery_results.backends.database import DatabaseBackend, trigger_callback  # noqa: PLC0415
     from django_celery_results.models import ChordCounter  # noqa: PLC0415
 
+    start = DatabaseBackend.apply_chord
+
+    def counters_of(group_id: str) -> Any:
+        return ChordCounter.objects.using(router.db_for_write(ChordCounter)).filter(group_id=group_id)
+
+    def apply_chord(backend: Any, header_result_args: Any, *args: Any, **options: Any) -> None:
+        counters_of(header_result_args[0]).delete()
+        start(backend, header_result_args, *args, **options)
+
     def on_chord_part_return(backend: Any, request: Any, *_: Any, **__: Any) -> None:
-        counters = ChordCounter.objects.using(router.db_for_write(ChordCounter)).filter(
-            group_id=request.group
-        )
+        counters = counters_of(request.group)
         if counters.filter(count__gt=1).update(count=F("count") - 1):
             return
         # A task stores its result before this call, so the last task to finish finds all results.
@@ -35,4 +43,5 @@ def patch_chord_counter() -> None:
             trigger_callback(backend.app, maybe_signature(request.chord, app=backend.app), header)
             counters.delete()
 
+    DatabaseBackend.apply_chord = apply_chord
     DatabaseBackend.on_chord_part_return = on_chord_part_return

@@ -14,10 +14,8 @@ from clusterkit.runtime._compat.results import dependents
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-versions.require_backend_hooks(celery_redis, "CHORD_PART_RETURN_LUA", "CHORD_CLEANUP_LUA")
-versions.require_backend_hooks(
-    celery_redis.RedisBackend, "_chord_part_return_script", "_chord_cleanup_script"
-)
+versions.require_backend_hooks(celery_redis, "CHORD_PART_RETURN_LUA")
+versions.require_backend_hooks(celery_redis.RedisBackend, "_chord_part_return_script")
 versions.require_backend_hooks(celery_redis.ResultConsumer, "_locked")
 
 #: The Lua script that `count_chord_part` must run.
@@ -44,7 +42,6 @@ class BaseBackend(_Backend):
     write_and_publish: Callable[..., None]
     write_chord_key: Callable[..., None]
     count_chord_part: Callable[..., Any]
-    close_chord: Callable[..., Any]
 
     def _add_global_keyprefix(self) -> None:
         """Ignore the app's `global_keyprefix`: the result store's ACLs allow only Celery's standard keys."""
@@ -66,14 +63,6 @@ class BaseBackend(_Backend):
     @property
     def _chord_part_return_script(self) -> Callable[..., Any]:
         return self.count_chord_part
-
-    @property
-    def _chord_cleanup_script(self) -> Callable[..., Any]:
-        return self.close_chord
-
-    def delete_chord(self, keys: list[Any], args: list[Any]) -> None:
-        """Delete a chord's count and mark the chord as done, given the arguments of `close_chord`."""
-        self.client.eval(celery_redis.CHORD_CLEANUP_LUA, len(keys), *keys, *args)
 
     @property
     def are_chords_ordered(self) -> bool:

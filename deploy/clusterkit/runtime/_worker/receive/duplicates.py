@@ -15,6 +15,7 @@ from celery.utils.log import get_logger
 
 from clusterkit.runtime._compat import internals
 from clusterkit.runtime._store import backend as results
+from clusterkit.runtime._worker import chord_bodies
 from clusterkit.runtime.contract import publish_ids
 from clusterkit.runtime.contract.headers import SENT
 
@@ -35,13 +36,14 @@ def skip(task: Any, task_id: str, request: dict[str, Any]) -> bool:
         return False
     context = Context(request, id=task_id)
     remembered = internals.ignores_result(task, context) and (task_id, request[SENT]) in recent_successes
-    if not (remembered or _finish_from_store(task.backend, context)):
+    if not (remembered or _finish_from_store(task, context)):
         return False
     logger.info("Task %s[%s] is skipped: this message has already succeeded", task.name, task_id)
     return True
 
 
-def _finish_from_store(backend: Any, request: Context) -> bool:
+def _finish_from_store(task: Any, request: Context) -> bool:
+    backend = task.backend
     if not isinstance(backend, results.Backend):
         return False
     stored = backend.get_task_meta(request.id, cache=False)
@@ -51,5 +53,6 @@ def _finish_from_store(backend: Any, request: Context) -> bool:
         return False  # no proof that the callbacks were sent: the task may have stored its state itself
     if request.chord:
         # The first run may have died between storing the result and counting it. No part counts twice.
+        request.chord = chord_bodies.guarded(task, request, request.chord)
         backend.on_chord_part_return(request, states.SUCCESS, stored["result"])
     return True

@@ -19,8 +19,8 @@ from clusterkit.runtime.contract.headers import FAILURE
 from clusterkit.runtime.contract.queues import named
 
 
-def guarded(task: Any, signature: Any) -> Any:
-    """Return ``signature``, the body of the running ``task``'s chord, with a ``delay`` that keeps it."""
+def guarded(task: Any, request: Any, signature: Any) -> Any:
+    """Return ``signature``, the body that ``task`` sends for ``request``, with a ``delay`` that keeps it."""
     body: Any = maybe_signature(signature, app=task.app)
 
     def delay(results: Any) -> Any:
@@ -28,7 +28,7 @@ def guarded(task: Any, signature: Any) -> Any:
             return body.apply_async((results,))
         except Exception as error:
             if task.app.conf.get("clusterkit_cluster_file"):
-                _keep(task, body, results, error)
+                _keep(task, request, body, results, error)
                 if isinstance(body, group):  # Celery would revoke its members, so no retry could run them
                     _spare_from_revoke(body)
             raise
@@ -43,14 +43,14 @@ def _spare_from_revoke(body: Any) -> None:
     body.freeze = lambda: result
 
 
-def _keep(task: Any, body: Any, results: Any, error: Exception) -> None:
+def _keep(task: Any, request: Any, body: Any, results: Any, error: Exception) -> None:
     """Keep a task that passes ``results`` on to ``body``, which may be a whole workflow, or have no route."""
     failure = Failure(
         kind=type(error).__name__,
         error=f"cannot send the chord's body {body.task}[{body.id}]: {error!r:.1000}",
         traceback=size_limits.shortened(traceback.format_exc()),
-        node=task.request.hostname,
-        queue=named(task.request.delivery_info) or "",
+        node=request.hostname,
+        queue=named(request.delivery_info) or "",
         time=datetime.now(UTC).isoformat(),
         release=os.environ.get("CLUSTERKIT_RELEASE", ""),
     )
