@@ -72,12 +72,8 @@ def drill(
         tables.show(run, stdout)
         print_line(f"report: {directory / 'report.html'}")
     if not run.passed:
-        lost = sum(len(outcome.ledger.lost) for outcome in run.outcomes)
-        unhealthy = (outcome.fault for outcome in run.outcomes if not outcome.passed)
-        bad = [*unhealthy, *run.failed, *run.missing]
         raise ClusterUnhealthyError(
-            f"{lost} tasks lost; failed drills: {', '.join(bad)}",
-            next_step=f"see {directory / 'report.html'}",
+            f"failed drills: {', '.join(run.failures)}", next_step=f"see {directory / 'report.html'}"
         )
 
 

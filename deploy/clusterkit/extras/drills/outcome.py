@@ -118,9 +118,18 @@ class Run:
         return tuple(fault for fault in self.planned if fault not in known)
 
     @property
+    def failures(self) -> list[str]:
+        """Each drill that did not pass, with the number of lost tasks if it got as far as counting them."""
+        counted = (each for each in self.outcomes if not each.passed)
+        return [
+            *(f"{each.fault} ({len(each.ledger.lost)} lost)" for each in counted),
+            *(f"{fault} (tasks not counted)" for fault in (*self.failed, *self.missing)),
+        ]
+
+    @property
     def passed(self) -> bool:
         """Whether every planned drill ran and passed."""
-        return not self.failed and not self.missing and all(outcome.passed for outcome in self.outcomes)
+        return not self.failures
 
     def to_json(self) -> dict[str, Any]:
         """Return the run as a JSON-serializable dict."""

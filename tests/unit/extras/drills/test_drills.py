@@ -213,6 +213,13 @@ def test_run_round_trips_through_its_directory(run: Run, tmp_path: Path) -> None
     assert not run.passed, "two of its tasks are lost"
 
 
+def test_a_drill_that_did_not_count_reports_no_number_of_lost_tasks(run: Run) -> None:
+    assert replace(run, failed={"memory-alarm": "a script failed"}).failures == [
+        "poison (2 lost)",
+        "memory-alarm (tasks not counted)",
+    ]
+
+
 def test_a_run_that_stopped_early_fails(run: Run) -> None:
     stopped = replace(run, outcomes=(), planned=("poison", "malformed"))
     assert stopped.missing == ("poison", "malformed")
