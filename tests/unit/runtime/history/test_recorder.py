@@ -105,6 +105,8 @@ def test_a_stopped_recorder_fills_no_broker_and_leaves_a_gap(monitor: Monitor) -
 
 
 def test_a_slow_recorder_leaves_a_gap(monitor: Monitor, monkeypatch: pytest.MonkeyPatch) -> None:
+    # As in production, one acknowledgement must free only a small part of the queue before the next poll.
+    monkeypatch.setattr(inbox, "PREFETCH", 10)
     record = Writer.record
 
     def stall(*arguments: Any) -> None:
