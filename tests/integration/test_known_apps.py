@@ -47,11 +47,9 @@ def select(database: str, query: str) -> list[str]:
 def test_airflow_scheduler_runs_a_dag_on_two_queues(database: str, writable: Path) -> None:
     airflow = KnownApp("airflow", writable / "airflow")
     # By default, a task gives Airflow's API 5 s to answer, which is too little on a busy machine.
-    inventory, patient = (
-        airflow.cluster.variables,
-        f'AIRFLOW__WORKERS__EXECUTION_API_TIMEOUT: "{WAIT_TIMEOUT}"',
-    )
-    inventory.write_text(inventory.read_text().replace("\nenvironment:\n", f"\nenvironment:\n  {patient}\n"))
+    timeout = f'AIRFLOW__WORKERS__EXECUTION_API_TIMEOUT: "{WAIT_TIMEOUT}"'
+    inventory = airflow.cluster.variables
+    inventory.write_text(inventory.read_text().replace("\nenvironment:\n", f"\nenvironment:\n  {timeout}\n"))
     with airflow.deployed(AIRFLOW__DATABASE__SQL_ALCHEMY_CONN=database):
         airflow.run("dags", "reserialize")
         airflow.serve("api-server")

@@ -35,8 +35,7 @@ def held(value: Any) -> None:
 @signals.before_task_publish.connect(sender="held")  # type: ignore[untyped-decorator]
 def hold(**_: Any) -> None:
     """Make the first delivery of a task wait to send `held`, as it does while the broker restarts."""
-    if (
-        current_task and not current_task.request.delivery_info["redelivered"]
-    ):  # a skipped task is not current
+    # There is no current task while a skipped duplicate sends the body.
+    if current_task and not current_task.request.delivery_info["redelivered"]:
         _record("holding")
         time.sleep(3_600)
