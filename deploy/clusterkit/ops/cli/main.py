@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 import webbrowser
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from shlex import quote
 from typing import TYPE_CHECKING, Annotated
@@ -252,10 +252,12 @@ def show_status(
       clusterkit cluster status --probe --timeout 120   # allow for a backlog
       clusterkit cluster status --json | jq '.nodes[] | {name, pool, running}'
     """
+    from clusterkit.ops.cli import views
     from clusterkit.ops.health import checks
 
     def status_of(loaded: Cluster) -> Status:
-        return checks.status_of(loaded, deadline=timeout, report=stderr.print)
+        found = checks.status_of(loaded, deadline=timeout, report=stderr.print)
+        return found if as_json else replace(found, urls=views.page_links(loaded))
 
     if probe:
         if watch:

@@ -373,12 +373,16 @@ def _answers(probes: Probes, node: NodeStatus) -> str:
     return ", ".join(parts)
 
 
+def page_links(cluster: Cluster) -> dict[str, str]:
+    """Return how to open each web UI from this machine, by name: its URL, or a command behind a bastion."""
+    if cluster.on_hosts and host_ssh.proxied(cluster, cluster.group("monitors")):
+        return {"flower": f"run `{cluster.command('flower')}`, which forwards the pages through the bastion"}
+    return urls.pages(cluster)
+
+
 def show_up(cluster: Cluster, summary: str, status: str, console: Console) -> None:
     """Print the URLs, a deployment's ``summary`` and next commands, including the command ``status``."""
-    pages = urls.pages(cluster)
-    if cluster.on_hosts and host_ssh.proxied(cluster, cluster.group("monitors")):
-        pages = {"flower": f"run `{cluster.command('flower')}`, which forwards the pages through the bastion"}
-    for name, url in pages.items():
+    for name, url in page_links(cluster).items():
         _print(console, name, url)
     _print(console, "up", summary, "green")
     show_next(cluster, status, console)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 import time
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -10,8 +11,9 @@ from typing import TYPE_CHECKING
 import pytest
 from rich.console import Console
 
-from clusterkit.ops.cli import views
-from clusterkit.ops.config import cluster_files
+from clusterkit.ops.cli import main, views
+from clusterkit.ops.config import cluster_files, urls
+from clusterkit.ops.health import checks
 from clusterkit.ops.health.findings import Finding
 from clusterkit.ops.health.models import NodeStatus
 from clusterkit.ops.health.probes import Probes
@@ -105,3 +107,24 @@ def test_prints_no_address_that_is_behind_a_bastion(
     views.show_up(cluster, "no change", "cluster status", Console(file=output))
     assert ("https://" in output.getvalue()) is not bool(options)
     assert ("through the bastion" in output.getvalue()) is bool(options)
+
+
+@pytest.mark.component
+@pytest.mark.parametrize("options", [[], ["-o", "ProxyJump=bastion"]])
+def test_status_has_an_address_behind_a_bastion_only_in_json(
+    inventory: Inventory,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    options: list[str],
+) -> None:
+    cluster = inventory.load()
+    found = Status("test", "4.2.0", (), (), (), (), urls.pages(cluster), ())
+    monkeypatch.setattr(host_ssh, "logins", lambda *_: {"h1": ["ssh", "-F", "none", *options, "h1"]})
+    monkeypatch.setattr(main, "load_deployed", lambda _: cluster)
+    monkeypatch.setattr(checks, "status_of", lambda *_, **__: found)
+    main.show_status()
+    output = capsys.readouterr().out
+    assert ("https://" in output) is not bool(options)
+    assert ("through the bastion" in output) is bool(options)
+    main.show_status(as_json=True)
+    assert json.loads(capsys.readouterr().out)["urls"] == found.urls
