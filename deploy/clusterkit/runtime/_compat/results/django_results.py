@@ -38,6 +38,8 @@ def patch_chord_counter() -> None:
         if counters.filter(count__gt=1).update(count=F("count") - 1):
             return
         # A task stores its result before this call, so the last task to finish finds all results.
+        # Two tasks can get here only after a duplicate, and may then both send the body. A row lock needs a
+        # transaction, which would hide the counter of a body that is a chord while its header already runs.
         counter = counters.first()
         if counter and (header := counter.group_result(app=backend.app)).ready():
             trigger_callback(backend.app, maybe_signature(request.chord, app=backend.app), header)
