@@ -29,6 +29,7 @@ PROMETHEUS = ROOT / ".cluster" / ".prometheus"
 #: session. The lab's hosts get seven shares, so that other tests do not starve them.
 CONTAINERS = Path("/sys/fs/cgroup/cpu/docker")
 LONG_TARGETS = ("test-long", "test-release")
+CONTAINER_TESTS = ("tests/cluster", "tests/compose", "tests/pytest_celery")
 
 
 def main() -> None:
@@ -75,7 +76,8 @@ def _provide(target: str, named: list[str]) -> None:
     if target == "test" and not named:
         _provide_servers()
     whole_long = target in LONG_TARGETS and "tests/" not in paths
-    if os.environ.get("CI") and (target == "test-hosts" or whole_long):
+    in_containers = any(folder in paths for folder in CONTAINER_TESTS)
+    if os.environ.get("CI") and (target == "test-hosts" or whole_long or in_containers):
         _provide_engine()
     if (
         target in {"test-component", "test-integration"}
