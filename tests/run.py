@@ -30,6 +30,16 @@ PROMETHEUS = ROOT / ".cluster" / ".prometheus"
 CONTAINERS = Path("/sys/fs/cgroup/cpu/docker")
 LONG_TARGETS = ("test-long", "test-release")
 CONTAINER_TESTS = ("tests/cluster", "tests/compose", "tests/pytest_celery")
+#: Weblate's dependency borgbackup has no wheels (docs/known-apps.md).
+WEBLATE_BUILD_PACKAGES = (
+    "build-essential",
+    "pkg-config",
+    "libacl1-dev",
+    "liblz4-dev",
+    "libssl-dev",
+    "libxxhash-dev",
+    "libzstd-dev",
+)
 
 
 def main() -> None:
@@ -87,6 +97,9 @@ def _provide(target: str, named: list[str]) -> None:
         or "test_slow_alerts" in paths  # it runs Prometheus on this machine
     ):
         _provide_packages()
+    if target == "test-long" and (whole_long or "test_known_apps" in paths):
+        for package in WEBLATE_BUILD_PACKAGES:
+            _install(package, "the tests of Weblate")
 
 
 def _provide_servers() -> None:
