@@ -29,7 +29,6 @@ PROMETHEUS = ROOT / ".cluster" / ".prometheus"
 #: session. The lab's hosts get seven shares, so that other tests do not starve them.
 CONTAINERS = Path("/sys/fs/cgroup/cpu/docker")
 LONG_TARGETS = ("test-long", "test-release")
-CONTAINER_TESTS = ("tests/cluster", "tests/compose", "tests/pytest_celery")
 #: Weblate's dependency borgbackup has no wheels (docs/known-apps.md).
 WEBLATE_BUILD_PACKAGES = (
     "build-essential",
@@ -86,8 +85,7 @@ def _provide(target: str, named: list[str]) -> None:
     if target == "test" and not named:
         _provide_servers()
     whole_long = target in LONG_TARGETS and "tests/" not in paths
-    in_containers = any(folder in paths for folder in CONTAINER_TESTS)
-    if os.environ.get("CI") and (target == "test-hosts" or whole_long or in_containers):
+    if os.environ.get("CI") and (target == "test-hosts" or whole_long or _names_host_tests(named)):
         _provide_engine()
     if (
         target in {"test-component", "test-integration"}
@@ -100,6 +98,12 @@ def _provide(target: str, named: list[str]) -> None:
     if target == "test-long" and (whole_long or "test_known_apps" in paths):
         for package in WEBLATE_BUILD_PACKAGES:
             _install(package, "the tests of Weblate")
+
+
+def _names_host_tests(named: list[str]) -> bool:
+    import tiers  # noqa: PLC0415 - found only after `main` has extended the path
+
+    return any(tiers.tier_of_path(Path(word)) == "test-hosts" for word in named)
 
 
 def _provide_servers() -> None:
