@@ -31,13 +31,7 @@ CONTAINERS = Path("/sys/fs/cgroup/cpu/docker")
 LONG_TARGETS = ("test-long", "test-release")
 #: Weblate's dependency borgbackup has no wheels (docs/known-apps.md).
 WEBLATE_BUILD_PACKAGES = (
-    "build-essential",
-    "pkg-config",
-    "libacl1-dev",
-    "liblz4-dev",
-    "libssl-dev",
-    "libxxhash-dev",
-    "libzstd-dev",
+    "build-essential pkg-config libacl1-dev liblz4-dev libssl-dev libxxhash-dev libzstd-dev"
 )
 
 
@@ -96,8 +90,7 @@ def _provide(target: str, named: list[str]) -> None:
     ):
         _provide_packages()
     if target == "test-long" and (whole_long or "test_known_apps" in paths):
-        for package in WEBLATE_BUILD_PACKAGES:
-            _install(package, "the tests of Weblate")
+        _install(WEBLATE_BUILD_PACKAGES, "the tests of Weblate")
 
 
 def _names_host_tests(named: list[str]) -> bool:
@@ -156,13 +149,14 @@ def _provide_engine() -> None:
         (CONTAINERS / "cpu.shares").write_text(str(7 * 1024), encoding="ascii")
 
 
-def _install(package: str, purpose: str) -> None:
-    _log(f"installing {package} for {purpose}")
+def _install(packages: str, purpose: str) -> None:
+    """Install ``packages``, which are separated by spaces."""
+    _log(f"installing {packages} for {purpose}")
     try:
         _apt("update")
-        _apt("install", "--no-install-recommends", package)
+        _apt("install", "--no-install-recommends", *packages.split())
     except (OSError, subprocess.CalledProcessError) as error:
-        _log(f"{package} could not be installed, those tests will be skipped: {_last_error_line(error)}")
+        _log(f"{packages} could not be installed, those tests will be skipped: {_last_error_line(error)}")
 
 
 def _unpack(package: str, place: Path, purpose: str) -> None:
