@@ -33,8 +33,9 @@ from tests.benchmarks.processes import Measured, MeasureError, in_background, in
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 _APP: Final = Path(__file__).parent / "app"
-#: The virtual host and user of the other systems.
-_PEERS: Final = "bench"
+#: The virtual host and user of the other systems. A cluster's virtual host has the cluster's name, which
+#: cannot contain a dot.
+_PEERS: Final = "other.systems"
 #: Timeout in seconds for a queue to reach its expected length, and for tasks to run.
 _SETTLED_WITHIN, _DONE_WITHIN = 20.0, 120.0
 

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import json
-import shutil
-import subprocess
+import re
 from collections.abc import Iterator
-from typing import Any
+from pathlib import Path
 
+import checkout
 import pytest
-import yaml
-from harness import BIN, ENVIRONMENT, PORT_BASE, ROOT, LocalCluster, disown
+from harness import PORT_BASE, ROOT, processes_of
 
 from tests.benchmarks.__main__ import WORKLOADS
 from tests.benchmarks.everyday.run import USUAL
@@ -18,54 +17,30 @@ from tests.benchmarks.everyday.run import USUAL
 pytestmark = [pytest.mark.long, pytest.mark.alone]
 
 
-@pytest.fixture(scope="module")
-def bench(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """A temporary copy of the inventory that `make bench` uses."""
-    directory = tmp_path_factory.mktemp("clusters") / "benchtest"
-    shutil.copytree(ROOT / "deploy/clusters/bench", directory)
-    settings = yaml.safe_load((directory / "group_vars/all.yml").read_text())
-    settings |= {"home": ".cluster/benchtest", "port_base": PORT_BASE + 1000}
-    (directory / "group_vars/all.yml").write_text(yaml.safe_dump(settings))
-    disown("benchtest")
-    cluster = LocalCluster("benchtest", directory)
-    yield cluster
-    cluster.make("cluster-destroy", "YES=1")
+@pytest.fixture
+def clone(tmp_path: Path) -> Iterator[Path]:
+    """A fresh clone. Only the ports of its cluster `bench` differ, because names can clash too."""
+    folder = tmp_path / "kit"
+    checkout.clone(folder)
+    settings = folder / "deploy/clusters/bench/group_vars/all.yml"
+    settings.write_text(re.sub(r"(?m)^port_base:.*", f"port_base: {PORT_BASE + 1000}", settings.read_text()))
+    yield folder
+    checkout.succeed(folder, "make cluster-destroy CLUSTER=bench YES=yes")
 
 
-def quick(cluster: LocalCluster, *arguments: str) -> list[dict[str, Any]]:
-    """Run the benchmarks, each system once."""
-    done = subprocess.run(
-        [
-            BIN / "python",
-            "-m",
-            "tests.benchmarks",
-            *arguments,
-            "--quick",
-            "--json",
-            "--cluster",
-            cluster.directory,
-        ],
-        cwd=ROOT,
-        env={**ENVIRONMENT, "PYTHONPATH": "tests/benchmarks/app:tests/support"},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert done.returncode == 0, f"{done.stdout}\n{done.stderr}\n{cluster.logs()}"
-    found: list[dict[str, Any]] = json.loads(done.stdout)
-    return found
-
-
-def test_every_workload_runs_on_every_system_and_leaves_no_processes(bench: LocalCluster) -> None:
-    found = quick(bench)
-    measured = {table["bench"]: [row["name"] for row in table["rows"]] for table in found}
+def test_every_workload_runs_on_every_system_and_leaves_no_processes(clone: Path) -> None:
+    tables = json.loads(checkout.succeed(clone, "make bench QUICK=yes JSON=yes"))
+    measured = {table["bench"]: [row["name"] for row in table["rows"]] for table in tables}
     assert measured == {name: WORKLOADS[name].names(quick=True) for name in WORKLOADS}
-    assert [row for table in found for row in table["rows"] if row["value"] <= 0] == []
-    assert [process.name() for process in bench.processes()] == []
+    assert [row for table in tables for row in table["rows"] if row["value"] <= 0] == []
+    assert [process.name() for process in processes_of(clone / ".cluster/bench")] == []
 
 
-def test_everyday_runs_and_verifies_every_workload_on_both_systems(bench: LocalCluster) -> None:
-    (found,) = quick(bench, "everyday", "--port-base", str(PORT_BASE + 2_000))
+def test_everyday_runs_and_verifies_every_workload_on_both_systems() -> None:
+    # `make bench` has no variable for the ports.
+    module = "PYTHONPATH=tests/benchmarks/app:tests/support .venv/bin/python -m tests.benchmarks"
+    output = checkout.succeed(ROOT, f"{module} everyday --quick --json --port-base {PORT_BASE + 2_000}")
+    (found,) = json.loads(output)
     assert [(result["work"], result["system"]) for result in found["results"]] == [
         (work, system) for work in USUAL for system in ("clusterkit", "stock Celery")
     ]
