@@ -110,6 +110,7 @@ def random_steps(count: int) -> list[str]:
     return steps
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "steps",
     [

@@ -68,6 +68,7 @@ def test_up_reports_a_scheduler_that_crashes_late_in_its_start(cluster: LabClust
     assert "RuntimeError: no licence" in error
 
 
+@pytest.mark.gate
 def test_commands_need_only_the_ssh_port_of_a_bastion(cluster: LabCluster, tmp_path: Path) -> None:
     with bastion.operator(cluster, tmp_path) as operator:
         assert operator.run("submit", "tasks.hello.add", "[1, 2]").stdout.strip() == "3"

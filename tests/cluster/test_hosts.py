@@ -111,6 +111,7 @@ def test_worker_node_can_write_only_to_its_writable_directories(cluster: LabClus
     cluster.on(WORKERS[0], f"{as_the_node} touch /srv/another", code=1)
 
 
+@pytest.mark.gate
 def test_a_tasks_process_differs_from_a_plain_workers_only_as_listed(
     cluster: LabCluster, app: Celery
 ) -> None:

@@ -78,6 +78,7 @@ def test_needrestart_leaves_the_services_running_and_the_doctor_reports_them(clu
     assert "libssl.so.3" in pending_restarts(cluster)["h2"]
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("_rebooting")
 def test_the_playbook_reboots_every_host_without_a_lost_task_or_a_failed_send(
     cluster: LabCluster, tmp_path: Path

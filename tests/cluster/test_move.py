@@ -172,6 +172,7 @@ def test_move_is_refused_while_a_producer_is_connected(move: Move, old: LocalClu
     assert f"is still connected to {old.name}" in move.refusal
 
 
+@pytest.mark.release
 def test_every_confirmed_task_has_a_result_in_the_new_cluster(move: Move) -> None:
     assert "run the same command to resume" in move.interruption
     values = [move.app.AsyncResult(task).get(timeout=WAIT_TIMEOUT) for task in move.confirmed]

@@ -47,6 +47,7 @@ def test_adding_a_worker_host_changes_only_that_host_and_the_brokers(lab: LabClu
     assert "cpu@h8" not in lab.up()["probes_ms"]["cpu"]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("host", plan.host_names(HOSTS))
 def test_cluster_survives_the_loss_of_any_one_host(lab: LabCluster, host: str) -> None:
     app = lab.producer()

@@ -42,6 +42,7 @@ def workers(
         yield made
 
 
+@pytest.mark.gate
 def test_async_tasks_share_one_loop_and_support_retries_and_canvas(app: Celery, workers: Workers) -> None:
     header = [app.signature("again", queue=QUEUE) for _ in range(3)]
     result = chord(header, app=app)(app.signature("replaced", queue=QUEUE))
@@ -52,6 +53,7 @@ def test_async_tasks_share_one_loop_and_support_retries_and_canvas(app: Celery, 
         eventually(lambda: line in "".join(map(workers.log, workers.nodes)), what=f"the log has {line}")  # noqa: B023
 
 
+@pytest.mark.gate
 def test_the_soft_limit_and_terminate_cancel_the_coroutine(
     cluster: LocalCluster, app: Celery, workers: Workers
 ) -> None:

@@ -134,6 +134,7 @@ def observe(workers: Workers, workload: Workload, canvases: list[Signature]) -> 
     return Counter(json.dumps(record).replace(workload.prefix, "#") for record in found)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", [SHORT, *(pytest.param(seed, marks=pytest.mark.long) for seed in (2, 3))])
 def test_def_and_async_def_give_the_same_runs_states_and_callbacks(
     cluster: LocalCluster, app: Celery, tmp_path: Path, seed: int

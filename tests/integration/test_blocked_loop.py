@@ -75,6 +75,7 @@ def starts(workers: Workers) -> list[int]:
     return list(Counter((workers.folder / "runs").read_text().split()).values())
 
 
+@pytest.mark.gate
 def test_a_blocked_node_keeps_its_task_and_a_frozen_one_is_killed(
     cluster: LiveCluster, app: Celery, store: Any, start: Start, tmp_path: Path
 ) -> None:

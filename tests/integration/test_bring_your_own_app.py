@@ -82,10 +82,12 @@ def variables(cluster: LocalCluster) -> list[list[str]]:
     return [result.get(timeout=WAIT_TIMEOUT) for result in sent]
 
 
+@pytest.mark.gate
 def test_environment_variables_are_set_at_import_time(cluster: LocalCluster) -> None:
     assert variables(cluster) == [["Århus #1", DIGEST]] * 2
 
 
+@pytest.mark.gate
 def test_secrets_are_stored_only_in_private_service_files(cluster: LocalCluster) -> None:
     secret, hidden = (
         LICENCE.split(maxsplit=1)[0].encode(),
@@ -110,6 +112,7 @@ def test_secrets_are_stored_only_in_private_service_files(cluster: LocalCluster)
     assert entry["since"]
 
 
+@pytest.mark.gate
 def test_changed_variable_restarts_only_the_nodes_that_use_it(cluster: LocalCluster) -> None:
     before = cluster.pids()
     cluster.settings(**{**yaml.safe_load(cluster.variables.read_text()), **MOVED})
@@ -169,6 +172,7 @@ def test_failed_migration_blocks_the_release_until_it_is_fixed(cluster: LocalClu
     cluster.variables.write_text(good)
 
 
+@pytest.mark.gate
 def test_retry_uses_the_queue_of_the_original_call(cluster: LocalCluster) -> None:
     app = client.connect(path=cluster.home / "client.json")
     collected = app.send_task("shop.orders.collect", queue="invoices")
@@ -188,6 +192,7 @@ def test_memory_error_is_an_ordinary_task_failure(cluster: LocalCluster) -> None
     assert cluster.pid_of("worker-shop") == before
 
 
+@pytest.mark.gate
 def test_refuses_a_release_that_needs_an_undeclared_environment_variable(
     cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -42,6 +42,7 @@ def test_restart_rejects_an_unknown_broker(cluster: LocalCluster) -> None:
     assert "its brokers are: localhost" in cluster.make("broker-restart", "HOST=h9", code=2).stderr
 
 
+@pytest.mark.gate
 def test_memory_alarm_blocks_restart_and_up(cluster: LocalCluster) -> None:
     rabbitmqctl = str(cluster.home / "bin" / "rabbitmqctl")
     before = cluster.pid_of("rabbitmq")

@@ -84,6 +84,7 @@ def withdraw(workers: Workers, node: str) -> None:
     workers.join(node)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 def test_stops_a_release_that_hangs_and_gets_its_tasks_back_before_the_stop_timeout(
     workers: Workers, pool: str
@@ -101,6 +102,7 @@ def test_stops_a_release_that_hangs_and_gets_its_tasks_back_before_the_stop_time
         withdraw(workers, new)
 
 
+@pytest.mark.gate
 def test_blames_the_release_that_sent_the_failing_calls(workers: Workers) -> None:
     new = launch(workers, "sends-nonsense")
     with orders(workers):
@@ -127,6 +129,7 @@ def test_stops_a_release_that_only_defers_a_task_and_one_that_stops_answering(wo
     withdraw(workers, new)
 
 
+@pytest.mark.gate
 def test_stops_a_release_in_which_the_last_of_1000_task_names_fails(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:

@@ -23,6 +23,7 @@ from clusterkit.runtime._queues.dead_message import FAILURES, Selection
 pytestmark = pytest.mark.live_services()
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("pool", "backend"),
     [

@@ -152,6 +152,7 @@ def failures_in(result: dict[str, Any]) -> tuple[dict[str, str], str]:
     return texts, finding["fix"]
 
 
+@pytest.mark.gate
 def test_check_starts_each_role_and_runs_no_task(tmp_path: Path) -> None:
     with checking(
         tmp_path,

@@ -253,6 +253,7 @@ def test_logs_show_the_history_of_a_task(cluster: LocalCluster) -> None:
     assert "task state: FAILURE since" in shown
 
 
+@pytest.mark.gate
 def test_suggested_restart_affects_only_the_node_that_consumes_nothing(
     cluster: LocalCluster,
 ) -> None:

@@ -207,6 +207,7 @@ def test_an_idle_node_starts_no_task_that_is_sent_after_sigterm(
     cluster.healthy()
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("node", ["default", "gevent", "eventlet", "threads"])
 def test_full_node_requeues_tasks_of_its_other_queue_for_another_node(
     cluster: LocalCluster, operator: Celery, store: Any, node: str
@@ -248,6 +249,7 @@ def test_full_node_requeues_tasks_of_its_other_queue_for_another_node(
     wait_for_queues(operator, node, {node})
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("command", REFUSED)
 def test_unsupported_command_is_refused_with_an_alternative(operator: Celery, command: str) -> None:
     for answer in broadcast(operator, command).values():

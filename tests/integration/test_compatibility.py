@@ -114,6 +114,7 @@ def test_an_idle_cluster_takes_a_change_unless_a_kept_or_scheduled_call_breaks(l
     wait_for(live, "1 call of send among the failed tasks")
 
 
+@pytest.mark.gate
 def test_refuses_a_rollback_for_the_calls_that_a_worker_holds(live: LiveCluster, tmp_path: Path) -> None:
     producer = live.producer()
     with contextlib.closing(Workers(live, "io", tmp_path, "heldapp")) as workers:

@@ -263,6 +263,7 @@ def test_dumps_a_queue_to_a_file_and_loads_it_again(
     assert [result.get(timeout=WAIT_TIMEOUT) for result in results] == list(range(20))
 
 
+@pytest.mark.gate
 def test_reports_a_full_dead_letter_queue_and_loses_no_message(
     cluster: LocalCluster,
 ) -> None:
@@ -295,6 +296,7 @@ def deleting_queue(cluster: LocalCluster, queue: str) -> Iterator[None]:
             channel.queue_delete(queue)  # succeeds even if the queue does not exist
 
 
+@pytest.mark.gate
 def test_removing_a_queue_moves_its_ready_and_delayed_tasks(cluster: LocalCluster, app: Celery) -> None:
     old, soon = "old", f"{'0.' * (DELAY_BITS - 5)}1.0.0.0.0.old"
     names = [str(uuid.uuid4()) for _ in range(80)]  # 32 unroutable messages would block the delay queues

@@ -118,6 +118,7 @@ def test_database_schedule_is_listed_and_runs_on_request(cluster: LocalCluster, 
     assert before["next_run"] == after["next_run"] != ""
 
 
+@pytest.mark.gate
 def test_standby_scheduler_takes_over_the_database_schedule(
     cluster: LocalCluster, app: Celery, tmp_path: Path
 ) -> None:
@@ -179,6 +180,7 @@ def sessions(admin: psycopg.Connection[Any], column: str = "wait_event") -> list
     return [value for (value,) in admin.execute(query)]
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("asyncio_node")
 @pytest.mark.parametrize("how", WAYS)
 def test_async_tasks_survive_the_loss_of_a_database_session(

@@ -113,6 +113,7 @@ def test_every_pool_records_attempts_and_a_running_task(
         recorded(held_result, "SUCCESS")
 
 
+@pytest.mark.gate
 def test_failures_on_every_pool_are_kept_and_a_retry_runs_each_once(
     cluster: LocalCluster, app: Celery, store: Any, gate: str
 ) -> None:
@@ -406,6 +407,7 @@ def test_keeps_a_message_near_the_size_limit(cluster: LocalCluster, app: Celery,
     cluster.make("failed-drop", f"ERROR={gate}", "YES=1")
 
 
+@pytest.mark.release
 @pytest.mark.long
 def test_a_failure_during_an_alarm_is_dead_lettered_and_does_not_rerun(
     cluster: LocalCluster, app: Celery, store: Any, gate: str

@@ -66,6 +66,7 @@ def errback(app: Celery) -> tuple[Any, AsyncResult]:
     return signature, signature.freeze()
 
 
+@pytest.mark.gate
 def test_unknown_task_raises_dead_letter_error_in_the_caller(app: Celery) -> None:
     for queue in POOLS:
         started = time.monotonic()
@@ -79,6 +80,7 @@ def test_unknown_task_raises_dead_letter_error_in_the_caller(app: Celery) -> Non
         assert result.state == "FAILURE"
 
 
+@pytest.mark.gate
 def test_send_task_gets_the_result_of_a_task_that_ignores_results(app: Celery) -> None:
     sent = {queue: app.send_task("promises.app.ignored", [queue], queue=queue) for queue in POOLS}
     assert {queue: result.get(timeout=WAIT_TIMEOUT) for queue, result in sent.items()} == {
@@ -107,6 +109,7 @@ def shown_as_failed(cluster: LocalCluster, sent: AsyncResult) -> dict[str, Any]:
     return failed
 
 
+@pytest.mark.gate
 def test_long_exception_is_truncated_with_a_marker(cluster: LocalCluster, app: Celery) -> None:
     length = 5_000_000
     sent = {
@@ -157,6 +160,7 @@ def test_20000_failures_with_large_arguments_fill_neither_the_store_nor_the_brok
             channel.queue_purge(FAILED)
 
 
+@pytest.mark.gate
 def test_oversized_result_fails_alone_and_in_a_chain(app: Celery) -> None:
     for queue in POOLS:
         first = app.signature("promises.app.many", [MAX_MESSAGE_SIZE], queue=queue)
@@ -210,6 +214,7 @@ def test_dead_letter_result_does_not_reveal_hidden_arguments(app: Celery) -> Non
     assert app.backend.get_task_meta(result.id)["args"] == "(hidden)"
 
 
+@pytest.mark.gate
 def test_dead_lettered_part_fails_the_chord_and_calls_error_callbacks(app: Celery) -> None:
     """The part's and the body's error callbacks run, and the ChordError names the part."""
     for queue in POOLS:
@@ -247,6 +252,7 @@ def test_dead_lettered_step_fails_the_last_result_of_a_chain(app: Celery) -> Non
     assert isinstance(error_of(app.AsyncResult(last.id)), DeadLetterError)
 
 
+@pytest.mark.gate
 def test_callers_are_notified_after_the_notifier_is_killed(cluster: LocalCluster, app: Celery) -> None:
     notifiers = [
         line
@@ -261,6 +267,7 @@ def test_callers_are_notified_after_the_notifier_is_killed(cluster: LocalCluster
         assert isinstance(error_of(member), DeadLetterError)
 
 
+@pytest.mark.gate
 def test_callers_are_notified_after_a_permanent_store_error_is_repaired(
     cluster: LocalCluster, app: Celery
 ) -> None:

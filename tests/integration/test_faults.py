@@ -57,6 +57,7 @@ def test_a_task_that_kills_its_own_process_runs_again(app: Celery) -> None:
     assert "delivered again" in app.send_task("tasks.probes.crash", queue="default").get(timeout=WAIT_TIMEOUT)
 
 
+@pytest.mark.gate
 def test_task_completes_and_node_restarts_after_the_node_is_killed(
     cluster: LocalCluster, app: Celery
 ) -> None:
@@ -84,6 +85,7 @@ def test_a_broker_restart_under_load_loses_nothing(cluster: LocalCluster, app: C
     assert [result.get(timeout=WAIT_TIMEOUT) for result in results] == list(range(len(results)))
 
 
+@pytest.mark.gate
 def test_a_killed_broker_loses_no_confirmed_task(cluster: LocalCluster, app: Celery) -> None:
     control = operator_app(cluster.model).control
     assert control.ping(timeout=WAIT_TIMEOUT, limit=1), "a connection lies in the pool from here on"
@@ -147,6 +149,7 @@ def test_a_worker_restores_the_delay_binding_of_its_queue(cluster: LocalCluster,
     assert app.send_task("tasks.probes.echo", [1], queue="io", countdown=1).get(timeout=WAIT_TIMEOUT) == 1
 
 
+@pytest.mark.gate
 def test_task_that_always_kills_its_process_is_dead_lettered(cluster: LocalCluster, app: Celery) -> None:
     dead = cluster.waiting(DEAD_LETTERS)
     sent = app.send_task("tasks.probes.crash", kwargs={"again": True}, queue="io")
@@ -161,6 +164,7 @@ def test_task_that_always_kills_its_process_is_dead_lettered(cluster: LocalClust
     assert app.send_task("tasks.probes.echo", [1], queue="io").get(timeout=WAIT_TIMEOUT) == 1
 
 
+@pytest.mark.gate
 def test_refuses_an_undeclared_queue(app: Celery) -> None:
     with pytest.raises(NotAllowedError, match="Did you mean 'cpu'"):
         app.send_task("tasks.probes.echo", [1], queue="cpuu")
@@ -179,6 +183,7 @@ def untimed_handshake(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Pipeline, "_connect", connect_untimed)
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("untimed_handshake")
 def test_publish_times_out_during_a_memory_alarm(cluster: LocalCluster, app: Celery) -> None:
     running = app.send_task("tasks.probes.sleep", [8], queue="default")

@@ -310,6 +310,7 @@ class Installation:
             print((self.folder / name).read_text()[-5_000:])  # noqa: T201 - pytest shows it for a failure
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("rounds", [6, pytest.param(40, marks=pytest.mark.long)])
 @pytest.mark.parametrize("kind", ["Redis", "RabbitMQ"])
 def test_stock_app_under_load_loses_no_task_although_the_import_is_killed_twice(  # noqa: PLR0913, PLR0915, PLR0917

@@ -45,6 +45,7 @@ LIVE = everypool.LIVE
 QUEUE = "default"
 
 
+@pytest.mark.gate
 def test_no_more_tasks_of_a_key_run_at_once_than_its_limit(cluster: LocalCluster, app: Celery) -> None:
     key, queues = uuid.uuid4().hex, itertools.cycle(cluster.model.queues)
     sent = [app.send_task(drill.LIMITED, [key, number], queue=next(queues)) for number in range(6)]
@@ -54,6 +55,7 @@ def test_no_more_tasks_of_a_key_run_at_once_than_its_limit(cluster: LocalCluster
     assert most_at_once((run.start, run.end or 0) for run in runs) <= drill.LIMIT
 
 
+@pytest.mark.gate
 def test_a_skipped_call_gets_a_later_runs_result_and_continues_its_canvas(
     cluster: LocalCluster, app: Celery
 ) -> None:
@@ -293,6 +295,7 @@ def test_unique_tasks_that_fail_retry_ignore_results_or_are_debounced(workers: K
     assert len(starts) <= max(2, (starts[-1] - calls[0][0]) // 5)
 
 
+@pytest.mark.gate
 def test_only_starts_count_towards_a_rate_limit_which_a_key_divides_or_shares(workers: KeyWorkers) -> None:
     """Each limit allows one start per hour."""
     unique = workers.send("rare", "rare")

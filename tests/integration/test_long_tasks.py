@@ -70,6 +70,7 @@ class Example:
         launch()
 
 
+@pytest.mark.gate
 def test_a_task_in_batches_repeats_only_the_batch_of_a_killed_worker(
     live: LiveCluster, tmp_path: Path
 ) -> None:

@@ -134,6 +134,7 @@ def leaked(cluster: LocalCluster) -> dict[str, int]:
     }
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("many", [200, pytest.param(2_000, marks=pytest.mark.long)])
 def test_fuzzed_messages_run_or_are_dead_lettered_without_harming_a_node(
     cluster: LocalCluster, app: Celery, main_pids: dict[str, int], many: int
@@ -164,6 +165,7 @@ def test_fuzzed_messages_run_or_are_dead_lettered_without_harming_a_node(
     assert leaked(cluster) == dict.fromkeys(POOLS, 0)
 
 
+@pytest.mark.release
 @pytest.mark.long
 def test_unresponsive_main_process_is_replaced_without_losing_tasks(
     cluster: LocalCluster, app: Celery, main_pids: dict[str, int]

@@ -81,6 +81,7 @@ def kept(cluster: LocalCluster) -> tuple[int, int]:
     return cluster.waiting(FAILED), cluster.waiting(DEAD_LETTERS)
 
 
+@pytest.mark.gate
 def test_a_correct_release_causes_no_failure_beside_an_old_node(workers: Workers, app: Celery) -> None:
     def call(name: str, *args: Any, **kwargs: Any) -> Any:
         return app.signature(name, args, kwargs)
@@ -151,6 +152,7 @@ def test_a_wrong_keyword_behind_a_decorator_fails_and_is_kept(workers: Workers, 
     assert workers.cluster.take(FAILED, 1)[0].headers["id"] == result.id
 
 
+@pytest.mark.gate
 def test_mistakes_fail_at_once_and_delay_no_correct_step(workers: Workers, same: Celery) -> None:
     before = counted(workers, "incompatible")
     with pytest.raises(DeadLetterError, match="NotRegistered"):
@@ -187,6 +189,7 @@ def test_keeps_a_deferred_call_that_expires_with_the_reason(workers: Workers, ap
     assert workers.cluster.take(DEAD_LETTERS, 1)[0].headers["id"] == result.id
 
 
+@pytest.mark.gate
 def test_runs_a_call_whose_release_never_came_only_if_forced(workers: Workers, app: Celery) -> None:
     result = app.send_task("lenient", [2], {"times": 3}, headers={DEFERRED: TIMEOUT - 1})
     with pytest.raises(DeadLetterError, match=r"lenient passes times to .* failed retry --dead --force"):

@@ -67,6 +67,7 @@ def engine(cluster: LocalCluster, database: Postgres) -> Iterator[Engine]:
     engine.dispose()
 
 
+@pytest.mark.gate
 def test_a_task_runs_if_and_only_if_its_transaction_was_committed(
     cluster: LocalCluster, start: Start, engine: Engine
 ) -> None:

@@ -87,6 +87,7 @@ def all_slots_busy(cluster: LocalCluster, app: Celery, operator: Celery) -> Iter
     assert {blocker.get(timeout=WAIT_TIMEOUT) for blocker in blockers} == {"finished"}
 
 
+@pytest.mark.gate
 def test_a_pause_returns_prefetched_tasks_without_using_a_delivery(
     cluster: LocalCluster, app: Celery, operator: Celery
 ) -> None:

@@ -65,6 +65,7 @@ def used_deliveries(cluster: LocalCluster) -> list[int]:
     return [message.headers.get("x-delivery-count", 0) for message in messages]
 
 
+@pytest.mark.release
 def test_a_pause_outlives_restarts_releases_and_new_nodes(cluster: LocalCluster, source: Path) -> None:
     with Load(cluster, queue="work", rate=1) as load:
         for _ in range(200):  # a backlog, so that the nodes have prefetched messages

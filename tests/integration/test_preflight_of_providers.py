@@ -109,6 +109,7 @@ def test_ends_with_the_guarantees_and_the_budget(describe: Describe, broker: pro
         assert not any(password in text for password in broker.passwords)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("name", FAULTS)
 def test_up_refuses_before_any_change(
     name: str, describe: Describe, broker: provider.Broker, store: provider.Store
@@ -122,6 +123,7 @@ def test_up_refuses_before_any_change(
         assert admin.keys() == []
 
 
+@pytest.mark.gate
 def test_status_reports_what_a_provider_sets_later(
     describe: Describe, broker: provider.Broker, store: provider.Store
 ) -> None:

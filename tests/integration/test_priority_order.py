@@ -124,6 +124,7 @@ def test_every_producer_keeps_the_order_of_redis(cluster: LiveCluster, app: Cele
     assert "needs the CELERY_LOADER" in stockcelery.run(WITHOUT_LOADER, tmp_path, variables=False)[0]
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("workers")
 def test_tasks_see_and_pass_on_the_callers_priority(cluster: LocalCluster, app: Celery) -> None:
     calls: list[tuple[int | None, dict[str, Any]]] = [(None, {}), (7, {}), (2, {"retries": 2})]

@@ -115,6 +115,7 @@ def assert_results(cluster: LocalCluster, app: Celery, expected: dict[str, Any])
     assert not left, f"{len(left)} of {len(expected)} tasks have a wrong result: {left}\n{cluster.logs(3)}"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("producer", ["kit", "stock"])
 @pytest.mark.core
 def test_a_redelivered_task_runs_although_an_earlier_task_with_its_id_succeeded(
@@ -137,6 +138,7 @@ def test_a_redelivered_task_runs_although_an_earlier_task_with_its_id_succeeded(
         assert_results(cluster, app, dict.fromkeys(ids, value))
 
 
+@pytest.mark.gate
 @pytest.mark.core
 def test_tasks_keep_their_results_while_the_result_store_cannot_write_to_its_disk(
     cluster: LocalCluster, app: Celery, store: Any
@@ -193,6 +195,7 @@ def test_replaced_pool_process_is_logged_with_the_reason_and_counted(
     )
 
 
+@pytest.mark.gate
 def test_rate_limited_tasks_do_not_block_others_and_each_runs_once(
     cluster: LocalCluster, app: Celery, store: Any
 ) -> None:
@@ -223,6 +226,7 @@ def test_rate_limited_tasks_do_not_block_others_and_each_runs_once(
     wait_until_settled(cluster)
 
 
+@pytest.mark.gate
 def test_cluster_rate_limit_applies_across_all_nodes(app: Celery, store: Any) -> None:
     mark, sent_at = str(uuid.uuid4()), time.time()
     sent = group(app.signature("promises.app.limited_together", [mark], queue=name) for name in POOLS)
@@ -232,6 +236,7 @@ def test_cluster_rate_limit_applies_across_all_nodes(app: Celery, store: Any) ->
     assert all(at > sent_at + number - 0.1 for number, at in enumerate(start_times))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("task", ["fail", "fail_in_own_class"])
 @pytest.mark.core
 def test_any_exception_fails_the_task_once_and_kills_no_process(
@@ -255,6 +260,7 @@ def test_any_exception_fails_the_task_once_and_kills_no_process(
     assert {name: cluster.pid_of(f"worker-{name}") for name in POOLS} == mains
 
 
+@pytest.mark.gate
 @pytest.mark.core
 def test_hard_time_limit_applies_when_the_soft_limit_is_longer(cluster: LocalCluster, app: Celery) -> None:
     """The soft limit is 300 s on pools that support one; the task's hard limit is shorter."""
@@ -300,6 +306,7 @@ def test_a_reconnected_node_finishes_a_long_task_during_a_warm_shutdown(
     cluster.healthy()
 
 
+@pytest.mark.gate
 @pytest.mark.core
 def test_terminated_task_is_revoked_and_frees_its_slot(
     cluster: LocalCluster, app: Celery, store: Any
@@ -320,6 +327,7 @@ def test_terminated_task_is_revoked_and_frees_its_slot(
     assert [len(runs(store, result)) for result in sent] == [1] * len(sent)
 
 
+@pytest.mark.gate
 @pytest.mark.core
 def test_revoke_stops_queued_tasks_and_lets_running_tasks_finish(
     cluster: LocalCluster, app: Celery, store: Any, gate: str
@@ -376,6 +384,7 @@ def test_revoke_stops_queued_tasks_and_lets_running_tasks_finish(
         assert (result.state, runs(store, result)) == ("REVOKED", []), what
 
 
+@pytest.mark.gate
 @pytest.mark.core
 def test_chord_finishes_when_the_process_of_its_last_part_dies(app: Celery, store: Any) -> None:
     def sent(queue: str, step: str, *, fails: bool = False) -> AsyncResult:

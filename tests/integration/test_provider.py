@@ -231,6 +231,7 @@ def has_lost_nothing(app: App, store: Any, within: float) -> None:
     )
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.long)])
 def test_two_apps_lose_no_task_and_leave_the_other_tenant_alone(nodes: int, tmp_path: Path) -> None:
     is_full = nodes > 1

@@ -106,6 +106,7 @@ def kill_flower(cluster: LiveCluster) -> None:
     eventually(lambda: cluster.running().get("flower", pid) != pid, what="Flower starts again")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("tasks", "seconds_down"), [(400, 0), pytest.param(20_000, 60, marks=pytest.mark.long)]
 )
@@ -153,6 +154,7 @@ def small_disk(cluster: LiveCluster) -> Iterator[Callable[[bool], object]]:
         kill_flower(cluster)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("disk", [size_limit, pytest.param(small_disk, marks=pytest.mark.long)])
 def test_tasks_run_while_the_recorders_disk_is_full(
     cluster: LiveCluster, workers: Workers, disk: Any

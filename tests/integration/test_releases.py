@@ -97,6 +97,7 @@ def monitoring(cluster: LocalCluster) -> tuple[int, int]:
     return running["flower"], running["metrics"]
 
 
+@pytest.mark.gate
 def test_a_release_under_load_loses_no_task_and_runs_none_twice(cluster: LocalCluster, source: Path) -> None:
     new_version(source, "two")
     before = monitoring(cluster)
@@ -128,6 +129,7 @@ def test_pending_retry_survives_a_broker_restart(cluster: LocalCluster, source: 
     assert (load.count("start"), load.count("end")) == ({0: 2}, {0: 1})
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("lines", "expected"),
     [
@@ -204,6 +206,7 @@ def settings(cluster: LocalCluster, source: Path) -> Iterator[dict[str, Any]]:
 PATIENT = {"tasks": 100_000, "seconds": int(WAIT_TIMEOUT)}
 
 
+@pytest.mark.gate
 def test_release_whose_task_fails_is_stopped_and_the_printed_command_repairs_it(
     cluster: LocalCluster, source: Path, settings: dict[str, Any]
 ) -> None:
@@ -260,6 +263,7 @@ def broker_setting(cluster: LocalCluster, kind: str, name: str, body: dict[str, 
 EXPIRY = "operator-policies", "expiry", {"pattern": "^default$", "definition": {"message-ttl": 86_400_000}}
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("setting", ["message-ttl", "max-connections"])
 @pytest.mark.usefixtures("settings")
 def test_refuses_a_release_on_unsafe_servers(cluster: LocalCluster, source: Path, setting: str) -> None:
@@ -318,6 +322,7 @@ def test_failed_release_says_how_far_it_got_and_what_failed_meanwhile(
     wait_for_old_node(cluster)
 
 
+@pytest.mark.gate
 def test_ctrl_c_withdraws_the_canary(cluster: LocalCluster, source: Path, settings: dict[str, Any]) -> None:
     before = cluster.running()
     new_version(source, "interrupted")
@@ -373,6 +378,7 @@ def test_up_refuses_a_release_that_lacks_a_task(
     assert cluster.running() == before
 
 
+@pytest.mark.gate
 def test_refuses_a_release_that_renames_a_parameter_while_old_calls_wait(
     cluster: LocalCluster, source: Path, settings: dict[str, Any]
 ) -> None:
@@ -425,6 +431,7 @@ def test_up_keeps_a_removed_node_until_its_replacement_serves(
     assert running_version(cluster) != "broken"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("program", "service"),
     [("worker", "worker-work"), pytest.param("beat", "scheduler", marks=pytest.mark.long)],
@@ -555,6 +562,7 @@ def purge(n{dry_run}, **kwargs):
 """
 
 
+@pytest.mark.gate
 def test_an_old_node_runs_no_code_for_a_call_with_a_new_keyword(cluster: LocalCluster, source: Path) -> None:
     """This test comes last, because a later release would have to keep its tasks."""
     new_version(source, "orders", ORDERS.format(express="", dry_run=""))

@@ -283,6 +283,7 @@ def test_connection_loss_redelivers_running_tasks(cluster: LocalCluster, load: L
     assert Counter(record["number"] for record in load.records("end")) == {0: 1, 1: 1}
 
 
+@pytest.mark.gate
 def test_delayed_tasks_survive_a_broker_restart_without_workers(cluster: LocalCluster, load: Load) -> None:
     with cluster.without(*(service(cluster, str(node["name"])) for node in NODES)):
         sent = time.time()

@@ -67,6 +67,7 @@ class Conversion:
         eventually(lambda: not runs(self.converter), what="the converter has ended")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("name", ["SIGKILL", "SIGTERM"])
 def test_the_subprocesses_of_a_killed_task_end_before_it_runs_again(
     app: Celery, shared: Workers, name: str

@@ -58,6 +58,7 @@ def take_failed(cluster: LocalCluster, number: int) -> dict[str, str]:
     }
 
 
+@pytest.mark.gate
 def test_a_task_that_exceeds_its_time_limit_fails_once_and_is_kept(workers: Workers, app: Celery) -> None:
     alone = app.send_task("act", ["hang"], time_limit=2, link_error=app.signature("errback"))
     # Requests to a healthy store are no reason to requeue it.
@@ -72,6 +73,7 @@ def test_a_task_that_exceeds_its_time_limit_fails_once_and_is_kept(workers: Work
     assert recorded(workers, alone.id) == ["run", "errback", "signal"]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("server", ["result store", "broker"])
 def test_a_task_that_waits_for_a_server_at_its_time_limit_is_requeued(
     workers: Workers, app: Celery, broker: faults.Faults, server: str
@@ -89,6 +91,7 @@ def test_a_task_that_waits_for_a_server_at_its_time_limit_is_requeued(
     assert (set(recorded(workers, sent.id)), workers.cluster.waiting(FAILED)) == ({"run"}, 0)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("workers", ["prefork"], indirect=True)
 @pytest.mark.usefixtures("workers")
 def test_force_acks_late_runs_a_crashed_task_again_whatever_its_options(app: Celery) -> None:

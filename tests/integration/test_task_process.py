@@ -16,6 +16,7 @@ pytestmark = pytest.mark.live_services("worker-default")
 LIVE = {"umask": "027", "environment": {"PATH": "/opt/tools:$PATH"}}
 
 
+@pytest.mark.gate
 def test_a_tasks_process_differs_from_a_plain_workers_only_as_listed(
     cluster: LocalCluster, app: Celery
 ) -> None:

@@ -59,6 +59,7 @@ def wait_for(page: Page, path: str, text: str) -> Locator:
     return page.get_by_role("table", name="Tasks").locator("tbody tr")
 
 
+@pytest.mark.gate
 def test_finds_a_queued_task_by_its_argument_and_revokes_a_selection(
     page: Page, cluster: LiveCluster, app: Celery
 ) -> None:

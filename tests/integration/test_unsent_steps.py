@@ -38,6 +38,7 @@ def workers(
         yield made
 
 
+@pytest.mark.gate
 def test_workflows_wait_while_the_broker_refuses_connections(cluster: LiveCluster, workers: Workers) -> None:
     app: Any = session.operator_app(cluster.model)
     (node,), limit = workers.nodes, f"vhost-limits/{cluster.name}/max-connections"
@@ -70,6 +71,7 @@ def test_workflows_wait_while_the_broker_refuses_connections(cluster: LiveCluste
     assert cluster.waiting(FAILED) == 0
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("workers")
 def test_failed_retry_repairs_workflows_whose_next_step_was_refused(cluster: LiveCluster) -> None:
     app: Any = cluster.producer()

@@ -160,6 +160,7 @@ def test_runs_as_pid_1_without_a_user_name_or_a_writable_tmp(replicas: Replicas,
     assert replicas.nodes[name].wait(WAIT_TIMEOUT) == 0, replicas.log(name)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "pool",
     [
@@ -211,6 +212,7 @@ def test_probes_follow_the_node_from_its_start_to_its_exit(replicas: Replicas, a
     assert len(replicas.runs()) == 1
 
 
+@pytest.mark.gate
 def test_a_node_without_its_servers_is_alive_but_not_ready(replicas: Replicas) -> None:
     replicas.file = replace(
         replicas.file, broker_url="amqp://127.0.0.1:1//", result_url="redis://127.0.0.1:1/0"
@@ -222,6 +224,7 @@ def test_a_node_without_its_servers_is_alive_but_not_ready(replicas: Replicas) -
     assert "cannot check the cluster's version" in replicas.log(name)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "pool",
     ["prefork", "threads", *(pytest.param(pool, marks=pytest.mark.long) for pool in ("gevent", "solo"))],
@@ -247,6 +250,7 @@ def test_a_busy_replica_whose_passwords_are_revoked_says_so_and_obeys_sigterm(
     eventually(lambda: cluster.waiting(QUEUE) == 1, what="the task waits for another replica")
 
 
+@pytest.mark.gate
 def test_a_replica_is_not_ready_while_only_its_open_connections_work(
     cluster: LocalCluster, replicas: Replicas, app: Celery
 ) -> None:
@@ -285,6 +289,7 @@ def test_a_broker_outage_does_not_fail_liveness_but_a_hang_does(
     eventually(lambda: "has been unresponsive" in replicas.probe("alive"), what="the node is not alive")
 
 
+@pytest.mark.gate
 def test_a_node_can_consume_only_its_own_queues_and_delete_none(cluster: LiveCluster) -> None:
     def may(node: str, method: str, *arguments: str) -> bool:
         with kombu.Connection(cluster.file(f"node-{node}").broker_url) as connection:
@@ -355,6 +360,7 @@ def test_the_status_names_a_replica_whose_clock_is_off(cluster: LocalCluster, re
     assert re.match(r"the clock of away@\S+ is 3\d\d\d s behind", problem)
 
 
+@pytest.mark.gate
 def test_a_node_refuses_a_cluster_of_another_version(cluster: LocalCluster, replicas: Replicas) -> None:
     store = operator_app(cluster.model).backend.client
     assert store.getset(store_keys.VERSION, "99.1.0") == contract.VERSION.encode()
@@ -366,6 +372,7 @@ def test_a_node_refuses_a_cluster_of_another_version(cluster: LocalCluster, repl
     assert f"has contract version 99.1.0, but this node has {contract.VERSION}" in replicas.log(name)
 
 
+@pytest.mark.gate
 def test_a_node_of_another_minor_release_starts(replicas: Replicas) -> None:
     (replicas.folder / "modules" / "sitecustomize.py").write_text(
         "import clusterkit.runtime as kit\nkit.__version__ = '0.99.0'\nprint('is 0.99.0', flush=True)\n"

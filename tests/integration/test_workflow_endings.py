@@ -151,6 +151,7 @@ def wait_while_it_changes(remaining: Callable[[], list[str]]) -> None:
         time.sleep(2)
 
 
+@pytest.mark.gate
 @pytest.mark.filterwarnings("ignore:task_allow_error_cb_on_chord_header")
 @pytest.mark.parametrize(
     ("pool", "shapes"),

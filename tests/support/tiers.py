@@ -5,9 +5,7 @@ pyproject.toml loads this module as a plugin, so that plain `pytest` runs what `
 
 from __future__ import annotations
 
-import functools
 import os
-import re
 from pathlib import Path
 from typing import Final
 
@@ -79,18 +77,9 @@ def tier_of(item: pytest.Item) -> str:
         raise pytest.UsageError(f"{item.nodeid} is in no tier: add its folder to tests/support/tiers.py")
     if item.get_closest_marker("long"):
         return "test-long"
-    if folder in _LONG_BY_DEFAULT and not (
-        item.get_closest_marker("gate") or _function(item) in guarantees()
-    ):
+    if folder in _LONG_BY_DEFAULT and not item.get_closest_marker("gate"):
         return "test-long"
     return "test-component" if item.get_closest_marker("component") else _FOLDERS[folder]
-
-
-@functools.cache
-def guarantees() -> frozenset[str]:
-    """Return the names of the test functions that docs/promises.md cites."""
-    text = (_TESTS.parent / "docs" / "promises.md").read_text(encoding="utf-8")
-    return frozenset(re.findall(r"`(test_\w+)`", text))
 
 
 def select(items: list[pytest.Item], target: str) -> list[pytest.Item]:
@@ -99,9 +88,4 @@ def select(items: list[pytest.Item], target: str) -> list[pytest.Item]:
         return [item for item in items if not item.get_closest_marker("long")]
     if target != "test-release":
         return [item for item in items if tier_of(item) == target]
-    unchecked = guarantees() - {_function(item) for item in items if tier_of(item) in GATE}
-    return [item for item in items if item.get_closest_marker("release") or _function(item) in unchecked]
-
-
-def _function(item: pytest.Item) -> str:
-    return item.name.partition("[")[0]
+    return [item for item in items if item.get_closest_marker("release")]

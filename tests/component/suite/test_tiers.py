@@ -12,7 +12,7 @@ from pathlib import Path
 import longruns
 import pytest
 from harness import ROOT
-from tiers import COLLECTED, GATE, TIERS, guarantees, select
+from tiers import COLLECTED, GATE, TIERS, select
 
 
 def test_every_test_is_in_exactly_one_tier(pytestconfig: pytest.Config) -> None:
@@ -28,8 +28,10 @@ def test_the_gate_or_the_release_tests_check_every_guarantee(pytestconfig: pytes
 
     items = pytestconfig.stash[COLLECTED]
     checked = functions([item for target in (*GATE, "test-release") for item in select(items, target)])
-    assert "test_a_killed_broker_loses_no_confirmed_task" in guarantees()
-    assert (guarantees() & functions(items)) - checked == set()
+    cited = set(re.findall(r"`(test_\w+)`", (ROOT / "docs/promises.md").read_text(encoding="utf-8")))
+    assert "test_a_killed_broker_loses_no_confirmed_task" in cited
+    unchecked = (cited & functions(items)) - checked
+    assert unchecked == set(), "mark each test `gate`, or `release` if it is too long for CI"
 
 
 def test_the_list_of_long_runs_has_every_file_with_long_tests_and_no_other(
