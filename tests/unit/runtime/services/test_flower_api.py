@@ -76,11 +76,13 @@ def test_a_task_has_the_fields_and_values_of_stock_flower(ask: Ask, task_id: str
         "sort_by=-received&limit=2",
         "search=ann",
         "search=args:bob state:FAILURE",
-        time.strftime("received_start=%Y-%m-%d %H:%M", time.localtime(START + HOUR)),
-        time.strftime("received_end=%Y-%m-%d %H:%M", time.localtime(START + HOUR)),
+        "received_start=%Y-%m-%d %H:%M",
+        "received_end=%Y-%m-%d %H:%M",
     ],
 )
 def test_lists_the_same_tasks_as_stock_flower(ask: Ask, query: str) -> None:
+    # A time in the test's id would differ between xdist's processes, which then refuse to run.
+    query = time.strftime(query, time.localtime(START + HOUR))
     expected = list(ask(f"tasks?{query}", stock=True).raise_for_status().json())
     assert expected
     assert list(ask(f"tasks?{query}").json()) == expected
