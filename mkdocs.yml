@@ -82,7 +82,6 @@ nav:
       - howto/long-tasks.md
       - howto/testing.md
   - Submit tasks:
-      - howto/outbox.md
       - howto/bulk.md
       - howto/executor.md
       - howto/revoke.md

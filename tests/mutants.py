@@ -108,12 +108,10 @@ GROUPS = {
         {
             "ops/queues/removal": "_wait_until_empty _check_unused",
             "ops/queues/shovel": "run",
-            "runtime/outbox/relay": "_delete_confirmed confirmed refused",
             "runtime/_store/replication": "try_together",
         },
         [
             "tests/unit/delivery/test_emptying.py",
-            "tests/unit/runtime/outbox/test_relay.py",
             "tests/unit/runtime/store/test_try_write.py",
         ],
     ),

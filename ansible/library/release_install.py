@@ -180,7 +180,7 @@ class Release:
 
     def _wanted_inputs(self) -> bytes:
         """Return a digest of the options that affect the result of the import."""
-        names = ("app", "cluster_file", "app_environment", "outbox")
+        names = ("app", "cluster_file", "app_environment")
         return _digest([self._options[name] for name in names]).encode()
 
     def is_imported(self) -> bool:
@@ -201,7 +201,6 @@ class Release:
                 else []
             ),
             *(python, "-m", "clusterkit.runtime._deploy.manifest", options["app"]),
-            *([options["outbox"]] if options["outbox"] else []),
         ]
         # Pass the app's variables on stdin, because any user on the host can read command lines.
         stdin = options["app_environment"].encode()
@@ -299,7 +298,6 @@ def main() -> None:
             "app": {"type": "str", "required": True},
             "cluster_file": {"type": "str", "required": True},
             "app_environment": {"type": "str", "default": "", "no_log": True},
-            "outbox": {"type": "str", "default": ""},
             "user": {"type": "str", "default": ""},
             "keep": {"type": "int", "default": 5},
             "helpers": {"type": "str", "default": ""},

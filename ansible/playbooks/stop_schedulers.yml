@@ -1,5 +1,5 @@
 ---
-# Stops and disables the schedulers and outbox relays. `up` starts them again.
+# Stops and disables the schedulers. `up` starts them again.
 - name: Schedulers
   hosts: schedulers
   gather_facts: false

@@ -18,12 +18,11 @@ from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.operations.release import compatibility
 from clusterkit.ops.operations.release.compatibility import Interface
 from clusterkit.ops.queues import transport, waiting
-from clusterkit.ops.remote import replies, session
+from clusterkit.ops.remote import replies
 from clusterkit.runtime._queues.messages import Message, Publisher
 from clusterkit.runtime.contract.calls import Call
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.queues import DELAY_PREFIX
-from clusterkit.runtime.contract.store_keys import OUTBOX
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 
 pytestmark = pytest.mark.alone
@@ -100,12 +99,6 @@ def test_an_idle_cluster_takes_a_change_unless_a_kept_or_scheduled_call_breaks(l
     wait_for(live, "no such call is waiting")
     assert check(live, EXTENDED, OLD).startswith("refused"), "a task is missing"
     assert "entry 'daily' sends one" in check(live, app(Call("send", 0, ["to"]), send="(to)"), RENAMED)
-
-    with_outbox = live.model.model_copy(update={"outbox": "django"})
-    assert "the outbox holds an unknown number of tasks" in waiting.unread(with_outbox, confirm=False)
-    with session.store(live.model) as store:
-        store.set(OUTBOX, json.dumps({"tasks": 2, "oldest": 1}))
-    assert "the outbox holds 2 tasks" in waiting.unread(with_outbox, confirm=False)
 
     later = live.producer().signature("send", kwargs={"to": "ann"}, immutable=True)
     keep(live, DEAD_LETTERS, "other", [[], {}, {"chain": [later]}])

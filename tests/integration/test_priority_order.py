@@ -93,7 +93,7 @@ def test_every_producer_keeps_the_order_of_redis(cluster: LiveCluster, app: Cele
         "bulk": (7, 3),
     }
 
-    with captured(app) as messages:  # as the outbox does
+    with captured(app) as messages:
         app.send_task("saved", queue=PARKED, priority=3)
     assert [(message.content.headers[HEADER], message.to_message(0).priority) for message in messages] == [
         (3, 6)

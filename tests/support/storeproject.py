@@ -1,4 +1,4 @@
-"""One deployment for the tests of Django and of the outbox: `tests/apps/store`, with `bank` as its outbox."""
+"""The deployment for the tests of Django: `tests/apps/store` on PostgreSQL."""
 
 from __future__ import annotations
 
@@ -10,16 +10,12 @@ import yaml
 from harness import ROOT, LocalCluster
 from postgres import Postgres
 
-BANK: Final = ROOT / "tests" / "apps" / "bank"
 SETTINGS: Final[dict[str, Any]] = {
     "celery_app": "store",
     "environment": {"DJANGO_SETTINGS_MODULE": "store.settings"},
     "secrets": {"DATABASE_URL": {"file": "secrets.yml"}, "SECRET_KEY": {"file": "secrets.yml"}},
-    "hooks": {
-        "before_release": ["python manage.py migrate --noinput", "python -m django migrate --settings bank"]
-    },
+    "hooks": {"before_release": ["python manage.py migrate --noinput"]},
     "system_packages": ["libpq5"],
-    "outbox": "bank:engine",
     "queues": {"default": {}},
     "worker_nodes": [{"name": "main", "queues": ["default"], "concurrency": 2, "task_events": False}],
 }
@@ -30,9 +26,8 @@ def deploy(cluster: LocalCluster, database: Postgres, writable: Path) -> LocalCl
     source = cluster.directory.with_name("store")
     if not source.exists():
         shutil.copytree(ROOT / "tests" / "apps" / "store", source)
-        shutil.copy(BANK / "bank.py", source)
         with (source / "requirements.txt").open("a") as requirements:
-            requirements.write("eventlet\ngevent\npsutil\nsqlalchemy\n")
+            requirements.write("eventlet\ngevent\npsutil\n")
     secrets = cluster.directory / "secrets.yml"
     secrets.touch(0o600)
     secrets.write_text(yaml.safe_dump({"DATABASE_URL": database.url, "SECRET_KEY": "of a test"}))

@@ -34,7 +34,7 @@ LIST: Final = ROOT / "deploy" / "surface.txt"
 #: The public modules, relative to `clusterkit.runtime`.
 MODULES: Final = (
     *("", ".bulk", ".client", ".errors", ".executor"),
-    *(".outbox", ".outbox.database", ".script", ".testing"),
+    *(".script", ".testing"),
 )
 #: Entry -> the properties that users rely on. Gaining one is compatible, except for `required`.
 Surface = dict[str, set[str]]
@@ -57,7 +57,6 @@ _PROVISIONAL: Final = re.compile(
     r"|executor|Executor|NotCallable|clusterkit_callables"
     r"|clusterkit_db_connections|clusterkit_run_returns|loop_blocked"  # async tasks
     r"|^task option clusterkit_(concurrency|debounce|rate_limit|unique)|tasks_(deferred|deduplicated)"  # keys
-    r"|outbox"
     r"|defer_calls_by_name|unknown_task_timeout|tasks_incompatible"  # deferral
     r"|^command task (stack|costs)|^metric clusterkit_task_(cpu|memory|peak_memory)_"
 )

@@ -9,8 +9,8 @@ from clusterkit.runtime import configure
 app = configure(Celery("mycompany"))
 ```
 
-The public API is this package and its modules `client`, `bulk`, `executor`, `errors`, `script`, `outbox`
-and `testing`.
+The public API is this package and its modules `client`, `bulk`, `executor`, `errors`, `script` and
+`testing`.
 """
 
 from __future__ import annotations

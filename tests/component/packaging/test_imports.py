@@ -25,7 +25,7 @@ ENVIRONMENTS = {
         (
             "celery.apps.worker celery.apps.beat celery.concurrency.prefork celery.concurrency.thread"
             " ._worker.consumer ._worker.degraded ._worker.execute.asyncio_pool ._deploy.hook"
-            " ._deploy.manifest .services.scheduler .services.deadletter_notifier .outbox.relay"
+            " ._deploy.manifest .services.scheduler .services.deadletter_notifier"
         ),
     ),
     "monitor": (helpers._PACKAGES, "flower.command .app .services.exporter .services.flower"),
@@ -44,7 +44,6 @@ OPTIONAL = {
     "psutil": "billiard needs it on Windows, and Celery for memory debugging",
     "pydantic": "only for an app that depends on it",
     "pygments": "colours the output of `celery inspect`",
-    "sqlalchemy": "only for an app that depends on it",
     "tornado": "for tenacity's coroutines, which RedBeat does not use",
     "yaml": "a deployment refuses the serializer if the app lacks it",
 }

@@ -50,7 +50,7 @@ def test_no_setting_changes() -> None:
 def test_celerys_control_commands_are_not_replaced() -> None:
     script = (
         "from celery import Celery; from celery.worker.control import Panel; before = dict(Panel.data);"
-        "from clusterkit.runtime import bulk, client, configure, executor, outbox; configure(Celery());"
+        "from clusterkit.runtime import bulk, client, configure, executor; configure(Celery());"
         "assert Panel.data == before"
     )
     subprocess.run([sys.executable, "-c", script], check=True)

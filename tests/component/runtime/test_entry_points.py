@@ -52,10 +52,6 @@ def test_exporter_command_reads_its_options_file() -> None:
     assert "no-options.json" in python("-m", "clusterkit.runtime.services.exporter", "no-options.json").stderr
 
 
-def test_outbox_command_prints_its_help() -> None:
-    assert "usage: python -m" in python("-m", "clusterkit.runtime.outbox", "--help").stdout
-
-
 def test_celery_loads_the_bare_app() -> None:
     done = python("-m", "celery", "--app", "clusterkit.runtime.app:app", "report")
     assert done.returncode == 0, done.stderr

@@ -35,7 +35,7 @@ NAMES = {
             " failure failure-priority unreadable"
         ),
     ),
-    "keys": (constants(store_keys), "clusterkit:", "revoked audit version moved outbox readers:"),
+    "keys": (constants(store_keys), "clusterkit:", "revoked audit version moved readers:"),
     "records": (
         constants(store_keys),
         "clusterkit:executions:",
@@ -66,7 +66,7 @@ def test_keeps_the_names_of_its_version(kind: str) -> None:
 
 def test_the_node_file_has_no_field_that_an_older_wheel_would_refuse() -> None:
     names = " ".join(field.name for field in fields(node_file.NodeFile))
-    assert names == "name options environment secrets requires settings auto outbox version"
+    assert names == "name options environment secrets requires settings auto version"
 
 
 def test_a_nodes_settings_are_keys_of_the_inventory() -> None:
@@ -84,7 +84,7 @@ def test_commands_name_only_modules_that_older_releases_have() -> None:
     pattern = r'(?:"|-m |--app )clusterkit\.runtime\.([\w.]+)'
     named = {name for file in files for name in re.findall(pattern, file.read_text())}
     assert named == {
-        *("_deploy.environment", "_deploy.hook", "_deploy.manifest", "_setup", "app", "outbox"),
+        *("_deploy.environment", "_deploy.hook", "_deploy.manifest", "_setup", "app"),
         *("_worker.consumer", "_worker.execute.asyncio_pool"),
         *("services.deadletter_notifier", "services.entry", "services.exporter"),
     }

@@ -372,7 +372,7 @@ def run_with_cluster_file(file: Path, script: str) -> None:
 def test_a_producer_gets_only_producer_patches_and_no_worker_code(file: Path) -> None:
     run_with_cluster_file(
         file,
-        "from clusterkit.runtime import bulk, client, executor, outbox; app.control, app.amqp, app.backend;"
+        "from clusterkit.runtime import bulk, client, executor; app.control, app.amqp, app.backend;"
         "assert registry._applied == {p for p in registry.PATCHES if registry.Role.PRODUCER in p.roles};"
         "assert not [name for name in sys.modules if name.startswith('clusterkit.runtime._worker')];"
         "assert Panel.data == commands",

@@ -1,5 +1,5 @@
 ---
-- name: Stop and disable the scheduler and the outbox relay
+- name: Stop and disable the scheduler
   services:
     backend: "{{ service_backend }}"
     home: "{{ service_home }}"

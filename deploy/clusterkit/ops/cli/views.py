@@ -99,9 +99,6 @@ def _facts(status: Status) -> Iterator[tuple[str, str]]:
         yield "backup", f"{duration(int(age.total_seconds()))} ago"
     elif status.certificates:  # private clusters have no certificates and need no backup
         yield "backup", "none was made on this machine"
-    if status.outbox:
-        since = f", the oldest for {duration(int(status.outbox.oldest))}" if status.outbox.tasks else ""
-        yield "outbox", f"{counted(status.outbox.tasks, 'task')} waiting{since}"
 
 
 def _print(console: Console, label: str, text: str, style: str = "bold") -> None:

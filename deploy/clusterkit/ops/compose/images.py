@@ -196,11 +196,10 @@ def manifest(cluster: Cluster, image: str, environment: AppEnvironment) -> Manif
     unpack = ["-I", "-m", "clusterkit.runtime._deploy.environment", _PYTHON] if given else []
     command = [f"--entrypoint={_PYTHON}", image, *unpack, "-m", "clusterkit.runtime._deploy.manifest"]
     command.insert(0, f"--env={SCHEDULER_VARIABLE}={cluster.app_scheduler}")
-    arguments = [cluster.celery_app, *filter(None, [cluster.outbox])]
     try:
         # Passed through Docker's environment, so that the value does not appear on a command line.
         output = images.docker(
-            *("run", "--rm", "--network=none", "--env", VARIABLE, *command, *arguments),
+            *("run", "--rm", "--network=none", "--env", VARIABLE, *command, cluster.celery_app),
             deadline=_IMPORT_DEADLINE,
             environment={**os.environ, VARIABLE: given},
         )

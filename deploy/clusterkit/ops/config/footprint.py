@@ -36,7 +36,7 @@ _OUTSIDE: Final = (
 _OF_THE_APP: Final = re.compile(
     r"(releases|worker|scheduler|flower)[/:]|supervisor/sets/(workers|scheduler|flower)\.conf:"
     r"|(supervisor/checksums/|/etc/clusterkit/|/etc/systemd/system/([^/]+/)?clusterkit-)"
-    r"(worker-|scheduler|outbox|flower|metrics)"
+    r"(worker-|scheduler|flower|metrics)"
 )
 #: Changes whenever a package is installed, upgraded or removed.
 _PACKAGES: Final = "/var/lib/dpkg/status"

@@ -91,12 +91,11 @@ _ROLES: Final = (
     ),
     ResultAcl(
         "scheduler",
-        "Sends chords, reads results and task histories, maintains the schedule and its lock, reports the"
-        " outbox backlog",
+        "Sends chords, reads results and task histories, maintains the schedule and its lock",
         f"{_CLIENT} {_CHORDS} {_READER} +script|load +script|exists"
         f" (~{_SCHEDULE} +get +set +del +exists +pttl +pexpire +hget +hset +hsetnx +sadd +srem +smembers"
         " +zadd +zrem +zrank +zscore +zrangebyscore +eval +evalsha)"
-        f" (~{store_keys.OUTBOX} +set) (~{store_keys.HISTORY}task:* +hgetall) {_VERSION}",
+        f" (~{store_keys.HISTORY}task:* +hgetall) {_VERSION}",
         _FIND_MASTER,
     ),
     ResultAcl(

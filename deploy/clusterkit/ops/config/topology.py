@@ -113,7 +113,7 @@ def matrix(cluster: Cluster) -> tuple[Permissions, ...]:
         *(_producer(producer) for producer in cluster.all_producers),
         _publisher(
             "scheduler",
-            "Used by the scheduler to publish periodic tasks and tasks from the [outbox](../howto/outbox.md)",
+            "Used by the scheduler to publish periodic tasks",
             cluster.queues,
         ),
         _flower(),

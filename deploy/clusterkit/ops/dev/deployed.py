@@ -77,7 +77,7 @@ def service(program: str, options: Mapping[str, str], inherited: Mapping[str, st
         words = words[words.index(app_environment.COMMAND) + 1 :]
     # Not through `clusterkit-worker run`, whose new interpreter would discard the preloaded modules.
     celery = ["celery", *launch.APP, "worker" if program.startswith("worker-") else "beat"]
-    arguments = [*(["module"] if words[1] == "-m" else celery), *words[2:]]
+    arguments = [*celery, *words[2:]]
     if "--hostname" in arguments:
         index = arguments.index("--hostname") + 1
         node, _, host = arguments[index].partition("@")

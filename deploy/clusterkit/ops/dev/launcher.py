@@ -1,7 +1,6 @@
 """A process that `clusterkit dev` starts in advance, so that the app restarts faster after a file is saved.
 
     python -P launcher.py celery ARGUMENT...
-    python -P launcher.py module NAME ARGUMENT...
     python -P launcher.py check APP SOURCE_FOLDER
 
 The launcher imports Celery, which takes two thirds of a small app's start-up time, and then waits. To start
@@ -17,7 +16,6 @@ import ctypes
 import importlib
 import json
 import os
-import runpy
 import signal
 import sys
 import traceback
@@ -85,9 +83,6 @@ def main() -> None:
     if kind == "celery":
         sys.argv = ["celery", "--quiet", *arguments]  # no banner after each save
         sys.exit(importlib.import_module("celery.bin.celery").main())
-    elif kind == "module":
-        sys.argv = arguments
-        runpy.run_module(arguments[0], run_name="__main__", alter_sys=True)
     else:
         check(*arguments)
 

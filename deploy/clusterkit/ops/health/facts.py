@@ -34,7 +34,6 @@ from clusterkit.runtime.contract.replies import ActiveTask, Replies, Stats
 from clusterkit.runtime.contract.schedule_keys import PREFIX
 from clusterkit.runtime.contract.store_keys import SCAN_COUNT, WRITE_TEST
 from clusterkit.runtime.errors import ClusterUnreachableError
-from clusterkit.runtime.outbox import backlog
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -122,7 +121,6 @@ class Facts:
     """The `INFO` of the result store's master."""
     store_forecast: forecast.Forecast = field(default_factory=forecast.Forecast)
     store_master: str = ""
-    outbox: backlog.Backlog | None = None
     schedule_problems: tuple[Finding, ...] = ()
     scheduler_export: str = ""
     """The `NodeFile.digest` of the external scheduler that was last active."""
@@ -394,7 +392,6 @@ def _query_store(cluster: Cluster, store: Any, *, doctor: bool) -> Response:
     try:
         store.ping()
         found: Response = {
-            "outbox": backlog.read(store) if cluster.outbox else None,
             "store_master": session.master_of(cluster, store) if cluster.sentinel else "",
             "schedule_problems": tuple(schedule_problems.check(cluster, store)),
             "store_checks": store_checks.check(

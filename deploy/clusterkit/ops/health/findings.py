@@ -34,7 +34,7 @@ class Finding:
     source: str = ""
     """The name of the doctor's rule, and the documentation or test result that justifies the rule."""
     in_app: bool = field(default=False, compare=False)
-    """Whether the cause is a process that runs the app: a worker node, the scheduler or the outbox relay."""
+    """Whether the cause is a process that runs the app: a worker node or the scheduler."""
     blocks: bool = field(default=True, compare=False)
     """Whether a problem makes it unsafe to take a host out of service."""
 

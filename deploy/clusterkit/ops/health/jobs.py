@@ -1,6 +1,6 @@
 """Check that each running service does its job. docs/reference/status.md lists the checks.
 
-The brokers, the worker nodes, the outbox relay and the store's master already answer `facts.collect`.
+The brokers, the worker nodes and the store's master already answer `facts.collect`.
 """
 
 from __future__ import annotations

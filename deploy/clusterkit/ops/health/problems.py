@@ -19,7 +19,6 @@ from clusterkit.ops.state.sharing import snapshot
 from clusterkit.runtime._config.celery_settings import describe_tested
 from clusterkit.runtime._queues.health import list_names, of_broker
 from clusterkit.runtime._queues.pausing import UNSUPPORTED
-from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime.contract.counters import CLOCK_TOLERANCE
 from clusterkit.runtime.contract.node_name import logical
 
@@ -32,7 +31,6 @@ if TYPE_CHECKING:
     from clusterkit.ops.remote.management import Node
     from clusterkit.runtime.contract.replies import Degradation
     from clusterkit.runtime.errors import ClusterUnreachableError
-    from clusterkit.runtime.outbox.backlog import Backlog
 
 #: The service that runs on every host of a group. A missing worker node is reported as unresponsive instead.
 GROUP_SERVICES: Final[dict[Group, str]] = {
@@ -43,8 +41,6 @@ GROUP_SERVICES: Final[dict[Group, str]] = {
 }
 #: An unresponsive component may only be busy.
 _IF_PERSISTENT: Final = "if this lasts more than a minute"
-#: Seconds that a task may wait in the outbox. A standby relay takes over after 15 s.
-_MAX_OUTBOX_AGE: Final = 60
 #: The number of recent audit log entries to search for an unfinished deployment.
 _COMMANDS: Final = 200
 
@@ -69,14 +65,14 @@ def _restart_cluster(cluster: Cluster) -> str:
 
 def restart(cluster: Cluster, *services: str) -> str:
     """Return advice for ``services`` that are running but not working: read the log, then restart them."""
-    names = ["scheduler" if service == "outbox" else service.removeprefix("worker-") for service in services]
+    names = [service.removeprefix("worker-") for service in services]
     if set(names) <= set(cluster.exported):
         export = cluster.export_command(names[0])
         return f"check the log of {' and '.join(names)} where it runs; start it from `{export}`"
     services = tuple(
         service for service in services if service.removeprefix("worker-") not in cluster.external
     )
-    containers = " ".join("scheduler" if name == "outbox" else name for name in services)
+    containers = " ".join(services)
     logs, command = (
         cluster.log_command(services[0], containers),
         cluster.command("cluster restart", *services),
@@ -458,20 +454,3 @@ def of_deployment(cluster: Cluster) -> list[Finding]:
             what = f"the deployment by {entry.who} at {entry.since} did not finish ({entry.outcome})"
             return [Finding(f"{what}, so some services may have their old settings", f"run `{up(cluster)}`")]
     return []
-
-
-def of_outbox(cluster: Cluster, waiting: Backlog | None) -> list[Finding]:
-    """Return a problem if a task has waited for 60 s or more in the app's transactional outbox table.
-
-    ``waiting`` is the backlog that the outbox relay reported. A missing report (None) is also a problem.
-    """
-    if not cluster.outbox or (waiting and waiting.oldest < _MAX_OUTBOX_AGE):
-        return []
-    if waiting:
-        logs = cluster.log_command("outbox", "scheduler")
-        what = (
-            f"{counted(waiting.tasks, 'task')} waiting in the outbox, the oldest for {waiting.oldest:.0f} s"
-        )
-        return [Finding(what, f"check the relay's log with `{logs}`")]
-    what = "no outbox relay is reporting the backlog"
-    return [Finding(what, f"{_IF_PERSISTENT}, {restart(cluster, 'outbox')}", in_app=True)]

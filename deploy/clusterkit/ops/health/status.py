@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from clusterkit.ops.state.records.drain_marks import DrainMark
     from clusterkit.runtime.contract import pauses
     from clusterkit.runtime.contract.replies import ActiveQueue, Replies, Stats
-    from clusterkit.runtime.outbox.backlog import Backlog
 
 
 @dataclass(frozen=True)
@@ -49,8 +48,6 @@ class Status:
     findings: tuple[Finding, ...]
     drained: tuple[DrainMark, ...] = ()
     certificates: Certificates | None = None
-    outbox: Backlog | None = None
-    """The outbox backlog; None if the app has no outbox, or no relay has reported it."""
     unknown: tuple[str, ...] = ()
     """The parts of the status that could not be queried."""
     clocks: dict[str, int] = field(default_factory=dict)
@@ -138,7 +135,6 @@ def judge(facts: Facts) -> Status:
         *facts.findings(Verdict.REFUSED, Verdict.WEAKER, Verdict.UNKNOWN),
         *(problems.of_release(cluster) or problems.of_deployment(cluster)),
         *problems.of_skipped(cluster, statuses),
-        *(() if "results" in facts.errors else problems.of_outbox(cluster, facts.outbox)),
         *(() if facts.write_error else facts.schedule_problems),
         *schedule_problems.of_failures(cluster, facts.failed_runs),
         *problems.of_logs(cluster, hosts.unsent),
@@ -171,7 +167,6 @@ def judge(facts: Facts) -> Status:
         (*(facts.certificates.problems() if facts.certificates else ()), *findings),
         drain_marks.marks(cluster),
         facts.certificates,
-        facts.outbox,
         facts.unknown,
         hosts.clocks,
         backup.since if backup else "",

@@ -36,6 +36,10 @@ _SECTIONS: dict[str, type[BaseModel]] = {
 }
 #: Removed keys, without list indexes, and what replaces each.
 _REMOVED: dict[KeyPath, str] = {
+    ("outbox",): (
+        "nothing would publish the tasks that wait in the table clusterkit_outbox. Let the running cluster"
+        " empty it before you delete this key (docs/howto/upgrade.md#replace-the-outbox)"
+    ),
     ("keep_db_connections",): "delete it, and use PgBouncer (docs/howto/django.md#make-connections-cheap)",
 }
 _KINDS: dict[str, str] = {

@@ -30,7 +30,6 @@ from clusterkit.runtime.contract.queues import DELAY_PREFIX
 from clusterkit.runtime.contract.replies import CALLS_COMMAND, HeldCalls
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime.errors import ClusterkitError, ClusterUnreachableError
-from clusterkit.runtime.outbox import backlog
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
@@ -46,18 +45,12 @@ def unread(cluster: Cluster, *, confirm: bool) -> list[str]:
     With ``confirm``, look again after 6 s before returning nothing, because RabbitMQ's statistics lag.
 
     Raises:
-        ClusterkitError: the broker or the result store does not answer.
+        ClusterkitError: the broker does not answer.
     """
     found = _in_queues(cluster)
     if confirm and not found:
         time.sleep(STATS_DELAY)
         found = _in_queues(cluster)
-    if cluster.outbox:
-        with session.store(cluster) as store:
-            unsent = backlog.read(store)
-        if unsent is None or unsent.tasks:
-            contents = counted(unsent.tasks, "task") if unsent else "an unknown number of tasks"
-            found.append(f"the outbox holds {contents}")
     return found
 
 

@@ -65,7 +65,7 @@ _TAIL = 40
 #: What Python raises on a full disk. `tempfile` reports the second when it cannot write to any candidate.
 _DISK_FULL = re.compile(r"No space left on device|No usable temporary directory")
 #: How the service modules report that a service of the app has exited.
-_APP_EXIT = re.compile(r"(worker-.+|scheduler|outbox) (exited during start-up|does not stay up)")
+_APP_EXIT = re.compile(r"(worker-.+|scheduler) (exited during start-up|does not stay up)")
 FREE_SPACE = "free up space on the host; `df -h` and `du -xhd3 / | sort -h | tail` show what uses it"
 
 #: Role -> the hosts on which a run applies it.
@@ -109,7 +109,7 @@ class PlaybookError(DeployError):
 
 
 class AppStartError(PlaybookError):
-    """A worker node, the scheduler or the outbox relay did not start. The message has its log."""
+    """A worker node or the scheduler did not start. The message has its log."""
 
     exit_code = ReleaseError.exit_code
 

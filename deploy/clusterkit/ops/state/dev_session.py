@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
 
 #: Prefixes of the names of the services that import the app, which `clusterkit dev` replaces.
-APP_SERVICES: Final = ("worker-", "scheduler", "outbox")
+APP_SERVICES: Final = ("worker-", "scheduler")
 _FILE: Final = "dev.json"
 
 

@@ -63,9 +63,7 @@ def main() -> None:
     except (OSError, ValueError, KeyError, TypeError) as error:
         parser.error(f"{options.previous} is not the output of check --json: {error!r}")
     with manifest.own_output() as output:
-        app_manifest = manifest.load_or_exit(
-            os.environ["CLUSTERKIT_APP"], node.outbox, with_schedule=not node.settings
-        )
+        app_manifest = manifest.load_or_exit(os.environ["CLUSTERKIT_APP"], with_schedule=not node.settings)
         file = ClusterFile.load(os.environ[CONFIG_VARIABLE])
         judged = _compatibility(file, node, app_manifest, previous)
         text = f"{judged.text(everything=options.all)}\n\n{judged.summary()}; see {REFERENCE}\n"

@@ -6,6 +6,8 @@ import re
 import traceback
 from typing import TYPE_CHECKING, Final
 
+from clusterkit.runtime._checks import removed
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
@@ -43,8 +45,9 @@ def summary(error: BaseException) -> str:
 def _advice(error: BaseException) -> Iterator[str]:
     if "'Channel' object has no attribute 'client'" in str(error):
         yield "That line needs Redis as the broker (docs/howto/migrate.md#read-a-queues-length)."
-    if re.search(r"'checkpoint' from 'clusterkit\.runtime'|'clusterkit\.runtime\.checkpoint'", str(error)):
-        yield "Checkpoints have been removed. Split the task into batches (docs/howto/long-tasks.md)."
+    for module, next_step in removed.MODULES.items():
+        if re.search(f"'{module}' from '{removed.PACKAGE}'|'{removed.PACKAGE}.{module}'", str(error)):
+            yield f"{removed.PACKAGE}.{module} has been removed: {next_step}."
     if any("django/core/checks/" in frame.filename for frame in traceback.extract_tb(error.__traceback__)):
         yield 'A Django system check ran it. To skip those, add CELERY_SKIP_CHECKS: "1" to `environment`.'
 

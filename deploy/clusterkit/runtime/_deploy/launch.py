@@ -8,7 +8,6 @@ Celery gets a new interpreter, so that gevent and eventlet patch it before anyth
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import re
@@ -59,13 +58,11 @@ def run(options: list[str]) -> NoReturn:
     # Some apps look for `celery` in sys.argv[0].
     script = Path(sys.argv[0]).with_name("celery")
     celery = [str(script)] if script.is_file() else ["-P", "-m", "celery"]
-    commands = [[sys.executable, *celery, *APP, "worker" if role == "worker" else "beat", *options]]
-    if node and node.outbox:
-        commands.append([sys.executable, "-m", "clusterkit.runtime.outbox", node.outbox])
-    if os.getpid() == 1 or len(commands) > 1:
-        sys.exit(supervise(commands))
+    command = [sys.executable, *celery, *APP, "worker" if role == "worker" else "beat", *options]
+    if os.getpid() == 1:
+        sys.exit(supervise(command))
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
-    os.execv(sys.executable, commands[0])  # noqa: S606 - no shell needed
+    os.execv(sys.executable, command)  # noqa: S606 - no shell needed
 
 
 def check(options: list[str]) -> NoReturn:
@@ -77,28 +74,21 @@ def check(options: list[str]) -> NoReturn:
     os.execv(sys.executable, command)  # noqa: S606 - as above
 
 
-def supervise(commands: list[list[str]]) -> int:
-    """Run ``commands`` as an init process does: forward signals and reap orphans. `_SIGNALS` must be blocked.
+def supervise(command: list[str]) -> int:
+    """Run ``command`` as an init process does: forward signals and reap orphans. `_SIGNALS` must be blocked.
 
-    When one command exits, stop the others. Return the exit status of that command, as a shell reports it.
+    Return the exit status of the command, as a shell reports it.
     """
-    # In their own process groups, or a terminal's Ctrl-C would arrive twice, which means a cold shutdown.
-    children = {
-        os.posix_spawn(command[0], command, os.environ, setsigmask=(), setpgroup=0) for command in commands
-    }
-    codes = []
-    while children:
-        numbers = {signal.sigwait(_SIGNALS)} - {signal.SIGCHLD}
-        with contextlib.suppress(ChildProcessError):
-            while (exited := os.waitpid(-1, os.WNOHANG))[0]:
-                if exited[0] in children:
-                    children.remove(exited[0])
-                    codes.append(os.waitstatus_to_exitcode(exited[1]))
-                    numbers.add(signal.SIGTERM)
-        for number in numbers:
-            for child in children:
-                os.kill(child, number)
-    return codes[0] if codes[0] >= 0 else 128 - codes[0]
+    # In its own process group, or a terminal's Ctrl-C would arrive twice, which means a cold shutdown.
+    child = os.posix_spawn(command[0], command, os.environ, setsigmask=(), setpgroup=0)
+    while True:
+        number = signal.sigwait(_SIGNALS)
+        while (exited := os.waitpid(-1, os.WNOHANG))[0]:
+            if exited[0] == child:
+                code = os.waitstatus_to_exitcode(exited[1])
+                return code if code >= 0 else 128 - code
+        if number != signal.SIGCHLD:
+            os.kill(child, number)
 
 
 def _prepare() -> tuple[str, NodeFile | None]:
@@ -148,6 +138,10 @@ def _read_export(folder: Path, value: str) -> tuple[str, NodeFile]:
         _fail(
             f"the export has contract version {version}, but the installed wheel has {contract.VERSION}",
             EXPORT_AGAIN,
+        )
+    if settings.pop("outbox", ""):  # every export of 1.0.0rc2 has the field
+        _fail(
+            "the export has an outbox, which has been removed", "see docs/howto/upgrade.md#replace-the-outbox"
         )
     for key in filter(cluster.get, ("ca_file", "store_ca_file")):
         if value:

@@ -1,6 +1,6 @@
 """Import an app as a worker would, and print its manifest as JSON: task names, queues and settings.
 
-    python -m clusterkit.runtime._deploy.manifest mycompany.worker:app [OUTBOX]
+    python -m clusterkit.runtime._deploy.manifest mycompany.worker:app
 
 A deployment runs this module on each new release, so an app that cannot be imported never reaches a worker.
 """
@@ -49,7 +49,6 @@ from clusterkit.runtime._store.connection import without_retries
 from clusterkit.runtime._util.memory import resident
 from clusterkit.runtime.contract import queues
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, report
-from clusterkit.runtime.outbox import database
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -89,11 +88,11 @@ class _Defects:
             self.add(kind, str(error).split("\n  "), error.next_step)
 
 
-def manifest(app: Celery, *, with_schedule: bool = True, outbox: str = "") -> Manifest:
+def manifest(app: Celery, *, with_schedule: bool = True) -> Manifest:
     """Import all task modules of `app`, and describe its tasks, their queues and their defects.
 
-    ``with_schedule`` also checks that the scheduler can load the schedule, and ``outbox`` that this database
-    exists. The rules of the compatibility report (`rules`) judge the result.
+    ``with_schedule`` also checks that the scheduler can load the schedule. The rules of the compatibility
+    report (`rules`) judge the result.
     """
     _import_modules(app)
     # The drill tasks depend on the inventory, which can change while the release and its manifest stay.
@@ -135,9 +134,6 @@ def manifest(app: Celery, *, with_schedule: bool = True, outbox: str = "") -> Ma
     scheduled_urgently = {
         entry["task"] for entry in entries.values() if "priority" in (entry.get("options") or {})
     }
-    if outbox:
-        with defects.caught("outbox"):
-            database.find(outbox)
     described: Manifest = {
         "tasks": tasks,
         "signatures": signatures.of(app, names, entries),
@@ -288,13 +284,13 @@ def _routes(app: Celery) -> Iterator[tuple[str, Any]]:
             yield from dict(routes).items()
 
 
-def _inspect_app(name: str, outbox: str, *, with_schedule: bool) -> Manifest:
+def _inspect_app(name: str, *, with_schedule: bool) -> Manifest:
     """Import the app `name`. Return its tasks, its queues and its own settings."""
     app = load(name)
     apps.load_configuration(app)
     if not app.conf.get("clusterkit_cluster_file"):  # as in an image
         protect(app)
-    described = manifest(app, with_schedule=with_schedule, outbox=outbox)
+    described = manifest(app, with_schedule=with_schedule)
     if (queue := apps.own(app).task_default_queue) != DEFAULTS["task_default_queue"]:
         described["named"]["task_default_queue"] = queue
     described["source"] = source.of([name.partition(":")[0], *_modules(app)])
@@ -308,13 +304,13 @@ def _inspect_app(name: str, outbox: str, *, with_schedule: bool) -> Manifest:
     return described | settings.of(app, described["tasks"])
 
 
-def load_or_exit(name: str, outbox: str, *, with_schedule: bool = True) -> Manifest:
-    """Return the manifest of the app ``name``, or exit with the reason. Check ``outbox`` unless it is ""."""
+def load_or_exit(name: str, *, with_schedule: bool = True) -> Manifest:
+    """Return the manifest of the app ``name``, or exit with the reason."""
     atexit.register(gc.freeze)  # skips the collection at exit
     os.environ.setdefault("HOME", os.path.expanduser("~"))  # noqa: PTH111 - Path needs a passwd entry
     NO_LOSS["task_default_queue"] = DEFAULT  # where there is no cluster file, as in an image
     try:
-        described = _inspect_app(name, outbox, with_schedule=with_schedule)
+        described = _inspect_app(name, with_schedule=with_schedule)
     except ClusterkitError as error:
         sys.exit(report(error))
     except Exception as error:  # noqa: BLE001 - the app's code may raise anything
@@ -331,10 +327,10 @@ def own_output() -> TextIO:
 
 def main() -> None:
     """Print the task names, queues and settings of the app named on the command line, as JSON."""
-    if len(sys.argv) not in {2, 3}:
-        sys.exit("usage: python -m clusterkit.runtime._deploy.manifest MODULE:APP [OUTBOX]")
+    if len(sys.argv) != 2:  # noqa: PLR2004 - the program and the app
+        sys.exit("usage: python -m clusterkit.runtime._deploy.manifest MODULE:APP")
     with own_output() as output:
-        json.dump(load_or_exit(sys.argv[1], "".join(sys.argv[2:])), output, indent=1)
+        json.dump(load_or_exit(sys.argv[1]), output, indent=1)
 
 
 if __name__ == "__main__":

@@ -46,9 +46,7 @@ class Source(TypedDict, total=False):
     data: list[str]  # the settings that name a file or folder inside the release
 
 
-DefectKind = Literal[
-    "no_tasks", "bodies", "handlers", "early_tasks", "options", "routes", "schedule", "outbox"
-]
+DefectKind = Literal["no_tasks", "bodies", "handlers", "early_tasks", "options", "routes", "schedule"]
 
 
 class Defect(TypedDict):

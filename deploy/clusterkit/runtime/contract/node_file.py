@@ -57,7 +57,6 @@ class NodeFile:
         environment: Variables that apply unless the process already has them.
         secrets: The names of the variables that the process must already have.
         requires: Each optional module that the node imports -> the runtime's extra that installs it.
-        outbox: The app's outbox, whose relay runs beside the scheduler.
         version: The version of the contract. A wheel with another one refuses the file.
     """
 
@@ -68,7 +67,6 @@ class NodeFile:
     requires: dict[str, str]
     settings: NodeSettings = field(default_factory=NodeSettings)
     auto: AutoConcurrency = field(default_factory=AutoConcurrency)
-    outbox: str = ""
     version: str = contract.VERSION
 
     def digest(self) -> str:

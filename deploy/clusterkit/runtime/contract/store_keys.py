@@ -26,8 +26,6 @@ OWNER: Final = "clusterkit:owner"
 REPLICATED: Final = "clusterkit:moved"
 #: Written by the status, to test whether the store accepts writes.
 WRITE_TEST: Final = "clusterkit:trial"
-#: The size of the app's outbox backlog (`outbox.backlog`).
-OUTBOX: Final = "clusterkit:outbox"
 #: Followed by a queue's name. The value changes whenever a command is about to read that queue.
 READERS: Final = "clusterkit:readers:"
 

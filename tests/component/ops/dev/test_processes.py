@@ -23,10 +23,10 @@ from tests.unit.ops.conftest import Inventory
 
 OPTIONS = {"directory": "/state", "stdout_logfile": "/100%%/worker.log", "stopwaitsecs": "20"}
 UNPACK = "/venv/bin/python -I -m clusterkit.runtime._deploy.environment"
-#: Prints its process id, and keeps running after SIGTERM if it has an argument.
+#: An app that prints its process id while it is imported, and ignores SIGTERM if it is `stubborn`.
 SLEEPER = """\
-import os, signal, sys, time
-if sys.argv[1:]:
+import os, signal, time
+if __name__ == "stubborn":
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
 print(os.getpid(), flush=True)
 time.sleep(600)
@@ -60,21 +60,16 @@ def test_a_worker_keeps_its_options_and_secrets_and_gets_a_new_slot() -> None:
     }
 
 
-def test_the_outbox_relay_runs_as_a_module() -> None:
-    command = "/venv/bin/python -m clusterkit.runtime.outbox django"
-    found = service("outbox", {**OPTIONS, "command": command, "environment": 'A="1"'}, {}, Path("/project"))
-    assert found.arguments == ("module", "clusterkit.runtime.outbox", "django")
-
-
 @pytest.fixture
 def environment(tmp_path: Path) -> dict[str, str]:
     (tmp_path / "sleeper.py").write_text(SLEEPER)
+    (tmp_path / "stubborn.py").write_text(SLEEPER)
     return {"PYTHONPATH": str(tmp_path), "CLUSTERKIT_SERVICE": "sleeper"}
 
 
 def test_kills_a_process_after_its_stop_timeout(tmp_path: Path, environment: dict[str, str]) -> None:
     log = tmp_path / "log"
-    tail, arguments = Tail(log), ("module", "sleeper", "stubborn")
+    tail, arguments = Tail(log), ("celery", "--app", "stubborn", "beat")
     process = Process(Service("sleeper", Path(sys.executable), arguments, environment, tmp_path, log, 0))
     process.start()
     assert eventually(tail.lines, what="the process runs") == [str(process.pid)]
@@ -84,7 +79,8 @@ def test_kills_a_process_after_its_stop_timeout(tmp_path: Path, environment: dic
 
 def test_a_process_exits_when_its_parent_is_killed(environment: dict[str, str]) -> None:
     code = "import subprocess, sys; subprocess.run(sys.argv[1:], input=b'\\n')"
-    command = [sys.executable, "-c", code, sys.executable, "-P", launcher.__file__, "module", "sleeper"]
+    command = [sys.executable, "-c", code, sys.executable, "-P", launcher.__file__]
+    command += ["celery", "--app", "sleeper", "beat"]
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE) as parent:
         assert parent.stdout
         child = psutil.Process(int(parent.stdout.readline()))

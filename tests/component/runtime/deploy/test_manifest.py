@@ -158,7 +158,7 @@ def work():
 """
 
 
-def run_manifest(folder: Path, code: str, *outbox: str, **keys: Any) -> subprocess.CompletedProcess[str]:
+def run_manifest(folder: Path, code: str, **keys: Any) -> subprocess.CompletedProcess[str]:
     """Run the manifest command on an app whose source is `code`."""
     (folder / "talks.py").write_text(code)
     file = ClusterFile(
@@ -175,14 +175,14 @@ def run_manifest(folder: Path, code: str, *outbox: str, **keys: Any) -> subproce
         **keys,
     )
     (folder / "cluster-file").write_text(json.dumps(asdict(file)))
-    command = [sys.executable, "-m", "clusterkit.runtime._deploy.manifest", "talks:app", *outbox]
+    command = [sys.executable, "-m", "clusterkit.runtime._deploy.manifest", "talks:app"]
     environment = {"CLUSTERKIT_CONFIG": str(folder / "cluster-file"), "C_FORCE_ROOT": "1"}
     return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
 
 
-def errors_of(folder: Path, code: str, *outbox: str, **keys: Any) -> str:
+def errors_of(folder: Path, code: str, **keys: Any) -> str:
     """Return the text of the report's errors for an app whose source is `code`, apart from its queues."""
-    done = run_manifest(folder, code, *outbox, **keys)
+    done = run_manifest(folder, code, **keys)
     assert done.returncode == 0, done.stderr
     inventory = {
         "serializers": keys.get("serializers", ()),
@@ -204,20 +204,6 @@ def test_redbeat_does_not_warn_about_the_clusters_settings(tmp_path: Path) -> No
     done = run_manifest(tmp_path, f"{NOISY_APP}\n{schedule}\nimport logging; logging.basicConfig()")
     assert done.returncode == 0, done.stderr
     assert "RedBeat" not in done.stderr
-
-
-@pytest.mark.parametrize(
-    ("outbox", "problem"),
-    [
-        ("talks:motor", "no database at 'talks:motor': module 'talks' has no attribute 'motor'"),
-        ("talks:app", "'talks:app' is a Celery, and the outbox needs an engine"),
-        ("django", "the Django project has no outbox"),
-    ],
-)
-def test_reports_a_missing_outbox(tmp_path: Path, outbox: str, problem: str) -> None:
-    (tmp_path / "plain.py").write_text("SECRET_KEY = 'unused'")
-    named = "import os; os.environ['DJANGO_SETTINGS_MODULE'] = 'plain'\n"
-    assert problem in errors_of(tmp_path, named + NOISY_APP, outbox)
 
 
 @pytest.mark.parametrize("call", ["configure(app)", "", "app.finalize()"])
@@ -276,9 +262,9 @@ def quick(): pass
 app.conf.task_soft_time_limit = 4
 app.conf.beat_schedule = {"nameless": {"schedule": 9, "options": {"queue": "io"}}, "odd": 7}
 """
-    text = errors_of(tmp_path, NOISY_APP + code, "talks:motor")
+    text = errors_of(tmp_path, NOISY_APP + code)
     assert {line.split()[1] for line in text.splitlines() if line.startswith("error ")} == {
-        *("body-never-runs:", "invalid-option:", "missing-outbox:", "serializer-not-enabled:"),
+        *("body-never-runs:", "invalid-option:", "serializer-not-enabled:"),
         *("soft-limit-above-hard:", "unloadable-schedule:"),
     }
     assert "talks.quick: task_soft_time_limit is 4, time_limit is 2" in text

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from harness import ROOT, eventually
 
-from clusterkit.ops.config.roles import scheduler, worker
+from clusterkit.ops.config.roles import worker
 from clusterkit.ops.inventory.loader import load
 from clusterkit.ops.inventory.model import WorkerNode
 from clusterkit.runtime import contract
@@ -141,11 +141,12 @@ def test_refuses_to_start_with_a_clear_error(
     assert "Traceback" not in errors
 
 
-def test_the_scheduler_stops_with_an_error_if_its_outbox_relay_exits(export: Export) -> None:
-    export.file = replace(export.file, role="scheduler")
-    export.node = replace(scheduler.node_file(CLUSTER), outbox="--unknown-option")
-    (export.folder / "celery").write_text("import signal; signal.pause()")
-    assert "usage: python -m clusterkit.runtime.outbox" in export.run(code=2)[1]
+@pytest.mark.parametrize(("outbox", "code"), [("", 0), ("django", 2)])
+def test_runs_an_export_of_rc2_unless_it_has_an_outbox(export: Export, outbox: str, code: int) -> None:
+    files = export.files()
+    files["node.json"] = json.dumps(json.loads(files["node.json"]) | {"outbox": outbox})
+    _, errors = export.run(code=code, CLUSTERKIT_CONFIG="", CLUSTERKIT_EXPORT=node_file.packed(files))
+    assert ("docs/howto/upgrade.md#replace-the-outbox" in errors) == bool(outbox)
 
 
 def test_a_hung_main_process_is_not_alive(export: Export) -> None:

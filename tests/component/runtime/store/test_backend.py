@@ -40,7 +40,6 @@ from resultstore import (
     unwritable,
     wait_until,
 )
-from sqlalchemy import MetaData, StaticPool, create_engine
 
 from clusterkit.ops.state.credentials import pki
 from clusterkit.runtime import client
@@ -60,8 +59,6 @@ from clusterkit.runtime.contract import counters as counts
 from clusterkit.runtime.contract import schedule_keys
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.errors import NotAllowedError, ResultTooLargeError, WaitTimeoutError
-from clusterkit.runtime.outbox import backlog
-from clusterkit.runtime.outbox.database import add_tables
 from clusterkit.runtime.services.scheduler import Scheduler
 
 
@@ -389,20 +386,6 @@ def test_a_scheduler_keeps_its_schedule_and_its_lock(store: Store) -> None:
     app.redbeat_conf.schedule = {}
     scheduler.setup_schedule()  # removes what is no longer there
     scheduler.close()
-
-
-def test_relay_reports_its_outbox_backlog(store: Store) -> None:
-    stop = threading.Event()
-    engine = create_engine("sqlite://", poolclass=StaticPool, connect_args={"check_same_thread": False})
-    metadata = MetaData()
-    add_tables(metadata)
-    metadata.create_all(engine)
-    relay = threading.Thread(target=backlog.report, args=(store.file("scheduler"), engine, stop))
-    relay.start()
-    operator = store.app("operator").backend.client
-    wait_until("the relay has reported", lambda: backlog.read(operator) == backlog.Backlog(0, 0))
-    stop.set()
-    relay.join()
 
 
 def test_flower_user_reads_the_metrics_that_workers_write(store: Store) -> None:

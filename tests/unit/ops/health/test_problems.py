@@ -14,7 +14,6 @@ from clusterkit.ops.remote.management import Node
 from clusterkit.ops.state import audit
 from clusterkit.ops.state.sharing import snapshot
 from clusterkit.runtime.errors import ClusterUnreachableError
-from clusterkit.runtime.outbox.backlog import Backlog
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
@@ -53,7 +52,7 @@ def names(cluster: Cluster) -> list[str]:
 @pytest.fixture
 def containers(cluster: Cluster) -> Cluster:
     """The same cluster as a Compose project, which has few `clusterkit cluster` commands."""
-    return cluster.model_copy(update={"service_backend": "compose", "outbox": "django"})
+    return cluster.model_copy(update={"service_backend": "compose"})
 
 
 def test_advises_starting_or_replacing_a_stopped_broker(cluster: Cluster, names: list[str]) -> None:
@@ -142,15 +141,12 @@ def test_advises_compose_commands_for_a_compose_cluster(containers: Cluster) -> 
         *problems.of_services(containers, (service("flower", "exited"),)),
         *problems.of_unreachable(containers, (), {"brokers": API_ERROR}),
         problems.of_node(containers, lazy),
-        *problems.of_outbox(containers, Backlog(7, 130.0)),
-        *problems.of_outbox(containers, None),
     ]
-    assert len(found) == 5
+    assert len(found) == 3
     assert [str(problem) for problem in found if "clusterkit cluster " in str(problem)] == []
     assert found[0].fix == "clusterkit compose up"
     assert found[1].fix.endswith("then run `clusterkit compose status`")
     assert found[2].fix.endswith("compose.env restart worker-cpu`")
-    assert found[3].fix.endswith("logs scheduler`"), "the relay runs in the scheduler's container"
 
 
 def test_reports_only_clocks_outside_the_tolerance() -> None:

@@ -33,7 +33,6 @@ from clusterkit.runtime._store import timetable
 from clusterkit.runtime._util import quorum_members
 from clusterkit.runtime._util.durations import duration
 from clusterkit.runtime.contract import pauses
-from clusterkit.runtime.contract.store_keys import OUTBOX
 from clusterkit.runtime.errors import ClusterUnreachableError
 
 if TYPE_CHECKING:
@@ -106,10 +105,7 @@ class Pipeline(contextlib.AbstractContextManager["Pipeline"], list[object]):
 
 
 class Store(dict[str, str | None]):
-    """A result store that contains only the outbox backlog."""
-
-    def __init__(self, outbox: str | None = None) -> None:
-        super().__init__({OUTBOX: outbox})
+    """An empty result store."""
 
     def ping(self) -> None:
         pass
@@ -662,36 +658,6 @@ def test_every_problem_names_a_command() -> None:
     problems = (*found.problems, *all_unreachable().problems)
     assert len(problems) > 10
     assert [problem for problem in problems if "clusterkit " not in problem] == []
-
-
-@pytest.mark.parametrize(
-    ("reported", "shown", "problem"),
-    [
-        ('{"tasks": 0, "oldest": 0.0}', "outbox    0 tasks waiting\n", ""),
-        ('{"tasks": 7, "oldest": 4.2}', "outbox    7 tasks waiting, the oldest for 4s", ""),
-        (
-            '{"tasks": 7, "oldest": 130.0}',
-            "outbox    7 tasks waiting, the oldest for 2m",
-            (
-                "7 tasks waiting in the outbox, the oldest for 130 s: check the relay's log with"
-                " `clusterkit cluster logs --service outbox`"
-            ),
-        ),
-        (None, "", "no outbox relay is reporting the backlog"),
-    ],
-)
-def test_shows_outbox_backlog_and_reports_old_tasks(reported: str | None, shown: str, problem: str) -> None:
-    app: Any = App(Control())
-    broker: Any = FakeBroker(QUEUES, (NODE,), DECLARED)
-    store: Any = Store(reported)
-    cluster = CLUSTER.model_copy(update={"outbox": "django"})
-    found = status_of(cluster, app, broker, store, lambda: Hosts(()))
-    assert problem in "".join(found.problems)
-    assert bool(found.problems) == bool(problem)
-    assert found.to_json()["outbox"] == (json.loads(reported) if reported else None)
-    output = io.StringIO()
-    views.show(found, Console(file=output, width=140))
-    assert shown in output.getvalue()
 
 
 def test_lists_expired_certificate_first_and_shows_the_expiry(monkeypatch: pytest.MonkeyPatch) -> None:

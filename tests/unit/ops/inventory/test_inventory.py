@@ -394,7 +394,7 @@ MISTAKES = {
             " defer_calls_by_name,"
             " priority_order, force_acks_late, history_days, history_max_mib, history_arguments,"
             " failed_max_days, failed_max_length, failed_max_mib,"
-            " outbox, log_level, log_format,"
+            " log_level, log_format,"
             " traces, logs, client_networks, worker_networks, client_certificates, operator_networks,"
             " firewall, prometheus,"
             " prometheus_disk, alerts, rabbitmq_packages, rabbitmq_series,"
@@ -498,9 +498,13 @@ MISTAKES = {
         {"celery_app": "celery_app: my-company"},
         "1: celery_app: invalid app name 'my-company'. Use the value you pass to celery -A",
     ),
-    "an outbox that is nowhere": (
-        {"celery_app": "celery_app: tasks.app\noutbox: Django"},
-        "2: outbox: invalid outbox database 'Django'. Did you mean 'django'?",
+    "an outbox": (
+        {"celery_app": "celery_app: tasks.app\noutbox: django"},
+        (
+            "2: outbox: has been removed: nothing would publish the tasks that wait in the table"
+            " clusterkit_outbox. Let the running cluster empty it before you delete this key"
+            " (docs/howto/upgrade.md#replace-the-outbox)"
+        ),
     ),
     "a collector without its scheme": (
         {"celery_app": "celery_app: tasks.app\ntraces: collector:4318"},

@@ -157,8 +157,6 @@ def _take_over(move: ClusterImport, *, as_json: bool) -> None:
     if not move.schedule_only:
         import_cluster.stop(old, stderr)
         steps = [new.command("cluster status"), f"{old.name} is empty: {old.command('cluster destroy')}"]
-        if old.outbox:
-            steps.insert(0, f"the outbox is paused: set `outbox`, then {new.command('cluster up')}")
     for step in () if as_json else steps:
         print_line(f"next      {step}")
 

@@ -1,4 +1,4 @@
-"""What the services that run the user's app have in common: worker nodes, the scheduler and the relay."""
+"""What the services that run the user's app have in common: worker nodes and the scheduler."""
 
 from __future__ import annotations
 

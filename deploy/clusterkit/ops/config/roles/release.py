@@ -45,7 +45,6 @@ def entries(app: App, archives: Mapping[str, Path], helpers: Mapping[str, str]) 
             "app": "clusterkit.runtime.app:app" if cluster.servers_only else cluster.celery_app,
             "cluster_file": json.dumps(public, sort_keys=True),
             "app_environment": packed(app.environment.of("scheduler")),
-            "outbox": cluster.outbox,
             "user": "nobody" if cluster.systemd else "",  # never import the app as root
             "helpers": helpers.get(host, ""),
             # A host has only one cluster, whose environments already share their bytecode.

@@ -1,8 +1,7 @@
-"""Data of the role `scheduler`: Celery beat, and the relay if the app has an outbox."""
+"""Data of the role `scheduler`: Celery beat."""
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from clusterkit.ops.config.roles.app import RUN
@@ -23,8 +22,7 @@ def entries(app: App) -> dict[str, dict[str, Any]]:
 
 def node_file(cluster: Cluster) -> NodeFile:
     """Return the settings of an external scheduler."""
-    common = common_file(cluster, "scheduler", _options(cluster), {}, {"redbeat": "scheduler"})
-    return replace(common, outbox=cluster.outbox)
+    return common_file(cluster, "scheduler", _options(cluster), {}, {"redbeat": "scheduler"})
 
 
 def _options(cluster: Cluster) -> str:
@@ -33,29 +31,27 @@ def _options(cluster: Cluster) -> str:
 
 def _services(app: App, host: str) -> ServiceSet:
     cluster = app.cluster
-    # In a container, the last service is the main process.
-    commands = {"outbox": f"python -m clusterkit.runtime.outbox {cluster.outbox}"} if cluster.outbox else {}
-    commands["scheduler"] = f"{RUN} {_options(cluster)}"
     return service_set(
         cluster,
         "scheduler",
-        [_service(app, host, name, command) for name, command in commands.items()],
+        [_service(app, host)],
         user="clusterkit-scheduler",
         directories=[{"path": f"{cluster.home}/scheduler"}, {"path": f"{cluster.home}/scheduler/state"}],
         files=[app.cluster_file("scheduler")],
     )
 
 
-def _service(app: App, host: str, name: str, command: str) -> Service:
+def _service(app: App, host: str) -> Service:
     variables = {
-        "CLUSTERKIT_SERVICE": name,
+        "CLUSTERKIT_SERVICE": "scheduler",
         "CLUSTERKIT_READY_FILE": f"{app.cluster.home}/scheduler/state/ready",
         "PYTHONUNBUFFERED": "1",  # otherwise the start-up banner reaches the log only when beat exits
     }
     if app.cluster.on_hosts:  # only then can a deployment skip a host
         variables["CLUSTERKIT_HOST"] = host
+    command = f"{RUN} {_options(app.cluster)}"
     return {
-        **app.service(name, command, app.cluster_file("scheduler"), variables),
+        **app.service("scheduler", command, app.cluster_file("scheduler"), variables),
         "stop_timeout": 15,
         "start_seconds": 2,
         "priority": 400,

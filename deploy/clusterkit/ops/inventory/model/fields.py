@@ -24,8 +24,6 @@ _QUEUE = re.compile(r"[A-Za-z][A-Za-z0-9._-]{0,99}")
 _APP = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*(:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*)?")
 #: Signal-specific suffix of an OTLP URL.
 _SIGNAL = re.compile(r"/v1/(traces|logs)$")
-#: `django`, `django:DATABASE_ALIAS` or `module:engine`.
-_OUTBOX = re.compile(r"django|[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*")
 #: A file beside the inventories. A restore writes it, so it must not be just anywhere.
 SHARED_FILE = re.compile(r"\.\./\w[\w.-]*\.ya?ml")
 KIT_VERSION = re.compile(r"\d+(\.\d+){1,2}(rc\d+)?(\.dev\d+)?")
@@ -108,14 +106,6 @@ def _python(value: Any) -> str:
 def _kit_version(value: Any) -> str:
     if not isinstance(value, str) or (value and not KIT_VERSION.fullmatch(value)):
         raise ValueError(f'must be a version in quotes, such as "0.5.0", not {describe_value(value)}')
-    return value
-
-
-def _outbox(value: str) -> str:
-    if value and not _OUTBOX.fullmatch(value):
-        forms = "Use django, or the import path of a SQLAlchemy engine, such as myapp.database:engine"
-        hint = "Did you mean 'django'?" if value.lower() == "django" else forms
-        raise ValueError(f"invalid outbox database {value!r}. {hint}")
     return value
 
 
@@ -207,7 +197,6 @@ PackageNames = Annotated[tuple[_PackageName, ...], Field(strict=False)]
 FindingIds = Annotated[tuple[Annotated[str, AfterValidator(_finding)], ...], Field(strict=False)]
 PythonVersion = Annotated[str, BeforeValidator(_python)]
 KitVersion = Annotated[str, BeforeValidator(_kit_version)]
-Outbox = Annotated[str, AfterValidator(_outbox)]
 CollectorUrl = Annotated[str, AfterValidator(_collector)]
 IpAddress = Annotated[str, AfterValidator(_ip_address)]
 Networks = Annotated[tuple[Annotated[str, AfterValidator(_network)], ...], Field(strict=False)]

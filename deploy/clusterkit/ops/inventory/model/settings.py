@@ -29,7 +29,6 @@ from clusterkit.ops.inventory.model.fields import (
     IpAddress,
     KitVersion,
     Networks,
-    Outbox,
     PackageNames,
     Packages,
     PythonVersion,
@@ -74,7 +73,7 @@ class Settings(Model):
 
     app_setup: SetupFunction = ""
     """A function to call without arguments before the app is imported, as `module:function`, such as
-    `nautobot:setup`. Worker nodes, the scheduler, the outbox relay and the import check call it."""
+    `nautobot:setup`. Worker nodes, the scheduler and the import check call it."""
 
     dependency_groups: PackageNames = ()
     """Groups from `[dependency-groups]` in the app's `pyproject.toml` to install with the app."""
@@ -268,11 +267,6 @@ class Settings(Model):
 
     failed_max_mib: int = Field(default=256, ge=32)
     """Total size of the message bodies of the failed tasks to keep, in MiB. The oldest are dropped first."""
-
-    outbox: Outbox = ""
-    """Database of the transactional outbox: `django`, or the import path of a SQLAlchemy engine, such as
-    `mycompany.database:engine`. The scheduler hosts publish the tasks stored there. If unset, outbox tasks
-    are never published."""
 
     log_level: LogLevel = "INFO"
     """Minimum level of the messages that services log."""

@@ -67,7 +67,6 @@ def run(
     """
     source = app.cluster
     outcome = Trial(untried=["hooks"] if source.hooks.steps() else [])
-    outcome.untried += ["the outbox relay"] if source.outbox else []
     progress.start(SERVERS)
     with throwaway.copy_of(source) as cluster:
         (cluster.home / "releases").symlink_to(releases)

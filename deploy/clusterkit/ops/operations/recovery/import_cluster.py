@@ -89,8 +89,6 @@ class ClusterImport:
                 f"it has `result_backend: {new.result_backend}`, so it cannot finish the open chords of"
                 f" {old.name}; set `result_backend: {old.result_backend}`, or pass --allow-missing"
             )
-        if old.outbox and new.outbox:
-            report.problems.append(f"both clusters relay an outbox; remove `outbox` from {new.name} for now")
         with _both_stores(old, new) as (source, target):
             if not target.exists(LOCK):
                 report.problems.append(f"it has no active scheduler; run {status}")

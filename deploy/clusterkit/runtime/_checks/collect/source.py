@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.runtime._asyncio import django_threads
+from clusterkit.runtime._checks import removed
 from clusterkit.runtime._config.app_setup import APP_FOLDER
 
 if TYPE_CHECKING:
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 _WORDS: Final = re.compile(
     rb"llen\(|\._size\(|\.client\b|[Cc]ontrol\b|\.revoke|\.forget\(|\.abort\(|queue ?=|(?i:broker\w*url)"
     rb"|\.backend\.|store_result|redbeat|scheduler\.add\(|Reject\(|sqlite3|open\([^)]*['\"][wax]"
-    rb"|checkpoint|priority"
+    rb"|priority|" + "|".join(removed.MODULES).encode()
 )
 _SKIPPED: Final = re.compile(r"\..*|tests?|testing|test_.*|.*_tests?|conftest|migrations|node_modules|docs")
 _LIBRARIES: Final = {"celery", "clusterkit"}
@@ -59,8 +60,8 @@ def of(modules: Iterable[str]) -> Source:
     queues: dict[str, str] = {}
     for path, name in _files(modules):
         nodes = _nodes_in(path)
-        for line in _lines_importing("clusterkit.runtime.checkpoint", nodes):
-            calls.setdefault("checkpoint", []).append(f"{name}:{line}")
+        for module, line in _removed_imports(nodes):
+            calls.setdefault(f"import {module}", []).append(f"{name}:{line} imports {module}")
         for line in _priority_lines(nodes):
             calls.setdefault("priority", []).append(f"{name}:{line}")
         for node, in_task in _uses_in(nodes):
@@ -116,15 +117,17 @@ def _nodes_in(path: Path) -> list[ast.AST]:
     return []
 
 
-def _lines_importing(module: str, nodes: list[ast.AST]) -> list[int]:
-    """Return the lines that import ``module``, or a name from it."""
-    lines = []
+def _removed_imports(nodes: list[ast.AST]) -> list[tuple[str, int]]:
+    """Return the module and the line of each import of a removed module, or of a name from one."""
+    imports = []
     for node in nodes:
         if isinstance(node, ast.Import | ast.ImportFrom):
             package = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
-            if any(f"{package}{alias.name}.".startswith(f"{module}.") for alias in node.names):
-                lines.append(node.lineno)
-    return sorted(lines)
+            for module in removed.MODULES:
+                prefix = f"{removed.PACKAGE}.{module}."
+                if any(f"{package}{alias.name}.".startswith(prefix) for alias in node.names):
+                    imports.append((module, node.lineno))
+    return sorted(imports)
 
 
 def _priority_lines(nodes: list[ast.AST]) -> list[int]:

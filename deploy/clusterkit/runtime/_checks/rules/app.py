@@ -127,12 +127,6 @@ def untested_library(_: Cluster, manifest: Manifest) -> Iterator[str]:
     yield from manifest.get("untested_libraries", ())
 
 
-@rule("error", "the outbox has no database", fix="correct `outbox` in the inventory (docs/howto/outbox.md)")
-def missing_outbox(_: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
-    """The inventory's `outbox` names no SQLAlchemy engine, or the Django project lacks the outbox app."""
-    return defect(manifest, "outbox")
-
-
 @rule("error", "the schedule cannot be loaded", fix="correct the entries, or `beat_scheduler`")
 def unloadable_schedule(_: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
     """The scheduler class cannot be imported, or would log an entry of `beat_schedule` and run without it."""

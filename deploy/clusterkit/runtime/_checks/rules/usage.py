@@ -5,6 +5,7 @@ from __future__ import annotations
 import textwrap
 from typing import TYPE_CHECKING, Final
 
+from clusterkit.runtime._checks import removed
 from clusterkit.runtime._checks.findings import Fix, rule
 from clusterkit.runtime._config.url_variables import BROKER
 
@@ -222,9 +223,12 @@ def rejected_tasks(_: Cluster, manifest: Manifest) -> Iterator[str]:
 
 @rule(
     "error",
-    "this code imports clusterkit's module `checkpoint`, which has been removed",
-    fix="let the task do one batch and then replace itself (docs/howto/long-tasks.md)",
+    "this code imports a module that has been removed from clusterkit",
+    fix="replace it as the upgrade guide describes (docs/howto/upgrade.md)",
 )
-def checkpoint_import(_: Cluster, manifest: Manifest) -> Iterator[str]:
-    """The import would fail when the code runs. See [Long tasks](../howto/long-tasks.md)."""
-    yield from _calls(manifest, "checkpoint")
+def removed_module(_: Cluster, manifest: Manifest) -> Iterator[str | Fix]:
+    """The import would fail when the code runs. See the [upgrade guide](../howto/upgrade.md)."""
+    for module, next_step in removed.MODULES.items():
+        if imports := _calls(manifest, f"import {module}"):
+            yield from imports
+            yield Fix(next_step)

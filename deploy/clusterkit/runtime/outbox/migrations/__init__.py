@@ -1,1 +1,0 @@
-"""Django migrations of the outbox."""
