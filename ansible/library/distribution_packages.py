@@ -35,6 +35,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ansible.module_utils.basic import AnsibleModule
+from ansible.module_utils.clusterkit_files import replace
 from ansible.module_utils.clusterkit_packages import PACKAGE, found, server_versions
 from ansible.module_utils.common.sys_info import get_distribution_codename
 
@@ -350,12 +351,11 @@ def block_service_starts() -> Iterator[None]:
             path.unlink()
     if _POLICY.exists() and not _POLICY_BEFORE.exists():
         _POLICY.rename(_POLICY_BEFORE)
-    _POLICY.write_text(
+    script = (
         f"#!/bin/sh\n[ ! -d /proc/{os.getpid()} ] || exit 101\n"
-        f'[ ! -x {_POLICY_BEFORE} ] || exec {_POLICY_BEFORE} "$@"\n',
-        encoding="utf-8",
+        f'[ ! -x {_POLICY_BEFORE} ] || exec {_POLICY_BEFORE} "$@"\n'
     )
-    _POLICY.chmod(0o755)
+    replace(_POLICY, script.encode(), 0o755)
     try:
         yield
     finally:
@@ -384,6 +384,14 @@ def disable(apt: Apt, services: list[str]) -> None:
         script = name.removesuffix(".service")
         if (_INIT_SCRIPTS / script).exists():
             apt.run(["update-rc.d", script, "disable"])
+
+
+def flush_system(apt: Apt) -> None:
+    """Write an installation to disk. dpkg flushes the files that it unpacks, but not what its scripts write.
+
+    Those files are unknown, so whole file systems are flushed (syncfs(2)).
+    """
+    apt.run(["sync", "--file-system", "/etc", "/usr", "/var/lib"])
 
 
 def failure_message(error: PackagesError, missing: list[str], bundle: str) -> str:
@@ -423,6 +431,8 @@ def run_package_upgrade(module: AnsibleModule) -> dict[str, Any]:
     before = existing_services(options["services"])
     changed = not module.check_mode and upgrade(apt, name, options["version"])
     disable(apt, sorted(existing_services(options["services"]) - before))
+    if changed:
+        flush_system(apt)
     return {"changed": changed, "version": apt.installed(name)}
 
 
@@ -467,6 +477,7 @@ def install_missing(module: AnsibleModule) -> dict[str, Any]:
         wanted = [item["names"] for item in options["packages"] if item["names"][0] in missing]
         installed = install(apt, wanted, options["cache_valid_time"])
         disable(apt, sorted(existing_services(options["services"]) - before))
+        flush_system(apt)
     except PackagesError as error:
         module.fail_json(
             msg=failure_message(error, missing, options["bundle"]), stderr=error.output, missing=missing

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ansible.module_utils.basic import AnsibleModule
+from ansible.module_utils.clusterkit_durable import flush, make_directory
 from ansible.module_utils.clusterkit_files import DIRECTORIES, FILES, FileSet, FileSetError, read, replace
 from ansible.module_utils.clusterkit_firewall import (
     CONFIG_DIRECTORY,
@@ -197,8 +198,10 @@ class HostNetwork:
         try:
             with os.fdopen(handle, "w", encoding="utf-8", errors="surrogateescape") as file:
                 file.write(text)
+            flush(name)
             # Preserves mode and owner, and writes in place if the file cannot be replaced by a rename.
             self._module.atomic_move(name, str(target), unsafe_writes=True)
+            flush(target, target.parent)
         finally:
             Path(name).unlink(missing_ok=True)
 
@@ -280,7 +283,7 @@ class HostNetwork:
             return False
         self.changed_paths.append(str(path))
         if not self._module.check_mode:
-            path.parent.mkdir(mode=0o755 if mode & 0o44 else 0o700, parents=True, exist_ok=True)
+            make_directory(path.parent, 0o755 if mode & 0o44 else 0o700)
             replace(path, text.encode(), mode, check)
         return True
 
@@ -306,6 +309,8 @@ class HostNetwork:
         code, out, err = self._module.run_command(["systemctl", *arguments])
         if code:
             raise HostNetworkError(f"systemctl {' '.join(arguments)} failed: {(err or out).strip()}")
+        # The links of enabled units, and the removal of a unit.
+        flush(*self._units.glob("multi-user.target.wants"), self._units)
 
 
 def main() -> None:

@@ -5,6 +5,8 @@ The dependencies go into `environments/DIGEST` in `directory`, and an interprete
 `pythons/NAME`. The release gets a virtual environment with hard links to the dependencies, plus the app's own
 wheel. The app is imported, except in check mode or if it was already imported with the same options.
 
+Everything is on disk when the module returns. Files that have since been lost or changed are installed again.
+
 The action plugin reads `archive` on the control machine, and sets `wheels` and `helper_wheels` (file name ->
 digest), `app_wheels` and `interpreter`. If the module returns `missing` files, the plugin passes them in a
 tar file, `upload`. `inline` is such a file in Base64, which saves a small app three SSH commands.
@@ -42,6 +44,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from ansible.module_utils.basic import AnsibleModule
+from ansible.module_utils.clusterkit_durable import flush, flush_tree, make_directory
 from ansible.module_utils.clusterkit_files import read, replace
 from ansible.module_utils.clusterkit_venv import HOST_PYTHON, Python, Venv, run
 
@@ -59,6 +62,8 @@ _PYTHONS = "pythons"
 _DEPENDENCIES, _HELPERS = "dependencies", "helpers"
 # Symlink from a release to its interpreter, unless that is the host's.
 _PYTHON = "python"
+# In an interpreter's directory: the size of each file, by path. 1.0.0rc2 left it without entries.
+_PYTHON_INDEX = "complete.json"
 # The environment that the module `services` gives services. Nothing is inherited from the operator's shell.
 _VARIABLES = ("PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG=C.UTF-8")
 
@@ -90,10 +95,8 @@ class Release:
 
     def install(self) -> list[str]:
         """Install the parts of the release that the host lacks, or return the files that must be uploaded."""
-        python, parts = self._python(), self._missing_parts()
-        # relocate.py writes that file last.
-        lacks_python = python != HOST_PYTHON and not Path(python.prefix, "complete.json").exists()
-        if not parts and not lacks_python:
+        python, parts, lacks_python = self._python(), self._missing_parts(), self._lacks_python
+        if not parts:
             return []
         # Digest -> file. Both environments may need the same wheel; the first one's file is uploaded.
         lacking = {
@@ -120,6 +123,7 @@ class Release:
         if _DEPENDENCIES in parts:
             self._install_app(parts[_DEPENDENCIES], folder)
         shutil.rmtree(folder)
+        flush(self._path)
         return []
 
     def preview(self) -> dict[str, Any]:
@@ -130,21 +134,37 @@ class Release:
             result["manifest"] = json.loads(self.manifest.read_bytes())
         return result
 
+    @functools.cached_property
+    def _lacks_python(self) -> bool:
+        """Whether the release ships an interpreter, and the host's copy is missing or damaged."""
+        python = self._python()
+        if python == HOST_PYTHON:
+            return False
+        sizes = _json(Path(python.prefix, _PYTHON_INDEX))
+        return sizes is None or not sizes.items() <= _sizes(Path(python.prefix)).items()
+
     def _missing_parts(self) -> dict[str, _Part]:
-        """Return the environments that the release has yet to link to, by the name of the link."""
-        options, new, wanted = self._options, not self.manifest.exists(), {}
+        """Return the environments that the release lacks or must repair, by the name of the link."""
+        options, wanted = self._options, {}
+        # Memoized, so that an environment's files are checked only once.
+        venv = functools.cache(functools.partial(Venv, cache=options["bytecode_cache"]))
+        new = (
+            _json(self.manifest) is None
+            or self._lacks_python
+            or not Venv(self._path, self._python()).is_complete()
+        )
         if new:
             names = sorted(options["wheels"].keys() - options["app_wheels"])
             wanted[_DEPENDENCIES] = (self._python(), {name: options["wheels"][name] for name in names})
         places = {link: self._place(*digest) for link, digest in wanted.items()}
         # A host can become a monitor after it has received the release.
         helpers, linked = self._releases / options["helpers"], self._path / _HELPERS
-        if options["helpers"] and (new or not linked.exists() or linked.resolve() != helpers.resolve()):
+        if options["helpers"] and (
+            new or linked.resolve() != helpers.resolve() or not venv(helpers, HOST_PYTHON).is_complete()
+        ):
             wanted[_HELPERS], places[_HELPERS] = (HOST_PYTHON, options["helper_wheels"]), helpers
         current = ((self._releases / "current" / link).resolve().name for link in (_DEPENDENCIES, _HELPERS))
         known = [*places.values(), *(self._releases / _ENVIRONMENTS / name for name in current)]
-        # Memoized, so that an environment's files are checked only once.
-        venv = functools.cache(functools.partial(Venv, cache=options["bytecode_cache"]))
         return {
             link: _Part(venv(places[link], python), wheels, [venv(place, python) for place in known])
             for link, (python, wheels) in wanted.items()
@@ -157,8 +177,10 @@ class Release:
         if python != HOST_PYTHON:
             self._link(_PYTHON, Path(python.prefix))
         release = Venv(self._path, python)
-        release.clear()
-        wheels = dependencies.wheels | self._options["wheels"]  # the app's files win
+        # The app's files win, so they are written last, also when only a dependency is repaired.
+        wheels = dependencies.wheels | self._options["wheels"]
+        for name in self._options["app_wheels"]:
+            release.intact.pop(wheels[name], None)
         release.install(wheels, [dependencies.environment], folder)
 
     def _python(self) -> Python:
@@ -185,7 +207,7 @@ class Release:
 
     def is_imported(self) -> bool:
         """Return whether the app has already passed the import check with the same module options."""
-        return self.manifest.exists() and bool(read(self._inputs) == self._wanted_inputs())
+        return _json(self.manifest) is not None and bool(read(self._inputs) == self._wanted_inputs())
 
     def import_app(self) -> None:
         """Import the app in a subprocess and save its task list. Raise CalledProcessError on failure."""
@@ -232,9 +254,29 @@ class Release:
 
 def _install_python(archive: Path, prefix: Path) -> None:
     shutil.rmtree(prefix, ignore_errors=True)
-    prefix.mkdir(parents=True)
+    make_directory(prefix)
     run("tar", "-xzf", archive, "-C", prefix)
     run(sys.executable, "-I", prefix / "relocate.py")
+    (prefix / _PYTHON_INDEX).unlink()  # relocate.py has written it before the other files are on disk
+    flush_tree(prefix)
+    replace(prefix / _PYTHON_INDEX, json.dumps(_sizes(prefix)).encode(), 0o644)
+
+
+def _sizes(top: Path) -> dict[str, int]:
+    """Return the size of each file below `top`, by relative path. Python rewrites damaged bytecode itself."""
+    paths = (
+        Path(folder, name) for folder, _, names in os.walk(top) for name in names if not name.endswith(".pyc")
+    )
+    return {str(path).removeprefix(f"{top}/"): path.lstat().st_size for path in paths}
+
+
+def _json(path: Path) -> dict[str, Any] | None:
+    """Return the content of a JSON file, or None if it is missing or damaged."""
+    try:
+        content: dict[str, Any] = json.loads(read(path) or b"")
+    except ValueError:
+        return None
+    return content
 
 
 def _uploaded(options: dict[str, Any]) -> tarfile.TarFile:
@@ -246,7 +288,7 @@ def _uploaded(options: dict[str, Any]) -> tarfile.TarFile:
 
 
 def _extract(tar: tarfile.TarFile, names: list[str], folder: Path) -> None:
-    folder.mkdir(parents=True, exist_ok=True)
+    make_directory(folder)
     for name in names:
         source = tar.extractfile(name)
         if source is None or name.startswith("/") or ".." in Path(name).parts:

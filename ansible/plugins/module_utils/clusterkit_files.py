@@ -1,4 +1,4 @@
-"""Creates directories and writes files idempotently."""
+"""Creates directories and writes files idempotently. Each change is on disk when its function returns."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ import stat
 import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+
+from ansible.module_utils.clusterkit_durable import flush, make_directory
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -66,7 +68,7 @@ def replace(
     check: Any = None,
     owner: tuple[int, int] = (_UNCHANGED, _UNCHANGED),
 ) -> None:
-    """Replace a file atomically. If given, `check(temporary_path)` first validates the new content."""
+    """Replace a file atomically and durably. If given, `check(temporary_path)` validates it first."""
     # A rename is atomic only within one file system. mkstemp creates the file with mode 0600.
     handle, name = tempfile.mkstemp(dir=path.parent, prefix=".new-")
     temporary = Path(name)
@@ -79,7 +81,9 @@ def replace(
             # By descriptor, unlike atomic_move: a service user who owns the directory could plant a symlink.
             os.fchown(file.fileno(), *owner)
             os.fchmod(file.fileno(), mode)
+            os.fsync(file.fileno())
         temporary.replace(path)
+        flush(path.parent)
     finally:
         temporary.unlink(missing_ok=True)
 
@@ -114,7 +118,7 @@ class FileSet:
                 return
             umask = os.umask(0o022)  # on a hardened host, the owner could not enter the new parents
             try:
-                path.mkdir(parents=True, mode=0o700)
+                make_directory(path, 0o700)
             finally:
                 os.umask(umask)
         elif wanted.get("keep"):
@@ -167,6 +171,7 @@ class FileSet:
             if (other_mode or other_owner) and not self._module.check_mode:
                 os.fchown(handle, user, group)
                 os.fchmod(handle, mode)
+                os.fsync(handle)
         finally:
             os.close(handle)
         if (other_mode or other_owner) and str(path) not in self.changed:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ansible.module_utils.clusterkit_checksums import CHECK
+from ansible.module_utils.clusterkit_durable import flush
 from ansible.module_utils.clusterkit_files import replace
 from ansible.module_utils.clusterkit_services import ServiceManagerError
 
@@ -105,6 +106,7 @@ class Layout:
             replace(self.set_file(set_name), set_text(programs).encode())
         else:
             self.set_file(set_name).unlink(missing_ok=True)
+            flush(self.sets)
 
 
 def check_private(directory: Path) -> None:

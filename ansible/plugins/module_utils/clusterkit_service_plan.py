@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -94,6 +95,20 @@ def full_definition(
     }
 
 
+def started_before_repair(service: Mapping[str, Any], state: State) -> bool:
+    """Return whether the release that runs `service` was installed again after the service had started.
+
+    The process may then have imported a damaged module. `clusterkit_venv` writes the index at each repair.
+    """
+    directory, is_in_venv, _ = service["command"].partition("/venv/bin/")
+    try:
+        installed = Path(directory, "wheels.index").stat().st_mtime if is_in_venv else 0
+    except OSError:
+        return False
+    # supervisord counts whole seconds.
+    return bool(0 <= time.time() - installed < state.uptime - 1)
+
+
 def _writable(service: Mapping[str, Any], user: str, options: Mapping[str, Any]) -> list[str]:
     own = [
         item["path"]
@@ -151,8 +166,12 @@ class Run:
             mark=RETIRED if state.stopping else installed.mark or ACTIVE,
             running=state.running,
             alive=state.alive,
-            current=state.running and self._backend.runs_as(self._definition(service, slot(installed.name))),
+            current=state.running and self._runs_as(self._definition(service, slot(installed.name))),
         )
+
+    def _runs_as(self, service: Mapping[str, Any]) -> bool:
+        state = self._states[service["name"]]
+        return self._backend.runs_as(service) and not started_before_repair(service, state)
 
     def _plan_removals(self) -> None:
         """Plan to remove unwanted services. Those with the `handover` option may finish their work first."""
@@ -182,7 +201,7 @@ class Run:
                 continue
             if not self._states[name].running:
                 self.changes.started.add(name)
-            elif not self._backend.runs_as(service):
+            elif not self._runs_as(service):
                 (self.changes.restarted if self._options["restart"] else self.changes.pending).add(name)
 
     def summary(self) -> dict[str, str]:

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 from ansible.module_utils import clusterkit_checksums as checksums
 from ansible.module_utils import clusterkit_units as units
 from ansible.module_utils import clusterkit_unitstates as unitstates
+from ansible.module_utils.clusterkit_durable import flush
 from ansible.module_utils.clusterkit_files import FileSet, read, replace
 from ansible.module_utils.clusterkit_logs import with_lines
 from ansible.module_utils.clusterkit_services import (
@@ -105,6 +106,12 @@ def systemctl(*arguments: str, check: bool = True) -> str:
             f"systemctl {' '.join(arguments)}: {output} (exit status {done.returncode})"
         )
     return done.stdout if check else done.stderr
+
+
+def _set_enabled(verb: str, *arguments: str) -> None:
+    """Run `systemctl enable` or `disable`, and flush the links that decide which units start at boot."""
+    systemctl(verb, *arguments)
+    flush(*units.UNITS.glob("multi-user.target.wants"), units.UNITS)
 
 
 def _run(command: list[str]) -> subprocess.CompletedProcess[str]:
@@ -214,6 +221,7 @@ class Systemd:
             code, out, err = self._module.run_command(command)
             if code:
                 raise ServiceManagerError(f"cannot create the user {user}: {(err or out).strip()}")
+            flush("/etc")  # useradd flushes its new files, but not their renaming
         return bool(missing)
 
     def _write_units(self, texts: Mapping[str, str]) -> bool:
@@ -232,7 +240,7 @@ class Systemd:
     def _enable(self, names: Iterable[str]) -> bool:
         disabled = sorted(name for name in names if not self._states[name].enabled)
         if disabled and not self._module.check_mode:
-            systemctl("enable", "--no-reload", *map(unit_name, disabled))
+            _set_enabled("enable", "--no-reload", *map(unit_name, disabled))
             self._states |= {n: dataclasses.replace(self._states[n], enabled=True) for n in disabled}
         return bool(disabled)
 
@@ -305,14 +313,14 @@ class Systemd:
         """Record that the new service instances `names` have taken over, and enable their units at boot."""
         names = list(names)
         _mark(names, ACTIVE)
-        systemctl("enable", "--no-reload", *map(unit_name, names))  # `retire` follows, and reloads
+        _set_enabled("enable", "--no-reload", *map(unit_name, names))  # `retire` follows, and reloads
 
     def retire(self, names: Iterable[str]) -> None:
         """Disable the services' units and signal them to stop. Do not wait for them to exit."""
         names = sorted(names)
         if names:
             _mark(names, RETIRED)
-            systemctl("disable", *map(unit_name, names))
+            _set_enabled("disable", *map(unit_name, names))
             systemctl("stop", "--no-block", *map(unit_name, names))
         else:  # the next run would otherwise find a promoted unit rewritten, and report a change
             systemctl("daemon-reload")
@@ -322,12 +330,13 @@ class Systemd:
         names = sorted(names)
         if not names:
             return
-        systemctl("disable", "--no-reload", *map(unit_name, names))
+        _set_enabled("disable", "--no-reload", *map(unit_name, names))
         for name in names:
             for path in (units.UNITS / unit_name(name), units.environment_path(name), units.RECORDS / name):
                 path.unlink(missing_ok=True)
             units.checksums_path(name).unlink(missing_ok=True)
             units.edits_path(name).unlink(missing_ok=True)
+        flush(units.UNITS)
         systemctl("daemon-reload")
         # A failed unit would stay listed forever. The command fails harmlessly for the other units.
         systemctl("reset-failed", *map(unit_name, names), check=False)
@@ -336,7 +345,7 @@ class Systemd:
         """Disable the cluster's units, so that none starts at boot. Return whether any was enabled."""
         enabled = [unit_name(name) for name, state in self.states(self.installed()).items() if state.enabled]
         if enabled and not self._module.check_mode:
-            systemctl("disable", *enabled)
+            _set_enabled("disable", *enabled)
         return bool(enabled)
 
     def erase(self) -> bool:

@@ -26,6 +26,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
+from ansible.module_utils.clusterkit_durable import flush_tree, make_directory
 from ansible.module_utils.clusterkit_files import replace
 
 if TYPE_CHECKING:
@@ -74,7 +75,7 @@ class Venv:
     """The virtual environment in `directory`/venv, built for the interpreter `python`.
 
     `directory`/wheels.index records the size and modification time of each installed file. The index is
-    written last, so a missing index means that the installation was interrupted.
+    written after those files are on disk, so a missing index means that the installation was interrupted.
 
     `cache` is a directory that keeps each wheel's bytecode for other clusters on this machine, or "".
     """
@@ -85,19 +86,27 @@ class Venv:
         self._index = directory / "wheels.index"
 
     @functools.cached_property
-    def intact(self) -> dict[str, list[str]]:
-        """The installed wheels that are unmodified, as a dict from wheel digest to the wheel's file paths."""
+    def _recorded(self) -> dict[str, dict[str, list[int]]]:
+        """The index's wheels (digest -> path -> stamp). Empty if the environment must be created again."""
         try:
             index = json.loads(self._index.read_bytes())
+            is_usable = (self.path / "pyvenv.cfg").stat().st_size and (self.path / "bin/python").exists()
         except (OSError, ValueError):
             return {}
-        if index["python"] != str(self._python):
-            return {}
+        return index["wheels"] if is_usable and index["python"] == str(self._python) else {}
+
+    @functools.cached_property
+    def intact(self) -> dict[str, list[str]]:
+        """The installed wheels that are unmodified, as a dict from wheel digest to the wheel's file paths."""
         return {
             digest: list(files)
-            for digest, files in index["wheels"].items()
+            for digest, files in self._recorded.items()
             if all(self._stamp(name) == stamp for name, stamp in files.items())
         }
+
+    def is_complete(self) -> bool:
+        """Return whether an installation has finished, and none of its files has changed since."""
+        return bool(self.intact) and self.intact.keys() == self._recorded.keys()
 
     def _stamp(self, name: str) -> list[int] | None:
         try:
@@ -106,7 +115,7 @@ class Venv:
             return None
         return [status.st_size, status.st_mtime_ns]
 
-    def clear(self) -> None:
+    def _clear(self) -> None:
         """Delete the virtual environment. Delete its index first, so that a partial deletion is detected."""
         self._index.unlink(missing_ok=True)
         shutil.rmtree(self.path, ignore_errors=True)
@@ -116,12 +125,13 @@ class Venv:
         """Install `wheels` (file name -> digest), skipping those that are installed and unmodified.
 
         Wheels installed in one of `sources` are hard-linked. Other wheels are unpacked from `folder`.
+        A damaged environment is repaired in place, because services may be running from it.
 
         Raises:
             OSError, ValueError, zipfile.BadZipFile: A wheel cannot be installed.
         """
-        if not self.intact:
-            self.clear()
+        if self._recorded.keys() != set(wheels.values()):
+            self._clear()
             self._create()
         files, uncompiled = dict(self.intact), []
         for name, digest in wheels.items():
@@ -142,10 +152,12 @@ class Venv:
             with contextlib.suppress(OSError):  # the next installation compiles them again
                 self._save_bytecode({digest: set(files[digest]) - shared for digest in uncompiled})
         stamps = {digest: {name: self._stamp(name) for name in names} for digest, names in files.items()}
+        flush_tree(self.path)
         replace(self._index, json.dumps({"python": str(self._python), "wheels": stamps}).encode(), 0o644)
         self.intact = files
 
     def _create(self) -> None:
+        make_directory(self.path)
         if self._python == HOST_PYTHON:
             venv.EnvBuilder(symlinks=True).create(self.path)
         else:

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import cutdisk
 import pytest
 from harness import ROOT
 
@@ -213,6 +214,57 @@ def test_reinstalls_after_an_interrupted_installation(host: Host) -> None:
     installed(first, "app.py").unlink()
     assert outputs(host.install("one", library="same"), "app", "library") == ["one", "same"]
     assert host.uploaded == {"app", "library", "runtime"}
+
+
+@pytest.mark.parametrize("is_emptied", [True, False], ids=["empty", "missing"])
+def test_repairs_each_damaged_file_of_a_release(host: Host, *, is_emptied: bool) -> None:
+    host.helpers = {"flower": "kit"}
+    release = host.install("one", library="same")
+    packages = "venv/lib/*/site-packages"
+    for pattern in (
+        *(f"{packages}/app.py", f"{packages}/library.py", "venv/bin/library", "venv/pyvenv.cfg"),
+        *("wheels.index", "one-cp3.json", f"helpers/{packages}/flower.py", "helpers/wheels.index"),
+    ):
+        (path,) = release.glob(pattern)
+        if is_emptied:
+            path.write_bytes(b"")
+        else:
+            path.unlink()
+        assert host.run("one", library="same")["changed"], pattern
+        assert path.stat().st_size, pattern
+        assert outputs(release, "app", "library") + outputs(release / "helpers", "flower") == [
+            *("one", "same", "kit")
+        ]
+        assert not host.run("one", library="same")["changed"], pattern
+
+
+def test_a_repair_leaves_the_intact_files_to_the_running_services(host: Host) -> None:
+    own = {"library.py": "def main():\n    print('own')\n"}
+    release = host.install("one", own, library="1", other="2")
+    linked_at = installed(release, "other.py").stat().st_ctime_ns
+    (release / "venv/bin/library").unlink()
+    host.install("one", own, library="1", other="2")
+    assert installed(release, "other.py").stat().st_ctime_ns == linked_at
+    assert outputs(release, "library") == ["own"], "the app's file still wins"
+
+
+def test_a_release_and_its_interpreter_survive_a_power_cut(host: Host, tmp_path: Path) -> None:
+    shipped = interpreter.pinned("3.13" if sys.version_info[:2] == (3, 12) else "3.12", platform.machine())
+    assert shipped
+    host.python, host.helpers = shipped.archive(), {"flower": "kit"}
+    with cutdisk.mounted(tmp_path) as disk:
+        host.releases = disk.path / "releases"
+        for name in ("one", "two"):
+            release = host.install(name, library="same")
+            disk.cut()
+            assert outputs(release, "app", "library") + outputs(release / "helpers", "flower") == [
+                *(name, "same", "kit")
+            ]
+            assert not host.run(name, library="same")["changed"]
+        module = next(release.glob("python/lib/python3.*/os.py"))
+        module.write_bytes(b"")
+        assert host.run("two", library="same")["changed"]
+        assert module.stat().st_size
 
 
 def test_an_app_that_cannot_be_imported_leaves_no_manifest(host: Host) -> None:

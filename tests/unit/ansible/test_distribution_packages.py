@@ -98,7 +98,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: Call) -> Host:
     tools = tmp_path / "tools"
     for folder in (tools, tmp_path / "bin", tmp_path / "units", tmp_path / "lists"):
         folder.mkdir()
-    for name in ("apt-get", "apt-cache", "dpkg", "dpkg-query", "systemctl", "update-rc.d"):
+    for name in ("apt-get", "apt-cache", "dpkg", "dpkg-query", "systemctl", "update-rc.d", "sync"):
         (tools / name).write_text(_TOOL.format(here=tmp_path))
         (tools / name).chmod(0o755)
     (tmp_path / "registry").write_text("rabbitmq-server\nredis-server\n")

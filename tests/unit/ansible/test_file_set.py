@@ -9,6 +9,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import cutdisk
 import pytest
 from ansible.module_utils import clusterkit_files
 
@@ -28,6 +29,16 @@ def test_creates_private_paths_idempotently(call: Call, tmp_path: Path) -> None:
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
     assert stat.S_IMODE(file.parent.stat().st_mode) == 0o700
     assert call("file_set", **wanted(tmp_path))["changed"] is False
+
+
+@pytest.mark.component
+def test_each_change_survives_a_power_cut(call: Call, tmp_path: Path) -> None:
+    with cutdisk.mounted(tmp_path) as disk:
+        for content, mode in (("one\n", "0600"), ("two\n", "0600"), ("two\n", "0644")):
+            arguments = wanted(disk.path / "home", content, mode=mode)
+            assert call("file_set", **arguments)["changed"]
+            disk.cut()
+            assert call("file_set", **arguments)["changed_paths"] == []
 
 
 def test_reports_only_the_changed_path(call: Call, tmp_path: Path) -> None:

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import inspect
+import os
+import time
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -36,9 +39,9 @@ class FakeBackend:
         return self.services[service["name"]][2]
 
 
-def run_of(found: FakeBackend, *names: str, handover: bool = True) -> Any:
+def run_of(found: FakeBackend, *names: str, handover: bool = True, command: str = "/bin/x") -> Any:
     defaults = {name: option.get("default") for name, option in SERVICE.items()}
-    services = [{**defaults, "name": name, "command": "/bin/x", "handover": handover} for name in names]
+    services = [{**defaults, "name": name, "command": command, "handover": handover} for name in names]
     common = {
         "set": "workers",
         "user": "",
@@ -100,6 +103,17 @@ def plan(found: FakeBackend, *names: str, handover: bool = True) -> dict[str, An
 )
 def test_plans_changes_for_service_with_slots(found: FakeBackend, planned: dict[str, Any]) -> None:
     assert plan(found, "w") == planned
+
+
+@pytest.mark.parametrize(("uptime", "restarted"), [(50, set()), (5000, {"w"})])
+def test_restarts_a_service_that_started_before_its_release_was_repaired(
+    tmp_path: Path, uptime: int, restarted: set[str]
+) -> None:
+    (tmp_path / "wheels.index").touch()
+    os.utime(tmp_path / "wheels.index", (0, time.time() - 500))
+    backend = FakeBackend(w=("", State("RUNNING", uptime=uptime), True))
+    run = run_of(backend, "w", handover=False, command=f"{tmp_path}/venv/bin/celery beat")
+    assert run.changes.restarted == restarted
 
 
 def test_removal_waits_unless_service_has_slots() -> None:

@@ -8,7 +8,7 @@
       cd {{ release_directory | quote }} 2>/dev/null || exit 0
       for path in */*.json; do
         id="${path%%/*}"
-        [ -e "$path" ] || continue
+        [ -s "$path" ] || continue
         current=no; [ "$(readlink current)" = "$id" ] && current=yes
         echo "$id $current $(grep -lsz "^{{ release_directory }}/$id/venv/" /proc/[0-9]*/cmdline | wc -l)"
       done | sort -u

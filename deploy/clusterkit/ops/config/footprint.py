@@ -27,6 +27,8 @@ _EXCLUDED: Final = (
     *("data*", "log", "state", "run", "tmp", "appendonlydir", "*.rdb", "*.aof", "valkey.conf"),
     *("sentinel.conf", "supervisord.pid", "supervisord.sock*", "wheels", "venv", "python-3.*"),
 )
+#: The installed files of the current release, of Flower and of a shipped interpreter. They share one line.
+_RELEASE: Final = "releases/current/venv/ releases/current/helpers/venv/ releases/current/python/"
 #: Paths outside the cluster's home that clusterkit writes to with systemd.
 _OUTSIDE: Final = (
     "/etc/hosts /etc/clusterkit /etc/systemd/system/clusterkit-* /etc/systemd/system/*/clusterkit-*"
@@ -56,6 +58,9 @@ def command(cluster: Cluster) -> str:
     places = f"{join(_MANAGED)} {_OUTSIDE if cluster.on_hosts else ''} {_PACKAGES}"
     output_format = r"-type d -printf '%p: %m %u\n' -o -printf '%p: %i %C@\n'"
     steps = [rf"find {places} \( {skipped} \) -prune -o {output_format}"]
+    # Without bytecode, which services may write, and which Python ignores if it is empty.
+    files = rf"find {_RELEASE} -name __pycache__ -prune -o ! -type d -printf '%p %s %T@\n'"
+    steps.append(f"echo releases/$(readlink releases/current)/venv: $({files} | cksum)")
     if writable := sorted({path for paths in host_requirements.writable(cluster).values() for path in paths}):
         steps.append(f"stat --format='%n: %F' {join(writable)}")
     if cluster.on_hosts and cluster.firewall:

@@ -42,10 +42,14 @@ def private(inventory: Inventory, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     (inventory.root / "ansible").mkdir()
     (inventory.root / "ansible" / "up.yml").write_text("---\n")
     cluster = inventory.load()
-    for name in ("worker/cluster.json", "valkey/settings.conf", "valkey/dump.rdb", "rabbitmq/data/queue"):
+    for name in (
+        *("worker/cluster.json", "valkey/settings.conf", "valkey/dump.rdb", "rabbitmq/data/queue"),
+        *("releases/r1/venv/app.py", "releases/r1/venv/__pycache__/app.pyc"),
+    ):
         path = cluster.home / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text("as it was")
+    (cluster.home / "releases/current").symlink_to("r1")
     return cluster
 
 
@@ -69,6 +73,9 @@ def edit_and_backdate(path: Path) -> None:
         (lambda home: (home / "valkey/settings.conf").unlink(), "valkey/settings.conf"),
         (lambda home: (home / "worker").chmod(0o777), "worker"),
         (lambda home: (home / "rabbitmq/override.conf").touch(), "rabbitmq/override.conf"),
+        (lambda home: (home / "releases/r1/venv/app.py").write_text(""), "releases/r1/venv"),
+        (lambda home: (home / "releases/r1/venv/app.py").unlink(), "releases/r1/venv"),
+        (lambda home: (home / "releases/r1/venv/__pycache__/app.pyc").write_text("compiled again"), ""),
         (lambda home: (home / "valkey/dump.rdb").write_text("new results"), ""),
         (lambda home: (home / "rabbitmq/data/queue").write_text("new messages"), ""),
         (lambda _: None, ""),
