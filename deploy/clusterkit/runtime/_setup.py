@@ -20,12 +20,13 @@ from clusterkit.runtime._compat.app import apps
 from clusterkit.runtime._compat.registry import Role
 from clusterkit.runtime._compat.worker import async_tasks
 from clusterkit.runtime._config import app_choices, json_log
-from clusterkit.runtime._config.celery_settings import NO_LOSS, OPERATION, OVERRIDES, describe_tested
+from clusterkit.runtime._config.celery_settings import NO_LOSS, OPERATION, OVERRIDES
 from clusterkit.runtime._publish import groups
 from clusterkit.runtime._publish.control import Control
 from clusterkit.runtime._publish.producer import AMQP, CapturableAMQP, DegradedAMQP
 from clusterkit.runtime._store import backend
 from clusterkit.runtime._util.memory_file import MemoryFile
+from clusterkit.runtime._util.tested import describe_tested
 from clusterkit.runtime.contract import notices
 from clusterkit.runtime.contract.cluster_file import CONFIG_VARIABLE, ClusterFile
 from clusterkit.runtime.contract.queues import queues

@@ -15,7 +15,7 @@ import celery
 import kombu
 from celery.app.defaults import DEFAULTS
 
-from clusterkit.runtime._config.celery_settings import (
+from clusterkit.runtime._util.tested import (
     TESTED,
     TESTED_LIBRARIES,
     describe_tested,

@@ -30,11 +30,6 @@ class Override:
     keeps: Callable[[Any], Any] = lambda _: False
 
 
-#: The Celery versions for which the patches in `_compat` and clusterkit's worker were written and tested.
-TESTED: Final = ((5, 5), (5, 6), (5, 7))
-#: The oldest and the newest tested series of Celery's libraries (tests/integration/test_versions.py).
-TESTED_LIBRARIES: Final = {"kombu": ((5, 5), (5, 7)), "billiard": ((4, 2), (4, 3)), "amqp": ((5, 1), (5, 4))}
-
 #: Milliseconds for which a broker may leave data unread. py-amqp's default of 1000 drops a busy broker.
 SOCKET_SETTINGS: Final = {socket.TCP_USER_TIMEOUT: 15_000} if hasattr(socket, "TCP_USER_TIMEOUT") else {}
 
@@ -198,16 +193,3 @@ def weakened(app: Celery) -> dict[str, tuple[Any, Any]]:
     if not app.conf.get(transport_options, {}).get("confirm_publish"):
         changed[f"{transport_options}.confirm_publish"] = (False, True)
     return changed
-
-
-def describe_tested() -> str:
-    """Return the range of tested Celery versions, for messages."""
-    return "Celery {}.{} to {}.{}".format(*TESTED[0], *TESTED[-1])
-
-
-def describe_tested_libraries() -> str:
-    """Return the tested ranges of Celery's libraries, for messages."""
-    return ", ".join(
-        "{} {}.{} to {}.{}".format(name, *oldest, *newest)
-        for name, (oldest, newest) in TESTED_LIBRARIES.items()
-    )

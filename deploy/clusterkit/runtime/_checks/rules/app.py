@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from clusterkit.runtime._checks import signatures
 from clusterkit.runtime._checks.findings import Fix, defect, rule
-from clusterkit.runtime._config.celery_settings import describe_tested, describe_tested_libraries
+from clusterkit.runtime._util.tested import describe_tested, describe_tested_libraries
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
