@@ -23,7 +23,7 @@ from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventual
 from workers import Workers, vacated
 
 from clusterkit.runtime._builtin import calls
-from clusterkit.runtime.contract import notices
+from clusterkit.runtime._compat.monitoring import announcer
 from clusterkit.runtime.errors import BadInputError, MessageTooLargeError, NotCallableError
 from clusterkit.runtime.executor import ClusterExecutor
 from tasks import compute, probes
@@ -311,5 +311,5 @@ def test_passes_cpython_test(place: str, name: str, app: Celery) -> None:
     assert not [*result.errors, *result.failures], "\n".join(
         text for _, text in result.errors + result.failures
     )
-    notices.finish()  # that thread belongs to the process, not to the executor
+    announcer.finish()  # that thread belongs to the process, not to the executor
     eventually(lambda: threading.active_count() <= before, what="its threads have exited")

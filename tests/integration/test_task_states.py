@@ -26,6 +26,7 @@ from workers import Workers
 from clusterkit.ops.config import plain_celery
 from clusterkit.ops.queues import dead_letters
 from clusterkit.ops.remote import session
+from clusterkit.runtime._compat.monitoring import announcer
 from clusterkit.runtime._history.tasks import Task
 from clusterkit.runtime._queues import pausing
 from clusterkit.runtime._queues.dead_message import Selection
@@ -115,8 +116,8 @@ def run_script(live: LiveCluster, folder: Path, sender: str) -> None:
             (folder / name).write_text(text)
         variables = dict(line.split("=", 1) for line in texts["celery.env"].splitlines())
     # A busy machine may take longer than a real exit may.
-    package = "cluster_celery" if sender == "celery.env" else "clusterkit.runtime.contract"
-    patient = f"from {package} import notices; notices._FINISH_TIMEOUT = {WAIT_TIMEOUT}"
+    package = "cluster_celery" if sender == "celery.env" else "clusterkit.runtime._compat.monitoring"
+    patient = f"from {package} import announcer; announcer._FINISH_TIMEOUT = {WAIT_TIMEOUT}"
     command = [sys.executable, "-c", patient + SCRIPT]
     subprocess.run(command, env=ENVIRONMENT | variables, check=True, timeout=WAIT_TIMEOUT)
 
@@ -161,7 +162,7 @@ def test_announces_no_task_that_is_refused_or_sends_no_events(live: LiveCluster,
 def test_no_fault_of_the_announcements_fails_a_send(
     live: LiveCluster, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
-    monkeypatch.setattr(notices, "_announcers", {})
+    monkeypatch.setattr(announcer, "_announcers", {})
     app = live.producer()
     with faults.of(live) as broker, contextlib.ExitStack() as stack:
         broker.channel.queue_purge("cpu")
@@ -174,7 +175,7 @@ def test_no_fault_of_the_announcements_fails_a_send(
             stack.enter_context(inject(notices.EXCHANGE))
         for _ in range(3):
             app.send_task("go", queue="cpu", retry=False)
-            notices.finish()
+            announcer.finish()
         if fault != "full queue":
             eventually(lambda: notices.EXCHANGE in caplog.text, what="the refusal is logged")
         assert broker.channel.queue_purge("cpu") == 3

@@ -24,9 +24,9 @@ from kombu import pools
 import clusterkit.runtime._worker.consumer
 import clusterkit.runtime._worker.lifecycle  # noqa: F401
 from clusterkit.runtime._compat import registry
+from clusterkit.runtime._compat.monitoring import announcer
 from clusterkit.runtime._worker.execute import revokes
 from clusterkit.runtime._worker.node.reporter import Reporter
-from clusterkit.runtime.contract import notices
 
 Undo = Callable[[], object]
 
@@ -54,7 +54,7 @@ _MISSING: Final = object()
 @contextlib.contextmanager
 def restored() -> Iterator[None]:
     """Undo the block's changes to the process. Add further process-wide state here, not to a test file."""
-    steps = [notices.finish, *_interpreter(), *_logging(), *_celery(), *_runtime(), _reporters()]
+    steps = [announcer.finish, *_interpreter(), *_logging(), *_celery(), *_runtime(), _reporters()]
     yield
     for undo in steps:
         undo()

@@ -235,7 +235,7 @@ def _connect(app: Celery, cluster: ClusterFile) -> None:
             "client_properties": {"connection_name": f"{service}@{socket.gethostname()}"},
             notices.OPTION: notices.TRUSTED_EXCHANGE if is_trusted else notices.EXCHANGE,
         },
-        task_send_sent_event=False,  # `notices` sends that event
+        task_send_sent_event=False,  # `announcer` sends that event
         clusterkit_publish_deadline=None if cluster.may_wait_for_broker else PUBLISH_DEADLINE,
     )
     backend.attach(app, cluster)

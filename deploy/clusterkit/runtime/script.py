@@ -13,8 +13,8 @@ from amqp.exceptions import ChannelError
 from kombu.exceptions import OperationalError
 
 from clusterkit.runtime import client
+from clusterkit.runtime._compat.monitoring import announcer
 from clusterkit.runtime._util.pipes import is_read
-from clusterkit.runtime.contract import notices
 from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.contract.headers import NEVER_DEFERRED
 from clusterkit.runtime.errors import (
@@ -128,7 +128,7 @@ def run(main: Callable[[], int | None], *, on_error: Callable[[ClusterkitError],
         if error.code != 1 or is_read(stdout):
             raise
         code = 0
-    notices.finish()
+    announcer.finish()
     # Not sys.exit: AsyncResult.__del__ (Celery 5.7) uses the result store during interpreter shutdown, when
     # its modules are already unloaded, and prints a traceback.
     os._exit(code)

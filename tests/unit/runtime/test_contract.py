@@ -77,6 +77,12 @@ def test_every_header_has_a_type() -> None:
     assert headers.Headers.__annotations__.keys() == {*constants(headers), "expires"}
 
 
+def test_the_contract_starts_no_thread_and_opens_no_connection() -> None:
+    effects = r"\b(Thread\w*|Timer|Connection|Redis|socket|channel|clone)\(|\b(atexit|register_at_fork)\b"
+    modules = sorted(Path(contract.__file__).parent.glob("*.py"))
+    assert [module.name for module in modules if re.search(effects, module.read_text())] == []
+
+
 def test_commands_name_only_modules_that_older_releases_have() -> None:
     """After a rollback, this version's service definitions and hooks run in an older release."""
     files = [*ROOT.glob("deploy/clusterkit/ops/**/*.py"), *ROOT.glob("ansible/library/*.py")]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from importlib import metadata, resources
 from pprint import pformat
@@ -30,7 +31,10 @@ _COPIED: Final = (
     *("contract/custom_properties", "contract/inspection", "contract/priority_order"),
     *("_compat/app/refusals", "contract/app_queues", "contract/notices"),
     *("contract/parameters", "contract/stored_results", "contract/workflow"),
+    *("_compat/monitoring/announcer", "_compat/monitoring/inspector"),
 )
+#: How those files import each other. Their copies share one package.
+_IMPORT: Final = re.compile(r"^from clusterkit\.runtime\.[\w.]+ ", re.MULTILINE)
 #: What Celery's Redis backend imports, but Celery does not require. Both are pure Python.
 _LIBRARIES: Final = ("redis", "packaging")
 _INIT: Final = """\
@@ -116,9 +120,7 @@ def texts(
             settings="\n".join(f"{name} = {pformat(value)}" for name, value in assignments.items()),
         ),
         **{
-            f"{_PACKAGE}/{module.name}": module.read_text("utf-8").replace(
-                "from clusterkit.runtime.contract ", "from . "
-            )
+            f"{_PACKAGE}/{module.name}": _IMPORT.sub("from . ", module.read_text("utf-8"))
             for module in copied
         },
     }

@@ -21,6 +21,7 @@ from kombu import Exchange, binding
 from kombu.utils.imports import symbol_by_name
 
 from clusterkit.runtime._compat.amqp.publishing import durable
+from clusterkit.runtime._compat.monitoring import inspector
 from clusterkit.runtime._store import revokes
 from clusterkit.runtime._store.backend import store_of
 from clusterkit.runtime.contract import inspection, size_limits
@@ -129,7 +130,7 @@ class Control(celery.app.control.Control):
         with self._live_connection(connection) as live:
             try:
                 if is_inspection:
-                    return inspection.ask(self.app, live, command, arguments, destination, **options)
+                    return inspector.ask(self.app, live, command, arguments, destination, **options)
                 return super().broadcast(command, arguments, destination, live, **options)
             except AccessRefused as error:
                 if is_inspection:

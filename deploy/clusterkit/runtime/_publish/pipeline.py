@@ -24,6 +24,7 @@ from celery.utils.log import get_logger
 from kombu.common import maybe_declare
 
 from clusterkit.runtime._compat.app import apps
+from clusterkit.runtime._compat.monitoring import announcer
 from clusterkit.runtime._publish import connecting, priorities, refusals
 from clusterkit.runtime._publish.producer import (
     MAX_NODE_TIMEOUT,
@@ -32,7 +33,6 @@ from clusterkit.runtime._publish.producer import (
     RETRY_INTERVAL,
 )
 from clusterkit.runtime._util import causes, server_waits
-from clusterkit.runtime.contract import notices
 from clusterkit.runtime.errors import PublishTimeoutError
 
 if TYPE_CHECKING:
@@ -351,7 +351,9 @@ class Pipeline:
                 if reason is None:
                     self._outcomes.confirmed(message)
                     if message.notice:
-                        notices.task_sent(self._connection, *message.notice, apps.registered_tasks(self._app))
+                        announcer.task_sent(
+                            self._connection, *message.notice, apps.registered_tasks(self._app)
+                        )
                 else:
                     self._outcomes.refused(message, reason)
             except BaseException as error:  # noqa: BLE001 - raised below

@@ -24,11 +24,12 @@ from clusterkit.runtime._compat.amqp import delays
 from clusterkit.runtime._compat.amqp.prefetch import TaskConsumer
 from clusterkit.runtime._compat.amqp.publishing import BaseAMQP, BaseProducer
 from clusterkit.runtime._compat.app import apps
+from clusterkit.runtime._compat.monitoring import announcer
 from clusterkit.runtime._config import hidden_arguments, task_keys
 from clusterkit.runtime._publish import argsrepr, connecting, priorities, refusals, sender, tracing
 from clusterkit.runtime._publish.routes import Router
 from clusterkit.runtime._util import causes, server_waits
-from clusterkit.runtime.contract import notices, priority_order, publish_ids, size_limits
+from clusterkit.runtime.contract import priority_order, publish_ids, size_limits
 from clusterkit.runtime.contract.cluster_file import MAX_MESSAGE_SIZE
 from clusterkit.runtime.contract.headers import FIRST_SENT, SENT, Headers, extended
 from clusterkit.runtime.errors import PublishTimeoutError
@@ -311,7 +312,7 @@ class AMQP(CapturableAMQP, BaseAMQP):
         if cluster and cluster.priority_order == "redis":
             steps = priority_order.steps_of(apps.own(self.app).broker_transport_options)
             send, priority = priority_order.converting(send, steps), None
-        send = notices.announcing(send, apps.registered_tasks(self.app))
+        send = announcer.announcing(send, apps.registered_tasks(self.app))
 
         def send_task_message(producer: Any, name: str, message: Any, **options: Any) -> Any:
             # Without `mandatory`, the broker also confirms a message that no queue receives.

@@ -19,8 +19,8 @@ from amqp import serialization
 from amqp.exceptions import AMQPError, MessageNacked, NotFound
 
 from clusterkit.runtime._compat.amqp.delays import delayed_key
+from clusterkit.runtime._compat.monitoring import announcer
 from clusterkit.runtime._publish import priorities
-from clusterkit.runtime.contract import notices
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.queues import DELAY_EXCHANGE, EXCHANGE
 from clusterkit.runtime.contract.x_death import UNLIMITED_DELIVERIES
@@ -351,4 +351,4 @@ class Publisher:
                 next_step="check clusterkit cluster status, then run the same command to resume",
             ) from error
         if queue in self._queues:
-            notices.task_sent(self._connection, message.headers, queue, {})
+            announcer.task_sent(self._connection, message.headers, queue, {})

@@ -21,6 +21,7 @@ from kombu.utils.encoding import safe_repr
 from redis.exceptions import RedisError
 
 from clusterkit.runtime._compat.internals import is_process_terminating
+from clusterkit.runtime._compat.monitoring import announcer
 from clusterkit.runtime._compat.worker import tracer
 from clusterkit.runtime._config import task_keys
 from clusterkit.runtime._profiling import stacks
@@ -32,7 +33,6 @@ from clusterkit.runtime._worker.execute import revokes
 from clusterkit.runtime._worker.node import costs
 from clusterkit.runtime._worker.receive import duplicates, redelivery
 from clusterkit.runtime._worker.settle import failures
-from clusterkit.runtime.contract import notices
 from clusterkit.runtime.contract.headers import SENT
 
 if TYPE_CHECKING:
@@ -87,7 +87,7 @@ def install(app: Celery, hostname: str, *, in_pool_process: bool) -> None:
 @signals.worker_process_init.connect  # type: ignore[untyped-decorator]
 def _install_in_pool_process(sender: str, **_: Any) -> None:
     install(current_app, sender, in_pool_process=True)
-    signals.worker_process_shutdown.connect(notices.finish)  # a pool process skips `atexit`
+    signals.worker_process_shutdown.connect(announcer.finish)  # a pool process skips `atexit`
 
 
 def _nest(wrappers: Sequence[Callable[..., Any]], task: Any, inner: Callable[..., Any]) -> Callable[..., Any]:

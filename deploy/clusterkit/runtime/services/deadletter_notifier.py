@@ -33,6 +33,7 @@ from redis.exceptions import DataError, RedisError
 from clusterkit.runtime._builtin import errbacks
 from clusterkit.runtime._builtin.calls import CALL
 from clusterkit.runtime._compat import internals, registry
+from clusterkit.runtime._compat.monitoring import announcer
 from clusterkit.runtime._store import backend as results
 from clusterkit.runtime._store import history, rejections, settled
 from clusterkit.runtime._worker.receive import validation
@@ -319,7 +320,7 @@ class Notifier:
         else:
             kind = "task-failed"
             fields |= {"exception": repr(error), "traceback": ""}
-        notices.send(app.pool.connection, kind, request.id, fields)
+        announcer.send(app.pool.connection, kind, request.id, fields)
 
 
 @dataclass(frozen=True, eq=False)
@@ -460,7 +461,7 @@ def main(node: str, settings: str) -> None:
     stop = threading.Event()
     threading.Thread(target=_exit_with_worker, args=(stop,), daemon=True).start()
     Consumer(Notifier(node), stop).run()
-    notices.finish()
+    announcer.finish()
     os._exit(0)  # threads may be blocked on an unreachable store or broker
 
 

@@ -25,10 +25,10 @@ from kombu.transport import pyamqp
 from kombu.utils import json
 from kombu.utils.url import parse_url
 
+from clusterkit.runtime._compat.monitoring import announcer, inspector
 from clusterkit.runtime.contract import (
     custom_properties,
     inspection,
-    notices,
     parameters,
     priority_order,
     stored_results,
@@ -171,7 +171,7 @@ def _create_sender(publisher: Any) -> Any:
             message.headers[parameters.HEADER] = parameters.to_header(described)
         return send(producer, name, message, **options)
 
-    return notices.announcing(send_task_message, publisher.app._tasks)
+    return announcer.announcing(send_task_message, publisher.app._tasks)
 
 
 def _broadcast(
@@ -184,7 +184,7 @@ def _broadcast(
     is_ours = isinstance(sender.app.loader, Loader)
     if is_ours and command in inspection.COMMANDS and options.get("reply"):
         with sender.app.connection_or_acquire(args[0] if args else options.pop("connection", None)) as used:
-            return inspection.ask(sender.app, used, command, arguments, destination, **options)
+            return inspector.ask(sender.app, used, command, arguments, destination, **options)
     if command not in {"revoke", "revoke_by_stamped_headers"} or not is_ours:
         return _stock_broadcast(sender, command, arguments, destination, *args, **options)
     with sender.app.producer_or_acquire() as producer:

@@ -13,8 +13,8 @@ from celery import states
 from celery.app.task import Context
 from kombu.utils.encoding import safe_repr
 
+from clusterkit.runtime._compat.monitoring import announcer
 from clusterkit.runtime._util.watchdog import watchdog
-from clusterkit.runtime.contract import notices
 from clusterkit.runtime.contract.failure_record import without_arguments
 
 _LONGEST_ERROR: Final = 1_000
@@ -67,7 +67,7 @@ def _report(app: Any, request: Context, error: BaseException | None, state: str)
     if getattr(app.tasks.get(request.task), "send_events", True):
         kind = "task-revoked" if state == states.REVOKED else "task-failed"
         text = without_arguments(safe_repr(error))[:_LONGEST_ERROR]
-        notices.send(
+        announcer.send(
             app.pool.connection, kind, request.id, {"name": request.task, "exception": text, "unsent": True}
         )
 
