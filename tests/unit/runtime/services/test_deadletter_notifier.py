@@ -13,8 +13,8 @@ from redis.exceptions import RedisError
 from resultstore import running
 
 from clusterkit.runtime._builtin.calls import CALL
+from clusterkit.runtime._worker.notifier import Notification, channel_of, is_repairable
 from clusterkit.runtime.contract.headers import DEATHS
-from clusterkit.runtime.services.deadletter_notifier import Notification, channel_of, is_repairable
 
 ERRBACK: dict[str, Any] = {
     "task": "on_error",
