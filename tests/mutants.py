@@ -56,7 +56,7 @@ TARGETS = {
     "ops/queues/dead_letters": "_is_selected _remove",
     "ops/queues/dump": "_settle",
     "ops/queues/shovel": "empty",
-    "ops/operations/recovery/importing": "_send",
+    "extras/imports/importing": "_send",
 }
 TESTS = [
     "tests/unit/delivery/test_moves.py",

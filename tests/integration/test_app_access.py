@@ -17,11 +17,11 @@ from redbeat import RedBeatSchedulerEntry
 from resultstore import add
 from workers import ENTRY, Workers
 
+from clusterkit.extras.imports.import_cluster import ClusterImport
+from clusterkit.extras.imports.importing import Report
 from clusterkit.ops.config import cluster_files, plain_celery, topology
 from clusterkit.ops.health import schedule_problems
 from clusterkit.ops.operations.access import producers
-from clusterkit.ops.operations.recovery.import_cluster import ClusterImport
-from clusterkit.ops.operations.recovery.importing import Report
 from clusterkit.ops.queues import removal, waiting
 from clusterkit.runtime._setup import join
 from clusterkit.runtime._store.connection import store_client

@@ -28,11 +28,11 @@ from resultstore import ADDRESSES, PASSWORD, Store
 from rich.console import Console
 from workers import ENTRY, Workers
 
+from clusterkit.extras.imports import importing
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import cluster_files, urls
 from clusterkit.ops.config.servers import CA_FILE
-from clusterkit.ops.operations.recovery import importing
 from clusterkit.ops.queues.server_url import ServerUrl
 from clusterkit.ops.queues.sources import RedisSource
 from clusterkit.ops.queues.transport import connected

@@ -25,8 +25,8 @@ from harness import eventually
 from oldbroker import OldBroker
 from workernode import Node
 
+from clusterkit.extras.imports.importing import Report
 from clusterkit.ops.config import cluster_files
-from clusterkit.ops.operations.recovery.importing import Report
 from clusterkit.ops.queues import dead_letters, shovel
 from clusterkit.runtime._config import stops
 from clusterkit.runtime._queues.dead_message import DEAD, Selection

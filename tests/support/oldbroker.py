@@ -12,8 +12,8 @@ import amqp
 from livecluster import LiveCluster
 from rich.console import Console
 
+from clusterkit.extras.imports import importing
 from clusterkit.ops.common.progress import Progress
-from clusterkit.ops.operations.recovery import importing
 from clusterkit.ops.queues.server_url import ServerUrl
 
 

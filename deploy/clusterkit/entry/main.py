@@ -9,9 +9,9 @@ from typing import Any, NoReturn
 
 import typer
 
-from clusterkit.extras.cli import compare, drills, lab
+from clusterkit.extras.cli import compare, drills, importing, lab
 from clusterkit.ops.cli import options
-from clusterkit.ops.cli.main import app
+from clusterkit.ops.cli.main import app, cluster_commands
 from clusterkit.ops.common import resources
 from clusterkit.runtime._util.pipes import is_read
 from clusterkit.runtime.errors import BadInputError, ClusterkitError, report
@@ -21,6 +21,7 @@ __all__ = ["app", "main", "parser"]
 app.add_typer(lab.commands, name="lab")
 app.command()(drills.drill)
 app.command()(compare.compare)
+cluster_commands.command("import")(importing.import_tasks)
 
 
 @cache

@@ -1,1 +1,1 @@
-"""Optional tools that build on `ops`, which never imports them: drills, the comparison and the lab."""
+"""Optional tools that build on `ops`, which never imports them: drills, compare, lab and import."""

@@ -26,7 +26,7 @@ from harness import WAIT_TIMEOUT, eventually
 from livecluster import LiveCluster
 from movers import BODY, DEATH, DELAY, DELAYED, OF_NEXT_RELEASE, OLD, OTHER, QUEUE, WAYS, Commands, Worker
 
-from clusterkit.ops.operations.recovery import importing
+from clusterkit.extras.imports import importing
 from clusterkit.ops.queues import dead_letters, dump, files, shovel
 from clusterkit.runtime._publish import producer
 from clusterkit.runtime._queues import messages

@@ -1,1 +1,1 @@
-"""The commands `drill`, `compare` and `lab`."""
+"""The commands `drill`, `compare`, `lab` and `cluster import`."""

@@ -27,16 +27,7 @@ from clusterkit.ops.cli import (
     secrets,
     worker,
 )
-from clusterkit.ops.cli.cluster import (
-    backup,
-    diagnostics,
-    importing,
-    metrics,
-    plan,
-    release,
-    status,
-    takeover,
-)
+from clusterkit.ops.cli.cluster import backup, diagnostics, metrics, plan, release, status, takeover
 from clusterkit.ops.cli.console import (
     confirm,
     print_json,
@@ -378,7 +369,6 @@ host_commands.command()(drain.undrain)
 host_commands.command()(drain.stop)
 host_commands.command()(drain.start)
 host_commands.command()(scale.discover)
-cluster_commands.command("import")(importing.import_tasks)
 cluster_commands.command()(takeover.takeover)
 cluster_commands.command()(backup.backup)
 cluster_commands.command()(backup.restore)

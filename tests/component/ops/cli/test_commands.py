@@ -14,8 +14,9 @@ import vaults
 from typer.testing import CliRunner, Result
 
 from clusterkit.entry.main import app
+from clusterkit.extras.cli import importing
 from clusterkit.ops.cli import console, options, producer
-from clusterkit.ops.cli.cluster import backup, importing, release
+from clusterkit.ops.cli.cluster import backup, release
 from clusterkit.ops.cli.tasks import failed
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.health.models import NodeStatus

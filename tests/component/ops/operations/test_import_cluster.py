@@ -12,10 +12,10 @@ import pytest
 from harness import WAIT_TIMEOUT, eventually
 from livecluster import LiveCluster
 
-from clusterkit.ops.cli.cluster.importing import import_tasks
+from clusterkit.extras.cli.importing import import_tasks
+from clusterkit.extras.imports import import_cluster
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.operations.deploy import down
-from clusterkit.ops.operations.recovery import import_cluster
 from clusterkit.ops.queues import transport
 from clusterkit.ops.remote import playbook, session
 from clusterkit.runtime._queues import pausing

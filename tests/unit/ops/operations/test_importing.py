@@ -16,8 +16,8 @@ from celery.app.task import Context
 from kombu import Exchange, Queue
 from resultstore import ADDRESSES, PASSWORD, Store, running
 
+from clusterkit.extras.imports.importing import Import, Report, Request
 from clusterkit.ops.config import cluster_files
-from clusterkit.ops.operations.recovery.importing import Import, Report, Request
 from clusterkit.ops.operations.recovery.store_migration import Copier
 from clusterkit.ops.queues.server_url import ServerUrl
 from clusterkit.ops.queues.sources import RedisSource

@@ -13,10 +13,10 @@ import pytest
 from redbeat.decoder import RedBeatJSONEncoder
 from resultstore import Store, running
 
+from clusterkit.extras.imports import import_cluster
 from clusterkit.ops.common.errors import DeployError
 from clusterkit.ops.config import cluster_files
 from clusterkit.ops.operations import schedule
-from clusterkit.ops.operations.recovery import import_cluster
 from clusterkit.ops.operations.recovery.store_migration import Copier
 from clusterkit.ops.operations.schedule import ScheduleEntry
 from clusterkit.ops.remote import playbook, session

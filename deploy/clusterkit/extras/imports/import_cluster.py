@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 import redis.exceptions
 
+from clusterkit.extras.imports.importing import MESSAGES, RESULTS, Report, unresponsive_nodes
 from clusterkit.ops.common.errors import ClusterUnhealthyError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.health.queue_problems import INTERNAL_QUEUES, belongs_to_app
 from clusterkit.ops.operations import schedule
 from clusterkit.ops.operations.deploy import down
-from clusterkit.ops.operations.recovery.importing import MESSAGES, RESULTS, Report, unresponsive_nodes
 from clusterkit.ops.operations.recovery.store_migration import Copier
 from clusterkit.ops.queues.shovel import Shovel
 from clusterkit.ops.remote import playbook, session

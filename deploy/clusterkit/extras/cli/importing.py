@@ -20,9 +20,9 @@ from clusterkit.runtime.contract.cluster_file import DEFAULT_CLUSTER
 from clusterkit.runtime.errors import BadInputError
 
 if TYPE_CHECKING:
+    from clusterkit.extras.imports.import_cluster import ClusterImport
+    from clusterkit.extras.imports.importing import Report
     from clusterkit.ops.inventory.model import Cluster
-    from clusterkit.ops.operations.recovery.import_cluster import ClusterImport
-    from clusterkit.ops.operations.recovery.importing import Report
 
 _FROM, _RESULTS = "CLUSTERKIT_IMPORT_FROM", "CLUSTERKIT_IMPORT_RESULTS"
 _IDLE = 300
@@ -81,7 +81,7 @@ def import_tasks(
       clusterkit cluster import --from blue --cluster green --schedule-only   # as soon as green is up
       clusterkit cluster import --from blue --cluster green                   # when producers use green
     """
-    from clusterkit.ops.operations.recovery import import_cluster, importing
+    from clusterkit.extras.imports import import_cluster, importing
     from clusterkit.ops.queues.server_url import GUIDE, ServerUrl
 
     if not (source or sys.stdin.isatty()):
@@ -148,7 +148,7 @@ def _review(report: Report, new: str, old: str, guide: str, *, dry_run: bool, as
 
 
 def _take_over(move: ClusterImport, *, as_json: bool) -> None:
-    from clusterkit.ops.operations.recovery import import_cluster
+    from clusterkit.extras.imports import import_cluster
 
     old, new, report = move.old, move.new, move.run(stderr)
     if as_json or not move.schedule_only:

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import redis.exceptions
 
+from clusterkit.extras.imports.import_needs import Lacks, Reviewer, names
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.operations.recovery.import_needs import Lacks, Reviewer, names
 from clusterkit.ops.operations.recovery.store_migration import Copier
 from clusterkit.ops.queues import shovel, sources
 from clusterkit.ops.queues.server_url import GUIDE
