@@ -1,9 +1,5 @@
 ---
 # Converges everything that does not run from a release.
-# First, so that the start-up logs of the other services are shipped too.
-- name: Logging
-  ansible.builtin.import_playbook: log_shipping.yml
-
 - name: The servers
   ansible.builtin.import_playbook: servers.yml
 

@@ -4,9 +4,6 @@
 - name: The packages
   ansible.builtin.import_playbook: packages.yml
 
-- name: Logging
-  ansible.builtin.import_playbook: log_shipping.yml
-
 - name: Start the servers
   ansible.builtin.import_playbook: servers_start.yml
   vars:

@@ -1,5 +1,5 @@
 ---
-# Reports each host's units, edited files, log shipping errors, disk usage and clock to clusterkit.ops.health.services.
+# Reports each host's units, edited files, disk usage and clock to clusterkit.ops.health.services.
 # Raw instead of a module, because status runs often and must be cheap.
 - name: Status
   hosts: "{{ status_hosts | default('all') }}"
@@ -11,7 +11,7 @@
       ansible.builtin.raw: >-
         cd /etc/systemd/system; set -- clusterkit-*.service;
         if test -e "$1"; then
-        grep -Hs . {{ cluster.home }}/logs/state/trouble /run/clusterkit/*.edited;
+        grep -Hs . /run/clusterkit/*.edited;
         df -Pk {{ cluster.home }} /var/log /tmp;
         grep -H '^X-Clusterkit' "$@";
         systemctl --no-pager --timestamp=unix show --property=Id,ActiveState,SubState,MainPID,ActiveEnterTimestamp "$@";

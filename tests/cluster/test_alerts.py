@@ -1,4 +1,4 @@
-"""Alerts fire and resolve at a webhook, and logs reach a collector, on a cluster with two monitor hosts."""
+"""Alerts fire and resolve at a webhook on a cluster with two monitor hosts."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ import httpx
 import pytest
 from harness import ROOT, WAIT_TIMEOUT, eventually
 from labcluster import LAB, LabCluster, needs_docker
-from otlp import Collector, collecting
 from webhook import Hook
 
 from clusterkit.ops.config import urls
@@ -25,7 +24,6 @@ TASK = "tasks.compute.fibonacci"
 SETTINGS = """
 prometheus: true
 alerts: {{webhook: {{command: echo {url}}}}}
-logs: {collector}
 """
 #: The expected alerts, each with the labels of one of its instances.
 EXPECTED: dict[str, dict[str, str]] = {
@@ -64,17 +62,10 @@ def hook(lab: LabCluster) -> Iterator[Hook]:
 
 
 @pytest.fixture(scope="module")
-def collector(lab: LabCluster) -> Iterator[tuple[Collector, str]]:
-    """A log collector and its URL."""
-    with collecting(address=lab.gateway) as found:
-        yield found
-
-
-@pytest.fixture(scope="module")
-def monitored(lab: LabCluster, hook: Hook, collector: tuple[Collector, str]) -> LabCluster:
-    """A cluster that sends its alerts to the webhook and its logs to the collector."""
+def monitored(lab: LabCluster, hook: Hook) -> LabCluster:
+    """A cluster that sends its alerts to the webhook."""
     settings = lab.variables.read_text().replace("  io: {}", "  io: {max_length: 10}")
-    lab.variables.write_text(settings + SETTINGS.format(url=hook.url, collector=collector[1]))
+    lab.variables.write_text(settings + SETTINGS.format(url=hook.url))
     lab.make("cluster-up")
     return lab
 
@@ -118,36 +109,6 @@ def test_reports_a_frozen_monitoring_service(monitored: LabCluster, service: str
     with monitored.frozen(host, service):
         monitored.wait_for_problems(f"service {service} on {host} runs, but")
     monitored.healthy()
-
-
-def test_collector_receives_logs_written_during_its_outage(
-    monitored: LabCluster, collector: tuple[Collector, str]
-) -> None:
-    found, _ = collector
-    found.answer = 503
-    app = client.connect(path=monitored.model.state_dir / "client.json", timeout=WAIT_TIMEOUT)
-    result = app.send_task(TASK, (1,), queue="cpu")
-    client.wait(result, timeout=WAIT_TIMEOUT)
-    eventually(
-        lambda: "is not accepting logs" in str(monitored.status()["remarks"]),
-        what="the status reports that the collector accepts no logs",
-        cluster=monitored,
-        every=2,
-    )
-    found.answer = 200
-
-    def task_entries() -> list[dict[str, str | int]]:
-        return [entry for entry in found.logs if entry.get("task_id") == result.id]
-
-    eventually(lambda: len(task_entries()) > 1, what="what was logged follows", cluster=monitored, every=2)
-    entry = task_entries()[0]
-    assert {
-        "task": TASK,
-        "service.name": "cpu",
-        "host.name": "h2",
-        "service.namespace": NAME,
-    }.items() <= entry.items()
-    assert {"rabbitmq", "valkey"} <= {entry["service.name"] for entry in found.logs}
 
 
 def test_each_fault_fires_an_alert_that_resolves_after_the_repair(

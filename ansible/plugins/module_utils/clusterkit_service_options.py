@@ -42,7 +42,6 @@ SERVICE: dict[str, dict[str, Any]] = {
     "writable": _default([], elements="path"),  # existing paths, besides the `directories` that its user owns
     "capabilities": _default([], elements="str"),
     "devices": _default([], elements="path"),  # device nodes to add to the service's private /dev
-    "groups": _default("", unit_option="SupplementaryGroups"),
     "own_journal": _default(value=False),  # the journal namespace `clusterkit`, for an unbounded log volume
     "cpu_quota": _default("", unit_option="CPUQuota"),
     "cpu_affinity": _default("", unit_option="CPUAffinity"),

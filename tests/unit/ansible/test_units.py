@@ -177,7 +177,6 @@ def test_systemd_analyze_accepts_the_unit() -> None:
         writable=("/var/tmp",),  # noqa: S108 - any directory
         capabilities=("CAP_NET_BIND_SERVICE",),
         own_journal=True,
-        groups="systemd-journal",
         devices=["/dev/zero"],
         cpu_quota="150%",
         cpu_affinity="0-1",

@@ -50,7 +50,7 @@ def cluster_file(
         defer_calls_by_name=cluster.defer_calls_by_name,
         priority_order=cluster.priority_order,
         force_acks_late=cluster.force_acks_late,
-        log_format="json" if cluster.logs else cluster.log_format,
+        log_format=cluster.log_format,
         traces=cluster.traces,
         stock=cluster.stock,
         drills=cluster.drills,

@@ -82,8 +82,6 @@ class Hosts:
     services: tuple[ServiceStatus, ...]
     clocks: dict[str, int] = field(default_factory=dict)
     """Host -> clock offset from the control machine in seconds, positive if the host is ahead."""
-    unsent: dict[str, str] = field(default_factory=dict)
-    """Host -> error message, for hosts that cannot ship their logs to the collector."""
     full_disks: dict[tuple[str, str], int] = field(default_factory=dict)
     """(host, mount point) -> free bytes, for each filesystem that counts as full."""
     edited: dict[tuple[str, str], list[str]] = field(default_factory=dict)

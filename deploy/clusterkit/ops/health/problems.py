@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.common.errors import DeployError, ReleaseError
@@ -325,19 +325,6 @@ def of_disks(full: dict[tuple[str, str], int]) -> list[Finding]:
     return [
         Finding(f"the disk of {host} is full ({path} has {free // 10**6} MB free)", FREE_SPACE)
         for (host, path), free in full.items()
-    ]
-
-
-def of_logs(cluster: Cluster, unsent: dict[str, str]) -> list[Finding]:
-    """Return a remark for each distinct log shipping error; ``unsent`` maps hosts to their error."""
-    hosts = defaultdict(list)
-    for host, why in unsent.items():
-        hosts[why].append(host)
-    logs = cluster.command("cluster logs", "--service", "logs")
-    advice = f"check the collector and `logs:` in the inventory; for details, run `{logs}`"
-    return [
-        Finding(f"{', '.join(names)}: the collector {cluster.logs} {why}", advice, Severity.REMARK)
-        for why, names in hosts.items()
     ]
 
 

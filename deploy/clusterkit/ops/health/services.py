@@ -39,8 +39,6 @@ TIMEOUT: Final = 3
 _CLOCK: Final = re.compile(r"now=(\d{10})")
 #: A `grep` line with one of the kit's own keys in a unit file: service, key, value.
 _UNIT_TAG: Final = re.compile(r"clusterkit-(.+)\.service:X-Clusterkit(\w+)=(.*)")
-#: A `grep` line with the error that the role `logs` records while it cannot ship logs.
-_LOG_ERROR: Final = re.compile(r"/logs/state/trouble:(.+)")
 #: A `grep` line from the record that each start of a service writes (clusterkit_checksums.py): service, file.
 _EDITED: Final = re.compile(r"/([^/\s]+)\.edited:(.+): ")
 #: A line of `df -Pk`: size and free space in KiB, and the mount point.
@@ -114,12 +112,6 @@ def of_systemd(cluster: Cluster, outcome: Outcome) -> Hosts:
             ran.host: _clock_offset(_clock(complete[ran.host]), ran)
             for ran in outcome.ran
             if ran.host in complete
-        },
-        # The error file stays on the hosts after the collector is removed from the inventory.
-        {
-            host: why[1].strip()
-            for host, text in complete.items()
-            if cluster.logs and (why := _LOG_ERROR.search(text))
         },
         {
             (host, path): int(free) * 1024

@@ -36,6 +36,10 @@ _SECTIONS: dict[str, type[BaseModel]] = {
 }
 #: Removed keys, without list indexes, and what replaces each.
 _REMOVED: dict[KeyPath, str] = {
+    ("logs",): (
+        "replace it with `log_format: json`, and let syslog-ng send the journal"
+        " (docs/howto/logs.md#send-logs-to-a-collector)"
+    ),
     ("outbox",): (
         "nothing would publish the tasks that wait in the table clusterkit_outbox. Let the running cluster"
         " empty it before you delete this key (docs/howto/upgrade.md#replace-the-outbox)"

@@ -316,7 +316,6 @@ _ONLY_WITH: Final[dict[str, dict[str, str]]] = {
         "rabbitmq_plugins": "other backends enable only the management plugin",
         "firewall": "other backends have no firewall",
         "prometheus": "`clusterkit cluster metrics --out DIR` writes a configuration for your own Prometheus",
-        "logs": "other backends have no journal to export",
         "alerts": "`clusterkit cluster metrics --out DIR` writes alert rules for your own Prometheus",
     },
 }

@@ -222,7 +222,7 @@ def test_the_files_that_a_release_changed_run_only_the_apps_roles(
 
 
 def test_digests_depend_on_a_generated_password(inventory: Inventory) -> None:
-    generated, variables = secrets.of(seven_hosts(inventory)), {"cluster_roles": {"logs": {"h1": "weak"}}}
+    generated, variables = secrets.of(seven_hosts(inventory)), {"cluster_roles": {"worker": {"h1": "weak"}}}
     other = replace(generated, erlang_cookie="another")
     assert baseline.digests(variables, generated) != baseline.digests(variables, other)
 

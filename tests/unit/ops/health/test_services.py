@@ -84,21 +84,6 @@ def test_reports_missing_services_unreachable_hosts_and_clock_offsets(
     assert found.clocks == {first: 150}
 
 
-def test_groups_hosts_by_log_shipping_error(inventory: Inventory) -> None:
-    output = "/opt/clusterkit/logs/state/trouble:is not accepting logs: HTTP Error 404\r\n" + OUTPUT
-    cluster = inventory.load()
-    answers = Outcome({Task.QUERY_UNITS: {host: {"stdout": output} for host in cluster.hosts}})
-    assert services.of_systemd(cluster, answers).unsent == {}, "the inventory has no collector any more"
-    cluster = cluster.model_copy(update={"logs": "https://logs.example.org"})
-    found = services.of_systemd(cluster, answers)
-    assert [service.name for service in found.services if service.state == "running"] == ["worker-cpu.b"] * 2
-    (problem,) = problems.of_logs(cluster, found.unsent)
-    assert problem.what == (
-        "h1, h2: the collector https://logs.example.org is not accepting logs: HTTP Error 404"
-    )
-    assert "clusterkit cluster logs --service logs --cluster test" in problem.fix
-
-
 def test_reports_the_edited_files_of_running_services_only(inventory: Inventory) -> None:
     records = "".join(
         f"/run/clusterkit/{name}.edited:{line}\r\n"

@@ -577,16 +577,6 @@ def test_reports_full_result_store() -> None:
     assert problem.startswith("the result store rejects writes, so tasks cannot finish: command not")
 
 
-def test_log_shipping_error_is_only_a_remark() -> None:
-    app: Any = App(Control())
-    broker: Any = FakeBroker(QUEUES, (NODE,), DECLARED)
-    store: Any = Store()
-    hosts = Hosts((), unsent={"localhost": "is not accepting logs"})
-    found = status_of(CLUSTER, app, broker, store, lambda: hosts)
-    assert found.problems == ()
-    assert [remark for remark in found.remarks if "is not accepting logs" in remark]
-
-
 def test_advice_under_make_dev_names_it_instead_of_commands_that_it_blocks() -> None:
     class Silent(Control):
         def stats(self) -> dict[str, Any]:

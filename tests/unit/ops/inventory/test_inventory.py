@@ -395,7 +395,7 @@ MISTAKES = {
             " priority_order, force_acks_late, history_days, history_max_mib, history_arguments,"
             " failed_max_days, failed_max_length, failed_max_mib,"
             " log_level, log_format,"
-            " traces, logs, client_networks, worker_networks, client_certificates, operator_networks,"
+            " traces, client_networks, worker_networks, client_certificates, operator_networks,"
             " firewall, prometheus,"
             " prometheus_disk, alerts, rabbitmq_packages, rabbitmq_series,"
             " rabbitmq_settings, rabbitmq_plugins, valkey_settings, accepted_findings,"
@@ -510,9 +510,12 @@ MISTAKES = {
         {"celery_app": "celery_app: tasks.app\ntraces: collector:4318"},
         "2: traces: invalid collector URL 'collector:4318': use the form http://collector:4318",
     ),
-    "logs of a cluster without a journal": (
-        {"service_backend": "service_backend: compose\nlogs: http://collector:4318"},
-        "3: logs: only works with service_backend: systemd; other backends have no journal to export",
+    "a log collector": (
+        {"celery_app": "celery_app: tasks.app\nlogs: http://collector:4318"},
+        (
+            "2: logs: has been removed: replace it with `log_format: json`, and let syslog-ng send the"
+            " journal (docs/howto/logs.md#send-logs-to-a-collector)"
+        ),
     ),
     "a collector with a password": (
         {"celery_app": "celery_app: tasks.app\ntraces: https://me:secret@collector"},

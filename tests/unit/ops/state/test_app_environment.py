@@ -164,10 +164,3 @@ def test_lists_secrets_with_source_and_services(complete: Inventory) -> None:
 def test_a_secret_file_keeps_the_bytes_of_its_source(inventory: Inventory) -> None:
     inventory.settings(x="secrets: {KEY: {command: printf 'a\\0\\377\\n', as_file: true}}\n")
     assert values(inventory.load())["scheduler"] == {"KEY": file_value(b"a\0\xff\n")}
-
-
-def test_refuses_a_secret_file_for_the_log_shipper(inventory: Inventory) -> None:
-    secret = "secrets: {OTEL_EXPORTER_OTLP_CERTIFICATE: {command: echo ca, as_file: true}}\n"
-    inventory.settings(x=secret + "logs: https://collector:4318\n")
-    with pytest.raises(PreflightError, match="the log shipper cannot read a secret file"):
-        values(inventory.load())

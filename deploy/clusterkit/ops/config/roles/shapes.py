@@ -67,7 +67,6 @@ class Service(TypedDict, total=False):
     after: list[str]
     writable: list[str]
     capabilities: list[str]
-    groups: str
     devices: list[str]
     own_journal: bool
     cpu_quota: str

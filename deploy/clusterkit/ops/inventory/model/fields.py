@@ -23,7 +23,7 @@ PYTHONS = ("3.11", "3.12", "3.13", "3.14", "3.15")
 _QUEUE = re.compile(r"[A-Za-z][A-Za-z0-9._-]{0,99}")
 _APP = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*(:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*)?")
 #: Signal-specific suffix of an OTLP URL.
-_SIGNAL = re.compile(r"/v1/(traces|logs)$")
+_SIGNAL = re.compile(r"/v1/traces$")
 #: A file beside the inventories. A restore writes it, so it must not be just anywhere.
 SHARED_FILE = re.compile(r"\.\./\w[\w.-]*\.ya?ml")
 KIT_VERSION = re.compile(r"\d+(\.\d+){1,2}(rc\d+)?(\.dev\d+)?")

@@ -278,11 +278,6 @@ class Settings(Model):
     """URL of an OpenTelemetry collector (OTLP over HTTP), such as `http://collector:4318`. If set, worker
     nodes export a trace for each task."""
 
-    logs: CollectorUrl = ""
-    """URL of an OpenTelemetry collector (OTLP over HTTP), such as `https://collector:4318`. If set, hosts
-    export the logs of all cluster services. Setting this key also implies `log_format: json`. Requires
-    systemd."""
-
     client_networks: Networks = ()
     """Networks that the firewall allows to reach the broker, the result store and Flower, such as
     `10.0.0.0/24`. Operators are always allowed. Requires systemd."""

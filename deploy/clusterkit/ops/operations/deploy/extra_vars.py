@@ -9,7 +9,6 @@ from clusterkit.ops.config import footprint, operators, sizes
 from clusterkit.ops.config.roles import (
     flower,
     host,
-    logs,
     packages,
     prometheus,
     proxy,
@@ -64,7 +63,6 @@ def for_release(
         "scheduler": scheduler.entries(app),
         "flower": flower.entries(cluster, keys.secrets, monitors),
         "prometheus": prometheus.entries(cluster, keys.secrets, environment.alerts, sizes.disk_of(hosts)),
-        "logs": logs.entries(cluster, environment),
     }
     return {
         **variables,

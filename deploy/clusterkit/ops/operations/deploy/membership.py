@@ -132,7 +132,7 @@ def stop_leaving(cluster: Cluster, progress: Progress) -> None:
         for host, groups in left.items()
     }
     for host in left.keys() - cluster.hosts.keys():
-        sets[host].append("logs")
+        sets[host].append("logs")  # the log shipper of 1.0.0rc2
     lost = _retire(cluster, {host: names for host, names in sets.items() if names}, progress)
     for host, groups in left.items():
         progress.notify(*_remarks(cluster, host, groups, is_lost=host in lost))

@@ -97,7 +97,7 @@ class Options:
 
 _DEFAULTS: Final = Options()
 #: The roles that ansible/playbooks/first_install.yml applies besides the packages and the release.
-_EARLY_ROLES: Final = ("logs", "host", "rabbitmq", "valkey")
+_EARLY_ROLES: Final = ("host", "rabbitmq", "valkey")
 
 
 def up(cluster: Cluster, console: Console, options: Options = _DEFAULTS) -> Deployed:

@@ -29,8 +29,6 @@ if TYPE_CHECKING:
 
 #: The service that has only the cluster-wide variables. A release's import check uses them too.
 COMMON: Final = "scheduler"
-#: The app's variables that the log shipper gets too.
-SHIPPER_VARIABLES: Final = ("OTEL_EXPORTER_OTLP_HEADERS", "OTEL_EXPORTER_OTLP_CERTIFICATE")
 #: Maximum length of a service's packed variables. Linux allows 131,072 bytes per variable, including its
 #: name (MAX_ARG_STRLEN, execve(2)).
 _MAX_LENGTH: Final = 131_000
@@ -112,12 +110,6 @@ def load(cluster: Cluster) -> AppEnvironment:
         " let the app read large values from another place"
         for service, text in resolved.to_ansible().items()
         if len(text) > _MAX_LENGTH
-    ]
-    reader.problems += [
-        f"{cluster.secret_places[f'secrets.{name}']}: secrets.{name}:"
-        " the log shipper cannot read a secret file: remove as_file"
-        for name, source in cluster.secrets.items()
-        if cluster.logs and source.as_file and name in SHIPPER_VARIABLES
     ]
     if reader.problems:
         raise PreflightError(

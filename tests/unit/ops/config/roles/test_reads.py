@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import vaults
 
-from clusterkit.ops.config.roles import flower, logs, prometheus, proxy, rabbitmq, scheduler, valkey, worker
+from clusterkit.ops.config.roles import flower, prometheus, proxy, rabbitmq, scheduler, valkey, worker
 from clusterkit.ops.operations.deploy.credentials import Credentials
 from tests.unit.ops.config.roles.example import CLUSTER, app_of
 
@@ -15,14 +15,13 @@ if TYPE_CHECKING:
 
 
 def test_every_service_reads_only_files_of_its_own_set(tmp_path: Path) -> None:
-    changes = {"root": tmp_path, "directory": tmp_path, "prometheus": True, "logs": "https://example.org"}
+    changes = {"root": tmp_path, "directory": tmp_path, "prometheus": True}
     cluster = vaults.writable(CLUSTER.model_copy(update=changes))
     keys, app = Credentials.load(cluster), app_of(cluster)
     roles = (
         *(role.entries(cluster, keys.secrets, keys.pki) for role in (rabbitmq, valkey, proxy)),
         flower.entries(cluster, keys.secrets, dict.fromkeys(cluster.hosts, "helpers")),
         prometheus.entries(cluster, keys.secrets, {}),
-        logs.entries(cluster, app.environment),
         scheduler.entries(app),
         worker.entries(app, dict.fromkeys(cluster.hosts, 2)),
     )
@@ -32,4 +31,4 @@ def test_every_service_reads_only_files_of_its_own_set(tmp_path: Path) -> None:
             seen.add(service["name"])
             assert service.get("reads") or service["name"] == "epmd", service["name"]
             assert set(service.get("reads", ())) <= {file["path"] for file in found["files"]}
-    assert seen >= {"rabbitmq-heal", "valkey-sentinel", "proxy", "alertmanager", "logs", "flower-admin"}
+    assert seen >= {"rabbitmq-heal", "valkey-sentinel", "proxy", "alertmanager", "flower-admin"}
