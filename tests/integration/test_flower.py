@@ -73,7 +73,6 @@ def test_requires_the_password(login: tuple[str, str, str]) -> None:
         "/queues",
         "/schedule",
         "/failures",
-        "/costs",
         "/api/workers",
         "/api/tasks",
     ):
@@ -198,7 +197,7 @@ def test_task_is_listed_and_its_page_shows_the_details(
 def test_queues_page_replaces_the_broker_page(page: Page, viewer: httpx.Client) -> None:
     page.goto("/broker")
     tabs = page.locator(".app-nav").first.get_by_role("link").all_inner_texts()
-    assert tabs == ["Overview", "Workers", "Tasks", "Queues", "Schedule", "Failures", "Costs"]
+    assert tabs == ["Overview", "Workers", "Tasks", "Queues", "Schedule", "Failures"]
     assert page.url.endswith("/queues")
     assert viewer.get("broker", follow_redirects=True).url.path == "/view/queues"
 
@@ -221,7 +220,6 @@ def test_every_tab_names_its_period_below_the_same_style_of_heading(page: Page) 
         "queues": "averages of the last minute",
         "schedule": "last and next run",
         "failures": "kept now",
-        "costs": "since each worker node started",
     }
     styles = set()
     for path, period in periods.items():

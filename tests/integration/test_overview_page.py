@@ -103,7 +103,6 @@ def test_every_page_has_the_banner_for_a_viewer_too(
         "queues",
         "schedule",
         "failures",
-        "costs",
     )
     with browser.viewer(cluster, login, tmp_path) as viewer:
         for path in paths:

@@ -58,7 +58,7 @@ _PROVISIONAL: Final = re.compile(
     r"|clusterkit_db_connections|clusterkit_run_returns|loop_blocked"  # async tasks
     r"|^task option clusterkit_(concurrency|debounce|rate_limit|unique)|tasks_(deferred|deduplicated)"  # keys
     r"|defer_calls_by_name|unknown_task_timeout|tasks_incompatible"  # deferral
-    r"|^command task (stack|costs)|^metric clusterkit_task_(cpu|memory|peak_memory)_"
+    r"|^command task stack"
 )
 
 

@@ -36,6 +36,7 @@ _REPLACED = {
     "host upgrade": "clusterkit host drain, and reinstall one host at a time (docs/howto/upgrade.md)",
     "broker upgrade --to": "clusterkit broker upgrade, with `rabbitmq_packages` (docs/howto/brokers.md)",
     "cluster status --deadline": "clusterkit cluster status --timeout SECONDS",
+    "task costs": "clusterkit task search, or open Flower's Overview (docs/howto/debug.md)",
     "worker export --out": "clusterkit worker export NODE DIR",
 }
 

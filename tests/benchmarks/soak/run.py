@@ -161,7 +161,7 @@ class Soak:
         self.step("`cluster status`", self.status)
         self.step("`cluster backup`", self.backup)
         self.step("`cluster doctor`", self.doctor)
-        for name in ("workers", "tasks", "queues", "schedule", "costs"):
+        for name in ("workers", "tasks", "queues", "schedule"):
             self.step(f"Page {name.capitalize()}", partial(self.page, name))
         self.step("Home page", partial(self.page, ""))
         self.step("Page Worker", self.worker_page)

@@ -1,1 +1,1 @@
-"""Reads the stacks and the memory use of running tasks, for `task stack` and `task costs`."""
+"""Reads the stacks and the memory use of running tasks, for `task stack` and `task show`."""

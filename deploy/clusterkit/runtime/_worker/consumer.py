@@ -24,7 +24,8 @@ from celery.concurrency import solo
 from celery.utils.log import get_logger
 from celery.worker import state
 
-import clusterkit.runtime._worker.node.commands  # noqa: F401 - registers control commands
+import clusterkit.runtime._worker.node.commands  # registers control commands
+import clusterkit.runtime._worker.node.garbage  # noqa: F401 - connects a receiver
 from clusterkit.runtime._compat import registry
 from clusterkit.runtime._compat.amqp import wire
 from clusterkit.runtime._compat.internals import cancel_task, set_socket_timeout, snapshot
@@ -50,7 +51,7 @@ from clusterkit.runtime._worker.execute.error_boundary import ErrorBoundary
 from clusterkit.runtime._worker.execute.fast_path import FastPath
 from clusterkit.runtime._worker.execute.slots import Slots
 from clusterkit.runtime._worker.lifecycle import Lifecycle, Request
-from clusterkit.runtime._worker.node import costs, resize
+from clusterkit.runtime._worker.node import resize
 from clusterkit.runtime._worker.node.adaptive_prefetch import AdaptivePrefetch
 from clusterkit.runtime._worker.node.blocked_loop import LoopWatch
 from clusterkit.runtime._worker.node.connectivity import Connectivity
@@ -142,7 +143,6 @@ class Consumer(Lifecycle):
         self._keeper = failed_tasks.keeper(self.app, self.hostname)
         self._keeper.adapt_to(self.pool)
         self.boundary = ErrorBoundary(self, self._rejections)
-        costs.meter.prepare(self.app.tasks, self.pool)
         self.reporter = Reporter(self)
         self._connectivity = Connectivity(self)
         self.depths = QueueDepths(self)

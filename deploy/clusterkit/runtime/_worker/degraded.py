@@ -19,7 +19,8 @@ from celery import bootsteps
 from celery.utils.log import get_logger
 from celery.worker import state
 
-import clusterkit.runtime._worker.node.commands  # noqa: F401 - registers control commands
+import clusterkit.runtime._worker.node.commands  # registers control commands
+import clusterkit.runtime._worker.node.garbage  # noqa: F401 - connects a receiver
 from clusterkit.runtime._compat import versions
 from clusterkit.runtime._compat.monitoring.events import without_confirms
 from clusterkit.runtime._store.backend import expiry_settings

@@ -30,7 +30,6 @@ from clusterkit.runtime._util.watchdog import watchdog
 from clusterkit.runtime._worker import chord_bodies
 from clusterkit.runtime._worker.admit import unique
 from clusterkit.runtime._worker.execute import revokes
-from clusterkit.runtime._worker.node import costs
 from clusterkit.runtime._worker.receive import duplicates, redelivery
 from clusterkit.runtime._worker.settle import failures
 from clusterkit.runtime.contract.headers import SENT
@@ -60,7 +59,6 @@ def install(app: Celery, hostname: str, *, in_pool_process: bool) -> None:
         _contain_errors,
         _skip_revoked,
         _skip_duplicates,
-        costs.meter.wrap,
         _export_span,
         unique.share_result,
     )

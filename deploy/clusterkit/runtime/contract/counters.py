@@ -51,11 +51,6 @@ BOUNDS: Final = (0.01, 0.05, 0.25, 1.0, 5.0, 30.0, 120.0, 600.0, 3600.0)
 MAX_NAMES: Final = 100
 OTHER: Final = "other"
 
-#: Bytes of heap growth per run that are noise. Celery itself still holds 1 to 3 KiB when a run ends.
-GROWTH_NOISE: Final = 8 * 1_024
-#: Bytes of peak growth per task and process that are noise: the first runs of most tasks keep a few MiB.
-PEAK_NOISE: Final = 10 * 1_024**2
-
 #: The counters by which a rollout compares two releases.
 BAD_OUTCOMES: Final = ("failed", "retried", "requeued", "rejected")
 #: `Counters.recent` counts the starts in this many seconds, up to this number for each task name.
@@ -137,21 +132,6 @@ class Counts:
                 getattr(self, name).merge(value)
             else:
                 setattr(self, name, getattr(self, name) + value)
-
-
-@dataclass(frozen=True)
-class Cost:
-    """What the ended ``runs`` of one task name have cost, whatever their outcome. Times are in seconds."""
-
-    runs: int
-    seconds: float
-    cpu: float | None
-    """None if the pool cannot attribute it."""
-    samples: int
-    growth: int
-    """The bytes by which the heap grew during the ``samples`` (some successful runs); 0 if that is noise."""
-    peak: int | None = None
-    """The bytes by which all runs raised their processes' peak size between runs; None if tasks share one."""
 
 
 class Retrying(TypedDict):
@@ -429,8 +409,6 @@ class Report:
     standstill: Standstill | None = None
     clock_ahead: float | None = None
     """The node's `clock_ahead` in seconds."""
-    costs: dict[str, Cost] | None = None
-    """By task name; None if the node does not measure them."""
     retrying: dict[str, Retrying] = field(default_factory=dict)
     """By task name."""
 
@@ -439,8 +417,6 @@ class Report:
         """Build a report from its JSON form in the result store."""
         tasks = {task: Counts.from_json(counts) for task, counts in data["tasks"].items()}
         converted: dict[str, Any] = {"queues": tuple(data["queues"]), "tasks": tasks}
-        if data.get("costs"):
-            converted["costs"] = {task: Cost(**_known(Cost, cost)) for task, cost in data["costs"].items()}
         return cls(**_known(cls, data) | converted)
 
 

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     import redis
 
-    from clusterkit.runtime.contract.counters import Cost, Histogram, Report
+    from clusterkit.runtime.contract.counters import Histogram, Report
 
 logger = logging.getLogger(__name__)
 
@@ -126,24 +126,6 @@ METRICS: Final[dict[str, Metric]] = {
         "histogram", _TASK, "Time from a task's submission (or its ETA, if it has one) until its start."
     ),
     "clusterkit_task_run_seconds": Metric("histogram", _TASK, "Run time of successful tasks."),
-    "clusterkit_task_runs_total": Metric("counter", _TASK, "Number of runs that ended, with any outcome."),
-    "clusterkit_task_busy_seconds_total": Metric("counter", _TASK, "Duration of the runs that ended."),
-    "clusterkit_task_cpu_seconds_total": Metric(
-        "counter", _TASK, "CPU time of the runs that ended. Absent if the pool cannot attribute it."
-    ),
-    "clusterkit_task_memory_samples_total": Metric(
-        "counter", _TASK, "Number of runs whose memory growth was measured. Only on prefork and solo."
-    ),
-    "clusterkit_task_memory_growth_bytes": Metric(
-        "gauge",
-        _TASK,
-        "Heap memory that the sampled runs left allocated; 0 if under 8 KiB each. Divide it by the samples.",
-    ),
-    "clusterkit_task_peak_memory_growth_bytes_total": Metric(
-        "counter",
-        _TASK,
-        "Growth of the processes' peak memory between runs, from 10 MiB each. Only on prefork and solo.",
-    ),
     "clusterkit_queue_messages_ready": Metric(
         "gauge",
         ("queue",),
@@ -436,20 +418,6 @@ def _of_worker(worker: tuple[str, str], report: Report) -> Iterator[Value]:
         if counted.started:  # histograms have five times as many series as the counters
             yield "clusterkit_task_wait_seconds", labels, _buckets(counted.waited)
             yield "clusterkit_task_run_seconds", labels, _buckets(counted.ran)
-        if cost := (report.costs or {}).get(task):
-            yield from _of_cost(labels, cost)
-
-
-def _of_cost(labels: tuple[str, ...], cost: Cost) -> Iterator[Value]:
-    yield "clusterkit_task_runs_total", labels, (cost.runs,)
-    yield "clusterkit_task_busy_seconds_total", labels, (cost.seconds,)
-    if cost.cpu is not None:
-        yield "clusterkit_task_cpu_seconds_total", labels, (cost.cpu,)
-    if cost.samples:
-        yield "clusterkit_task_memory_samples_total", labels, (cost.samples,)
-        yield "clusterkit_task_memory_growth_bytes", labels, (cost.growth,)
-    if cost.peak is not None:
-        yield "clusterkit_task_peak_memory_growth_bytes_total", labels, (cost.peak,)
 
 
 def _buckets(histogram: Histogram) -> tuple[list[tuple[str, float]], float]:

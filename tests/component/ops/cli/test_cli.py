@@ -34,6 +34,7 @@ def clusterkit(*arguments: str) -> subprocess.CompletedProcess[str]:
         (("undrain", "h1"), 2, "Did you mean 'clusterkit host undrain'?"),
         (("clustr",), 2, "Did you mean 'cluster'?"),
         (("host", "autoscale"), 2, "external nodes"),
+        (("task", "costs", "--sort", "memory"), 2, "Overview"),
         (("cluster", "status", "--probe", "--deadline=5"), 2, "status --timeout"),
         (("host", "upgrade", "--to", "forky"), 2, "clusterkit host drain"),
         (("cluster", "up", "--colour"), 2, "--colour"),

@@ -386,9 +386,8 @@ def test_a_message_on_the_fast_path_crosses_only_five_more_modules(
             worker.until(lambda: consumer.fast_path_count == 4)
             batches.run(None, jobs[0][1], jobs[0][2])  # what the pool process did
     assert len(json.loads(f"[{','.join(consumer.event_dispatcher.task_events)}]")) == 4 * 3
-    crossed.discard("memory")  # `costs` calls it after page faults
     # This process has the wrappers of a main process. A pool process crosses `subprocesses`, not `watchdog`.
-    assert crossed == MESSAGE_PATH | {"fast_path", "notices", "wrappers", "costs", "watchdog"}
+    assert crossed == MESSAGE_PATH | {"fast_path", "notices", "wrappers", "watchdog"}
 
 
 def test_the_fast_path_records_the_history_of_a_group_member_or_a_replay_and_not_of_a_plain_task(

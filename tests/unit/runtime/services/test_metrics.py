@@ -127,19 +127,6 @@ def test_a_task_that_never_ran_has_no_histograms(monkeypatch: pytest.MonkeyPatch
     assert of_task == {name for name in METRICS if name.startswith("clusterkit_tasks_")}
 
 
-def test_exports_only_the_costs_that_a_pool_can_attribute(monkeypatch: pytest.MonkeyPatch) -> None:
-    costs = {"cpu@h1": counts.Cost(4, 2.0, 1.5, 3, -64, 9), "io@h1": counts.Cost(4, 2.0, None, 0, 0)}
-    reports = {node: replace(report(4), costs={"shop.pay": cost}) for node, cost in costs.items()}
-    assert [Report.from_json(asdict(report)) for report in reports.values()] == [*reports.values()]
-    found = samples(monkeypatch, reports)
-    names = "runs_total busy_seconds_total cpu_seconds_total memory_samples_total memory_growth_bytes"
-    names += " peak_memory_growth_bytes_total"
-    assert [
-        [found.get((f"clusterkit_task_{name}", (node, node, "shop.pay"))) for name in names.split()]
-        for node in costs
-    ] == [[4, 2, 1.5, 3, -64, 9], [4, 2, None, None, None, None]]
-
-
 def test_exports_the_other_metrics_when_the_broker_is_down(monkeypatch: pytest.MonkeyPatch) -> None:
     def queues() -> Any:
         raise ConnectionRefusedError

@@ -12,7 +12,6 @@ from rich.text import Text
 
 from clusterkit.ops.cli.console import print_json, print_line, print_warnings, stdout
 from clusterkit.ops.cli.options import ClusterName, Json, command_group, load_deployed
-from clusterkit.ops.cli.tasks.costs import costs
 from clusterkit.ops.common.tables import new_table
 from clusterkit.runtime._queues.dead_message import readable
 from clusterkit.runtime._util import task_ids
@@ -200,9 +199,6 @@ def show(task_id: TaskId, cluster: ClusterName = DEFAULT_CLUSTER, as_json: Json 
         print_json(task)
     else:
         _print(task)
-
-
-commands.command()(costs)
 
 
 def _progress(current: int, total: int, step: str | None) -> str:

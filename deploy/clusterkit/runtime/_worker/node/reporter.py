@@ -20,7 +20,7 @@ from clusterkit.runtime._store import history
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime._util import host_capacity
 from clusterkit.runtime._util.backoff import Backoff
-from clusterkit.runtime._worker.node import costs, running, standstill
+from clusterkit.runtime._worker.node import running, standstill
 from clusterkit.runtime._worker.node.workload import slot_usage
 from clusterkit.runtime._worker.protocols import Connected, PoolOwner, is_consuming
 from clusterkit.runtime.contract import counters as counts
@@ -125,7 +125,6 @@ class Reporter:
             deferred=counters.still_deferred(),
             host=host_capacity.measure(),
             clock_ahead=self._check_clock(),
-            costs=costs.meter.read(),
         )
         of_all_names = replace(report, tasks=counters.tasks(math.inf))
         return replace(report, standstill=self._watch.measure(of_all_names))

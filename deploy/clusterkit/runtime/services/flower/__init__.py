@@ -17,7 +17,6 @@ from tornado import template, web
 
 from clusterkit.runtime._compat import registry
 from clusterkit.runtime.services.flower import api, recording
-from clusterkit.runtime.services.flower.costs import CostsPage
 from clusterkit.runtime.services.flower.failures import FailuresPage
 from clusterkit.runtime.services.flower.home import HomePage
 from clusterkit.runtime.services.flower.queues import QueuesPage
@@ -40,7 +39,6 @@ _PAGES: Final[tuple[type[Page], ...]] = (
     QueuesPage,
     SchedulePage,
     FailuresPage,
-    CostsPage,
     TasksPage,
     TaskPage,
     StackPage,

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
 import threading
 import time
 from typing import Any, Final
@@ -15,7 +14,7 @@ from redis.exceptions import RedisError
 from clusterkit.runtime._history import summary
 from clusterkit.runtime._history.queries import HistoryError
 from clusterkit.runtime._history.schema import HOUR
-from clusterkit.runtime._queues import costs, health
+from clusterkit.runtime._queues import health
 from clusterkit.runtime._util.durations import duration
 from clusterkit.runtime.errors import BadInputError, ClusterkitError
 from clusterkit.runtime.services.flower.api import HISTORY
@@ -24,6 +23,7 @@ from clusterkit.runtime.services.flower.workers import read_nodes
 
 #: A summary is reused for this multiple of its CPU time, which is 1 s for a day of 100 busy task names.
 _REUSE: Final = 30
+_MINUTE: Final = 60
 #: Period, task name and queue -> when the summary expires on the monotonic clock, and the summary.
 _summaries: Final[dict[tuple[str, str, str], tuple[float, dict[str, Any]]]] = {}
 _lock: Final = threading.Lock()
@@ -85,7 +85,7 @@ class HomePage(Page):
             "periods": summary.PERIODS,
             "utc": lambda moment: time.strftime("%a %d %b %H:%M:%S", time.gmtime(moment)),
             "duration": duration,
-            "seconds": functools.partial(costs.shown, "time"),
+            "seconds": _run_time,
             "link": self._link,
         }
 
@@ -107,3 +107,11 @@ def _past(period: str, name: str, queue: str) -> dict[str, Any]:
             values |= {"period": period, "names": HISTORY.names()}
             _summaries[key] = (time.monotonic() + _REUSE * (time.thread_time() - started), values)
         return _summaries[key][1]
+
+
+def _run_time(seconds: float | None) -> str:
+    if seconds is None:
+        return "unknown"
+    if seconds < 1:
+        return f"{seconds * 1000:.1f} ms"
+    return f"{seconds:.1f} s" if seconds < _MINUTE else duration(round(seconds))
