@@ -7,12 +7,11 @@ runs on Python 3.9, so that it can report that a newer version is needed.
 
 Options:
     cluster: With systemd, a host that belongs to another cluster is rejected.
-    apps: The further apps whose stores run on this host. A store of any other app is rejected.
     memory_free_mb: Not checked if the cluster is running.
     clock_tolerance: The maximum clock skew in seconds, or 0 for no check. The action plugin measures the
         skew and passes it as `clock_ahead`.
     variables_file, *_variable, *_command: Used only in messages. In `destroy_command`, `{cluster}` is
-        replaced by the other cluster's name, and in `remove_app_command`, `{app}` by the app's.
+        replaced by the other cluster's name.
 
 Returns:
     python, machine, cores: The host's Python version, architecture and usable cores.
@@ -327,18 +326,6 @@ def check_owner(host: Host, cluster: str) -> Iterator[Problem]:
         yield Problem(what, f"{command}, or use another host")
 
 
-def check_apps(host: Host, apps: list[str], remove_command: str) -> Iterator[Problem]:
-    """Yield a problem for each app's store on the host that is not among `apps`."""
-    for path in sorted(Path(host.home).glob("stores/app-*")):
-        if (name := path.name.removeprefix("app-")) not in apps:
-            yield Problem(
-                f"this host has the result store of app {name!r} ({path}), but `apps` does not place it here",
-                "restore the app's entry, with its `results_host`; or, to delete the app, run"
-                f" `{remove_command.replace('{app}', name)}`",
-                "apps",
-            )
-
-
 def control_address() -> str:
     """Return the IP address from which Ansible connected over SSH, or an empty string if it is unknown."""
     process = os.getpid()
@@ -517,7 +504,6 @@ def find_problems(options: Mapping[str, Any], host: Host, missing: list[str]) ->
         *check_writable(options["writable"], options["writable_user"]),
         *check_devices(host, options["devices"]),
         *check_leftovers(host),
-        *check_apps(host, options["apps"], options["remove_app_command"]),
         *check_ports(host, options["ports"]),
         *check_limits(host, options["memory_free_mb"], options["processes_free"]),
         *check_clock(options["clock_ahead"], options["clock_tolerance"]),
@@ -560,8 +546,6 @@ def main() -> None:
             "disk_free_mb": {"type": "int", "default": 1024},
             "memory_free_mb": {"type": "int", "default": 1024},
             "processes_free": {"type": "int", "default": 300},
-            "apps": {"type": "list", "elements": "str", "default": []},
-            "remove_app_command": {"type": "str", "default": ""},
             "stop_command": {"type": "str", "default": ""},
             "destroy_command": {"type": "str", "default": ""},
             "service_backend": {"type": "str", "choices": ["supervisor", "systemd"], "default": "supervisor"},

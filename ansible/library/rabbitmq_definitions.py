@@ -4,8 +4,7 @@
 Imports the definitions that are missing or different through the HTTP API, without the policy keys that the
 node's version does not support. `content` replaces `definitions_file`, which may be outdated in check mode.
 
-- Changes nothing in a virtual host that the definitions do not list. Virtual hosts after the first belong to
-  other apps: only their permissions are managed.
+- Changes nothing in a virtual host that the definitions do not list.
 - Removes unlisted permissions and policies. Removes an unlisted user only if it has such a permission and
   its name matches the regular expression `owned_users`. Never locks out `username`.
 - Keeps unlisted exchanges, queues and bindings. Keeps the policy named after an unlisted queue,
@@ -90,14 +89,8 @@ class Difference:
     """The changes needed to bring RabbitMQ's definitions (users, queues, etc.) to the wanted state."""
 
     def __init__(self, wanted: Definitions, actual: Definitions, own_name: str, owned_users: str) -> None:
-        vhosts = [
-            None,
-            *(vhost["name"] for vhost in wanted.get("vhosts", [])),
-        ]  # users belong to no virtual host
-        managed = {key: vhosts if key == "permissions" else vhosts[:2] for key in KEYS}
-        actual = {
-            key: [item for item in actual.get(key, []) if item.get("vhost") in managed[key]] for key in KEYS
-        }
+        vhosts = {None, *names_of("vhosts", wanted)}  # users belong to no virtual host
+        actual = {key: [item for item in actual.get(key, []) if item.get("vhost") in vhosts] for key in KEYS}
         owned = {
             permission["user"]
             for permission in actual["permissions"]

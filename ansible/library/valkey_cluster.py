@@ -8,7 +8,7 @@ States:
     ready: Wait until the server is the master or a synchronized replica, and its Sentinel knows all the
         others. Update users, certificates, size and quorum without a restart. Also returns `version`.
     fits: Fail if the running server would shrink to less than its data needs, and change nothing. The new
-        size is `size` (MiB), or else the deployed size, which a restart restores.
+        size is the deployed size, which a restart restores.
     renewed: Reload the server's certificate, even if the old one has expired. Also returns whether the
         Sentinel's certificate has `expired`.
     replica: Fail over to another server if this one is the master, and wait until this one is in sync.
@@ -252,7 +252,7 @@ class Cluster:
 
     def fits(self) -> dict[str, Any]:
         """Handle `state=fits`. A server that does not answer passes, because a restart may repair it."""
-        size = self.options["size"] or self._deployed_size()
+        size = self._deployed_size()
         info = self._info()
         if size and info:
             require_room(info, size)
@@ -503,7 +503,6 @@ def main() -> None:
             "ca": {"type": "str", "default": ""},
             "directory": {"type": "path", "required": True},
             "log_directory": {"type": "path", "required": True},
-            "size": {"type": "int", "default": 0},
             "timeout": {"type": "int", "default": 60},
         },
         supports_check_mode=True,

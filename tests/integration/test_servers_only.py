@@ -1,45 +1,30 @@
-"""A cluster of servers alone: the worker node and the scheduler are external, and no host has the app.
-
-Two further apps share its servers. The last test removes one of them.
-"""
+"""A cluster of servers alone: the worker node and the scheduler are external, and no host has the app."""
 
 from __future__ import annotations
 
 import contextlib
 import json
 import re
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
-from urllib.error import HTTPError
 
-import amqp
 import httpx
 import load
-import psutil
 import pytest
-import redis
 import yaml
-from guestapps import QUEUE, Guest
-from harness import ENVIRONMENT, PORT_BASE, WAIT_TIMEOUT, LocalCluster, eventually, new_cluster, suspended
-from rich.console import Console
+from harness import ENVIRONMENT, PORT_BASE, WAIT_TIMEOUT, LocalCluster, eventually, new_cluster
 
 from clusterkit.ops.config import urls
-from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.health import checks, probes
 from clusterkit.ops.inventory.model import Cluster
-from clusterkit.ops.operations.recovery import backup
 from clusterkit.ops.remote import session
 from clusterkit.ops.state.credentials import secrets
-from clusterkit.ops.state.credentials.vault import Vault
 from clusterkit.runtime import client
 
 pytestmark = pytest.mark.alone
 HOST = {"hosts": {"localhost": {"ansible_connection": "local", "ansible_python_interpreter": sys.executable}}}
-APPS = {"billing": PORT_BASE + 1_390, "search": PORT_BASE + 1_391}
 
 
 @pytest.fixture(scope="module")
@@ -56,7 +41,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         "worker_nodes": [{"name": "web", "external": True, "concurrency": 1}],
         "external_scheduler": True,
         "producers": [{"name": "shop"}],
-        "apps": [{"name": name, "results_port": port} for name, port in APPS.items()],
     }
     cluster.variables.write_text(yaml.safe_dump(settings))
     cluster.remove_leftovers()
@@ -64,7 +48,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         assert "clusterkit worker export web DIR" in cluster.make("cluster-up").stdout
         yield cluster
     finally:
-        cluster.make("cluster-destroy", "YES=1", "WITH_APPS=1")
+        cluster.make("cluster-destroy", "YES=1")
 
 
 @contextlib.contextmanager
@@ -118,101 +102,3 @@ def test_servers_alone_run_the_tasks_of_external_nodes(cluster: LocalCluster, tm
         eventually(
             lambda: outdated(changed) == [node["name"], "scheduler"], what="both are outdated", every=1
         )
-
-
-def test_reports_a_frozen_store_of_a_further_app(cluster: LocalCluster) -> None:
-    with suspended([psutil.Process(cluster.pid_of("valkey-app-search"))]):
-        cluster.wait_for_problems("service valkey-app-search on localhost runs, but", absent="app-billing")
-
-
-@pytest.fixture(scope="module")
-def guests(cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> list[Guest]:
-    """Billing and search, each with a waiting task and a result."""
-    billing = new_cluster("billing", tmp_path_factory.mktemp("apps"))
-    found = [Guest.export(cluster, name, billing.directory.with_name(name)) for name in APPS]
-    (billing.directory / "hosts.yml").write_text(
-        json.dumps(dict.fromkeys(("workers", "schedulers", "monitors"), HOST))
-    )
-    billing.settings(port_base=PORT_BASE + 1_100, **found[0].settings)
-    try:
-        billing.make("cluster-preflight")  # an ordinary inventory, whose login passes every probe
-    finally:
-        shutil.rmtree(billing.home, ignore_errors=True)
-    for guest in found:
-        guest.leave_work()
-    return found
-
-
-def test_app_reaches_neither_another_app_nor_the_owner(cluster: LocalCluster, guests: list[Guest]) -> None:
-    before, own_store = [guest.holdings() for guest in guests], f"127.0.0.1:{cluster.model.ports.results}"
-    for guest, other in (guests, guests[::-1]):
-        assert guest.holdings()["results"] == {b"celery-task-meta-1": guest.vhost.encode()}
-        assert {queue["vhost"] for queue in guest.api.request("GET", "queues")} == {guest.vhost}
-        for vhost in (other.vhost, cluster.name):
-            with pytest.raises(amqp.NotAllowed), guest.channel(vhost):
-                pass
-            for method, path, body in (
-                ("POST", f"queues/{vhost}/{QUEUE}/get", {"count": 1, "ackmode": "ack", "encoding": "auto"}),
-                ("DELETE", f"queues/{vhost}/{QUEUE}/contents", None),
-                ("PUT", f"policies/{vhost}/all", {"pattern": "", "definition": {"max-length": 0}}),
-                ("PUT", f"permissions/{vhost}/{guest.servers.broker.user}", {"read": ".*"}),
-                ("DELETE", f"vhosts/{vhost}", None),
-            ):
-                with pytest.raises(HTTPError, match=r"40[13]") as refused:
-                    guest.api.request(method, path, body)
-                refused.value.close()
-        for address in (other.servers.store.addresses[0], own_store):
-            with guest.store(address) as store, pytest.raises(redis.AuthenticationError):
-                store.ping()
-        for command in ("CONFIG SET appendonly no", "REPLICAOF NO ONE", "ACL LIST", "CLIENT PAUSE 1"):
-            with guest.store() as store, pytest.raises(redis.exceptions.NoPermissionError):
-                store.execute_command(*command.split())
-    with pytest.raises(amqp.NotAllowed), as_user(cluster, "worker", guests[0]).channel():
-        pass
-    assert [guest.holdings() for guest in guests] == before
-    assert [queue["waiting"] for queue in before] == [1, 1]
-
-
-def as_user(cluster: LocalCluster, role: str, guest: Guest) -> Guest:
-    """Return ``guest`` with the owner's broker login of ``role``."""
-    login = Servers(cluster.model, secrets.of(cluster.model)).broker(role)
-    return replace(guest, servers=replace(guest.servers, broker_url=replace(login, path=guest.vhost).url))
-
-
-def test_owner_leaves_the_apps_intact(cluster: LocalCluster, guests: list[Guest], tmp_path: Path) -> None:
-    before, billing = [guest.holdings() for guest in guests], guests[0]
-    cluster.make("app-rotate", "NAME=billing", "REVOKE=1")
-    with pytest.raises(amqp.AccessRefused), billing.channel():
-        pass
-    with billing.store() as store, pytest.raises(redis.AuthenticationError):
-        store.ping()
-    guests[0] = Guest.export(cluster, "billing", tmp_path)
-    vault, model = Vault(typed="of the backup"), cluster.model
-    saved = backup.create(model, tmp_path / "backup", vault, Console(quiet=True)).definitions
-    assert [vhost["name"] for vhost in saved["vhosts"] if vhost["name"] != "/"] == [cluster.name]
-    assert "billing" not in json.dumps(saved), "a restore would reset the app's policies"
-    assert [guest.holdings() for guest in guests] == before
-
-
-def test_waiting_tasks_of_an_app_are_deleted_only_on_request(
-    cluster: LocalCluster, guests: list[Guest]
-) -> None:
-    before, settings = [guest.holdings() for guest in guests], yaml.safe_load(cluster.variables.read_text())
-    cluster.variables.write_text(yaml.safe_dump(settings | {"apps": settings["apps"][:1]}))
-    assert "clusterkit app remove search" in cluster.make("cluster-up", code=4).stderr
-    assert "app search has" in cluster.make("app-remove", "NAME=search", code=4).stderr
-    refused = cluster.make("cluster-destroy", "YES=1", code=4).stderr
-    assert all(f"app {name} has" in refused for name in APPS)
-    assert [guest.holdings() for guest in guests] == before
-
-    cluster.make("app-remove", "NAME=search", "DISCARD=1")
-    search = guests.pop()
-    assert "search" not in json.dumps(cluster.administrator().definitions())
-    with search.store() as store, pytest.raises(redis.ConnectionError):
-        store.ping()
-    assert [path.name for path in (cluster.home / "stores").iterdir()] == ["app-billing"]
-    assert secrets.apps(cluster.model) == {"billing"}
-    cluster.make("cluster-up", "FULL=1")
-    assert [guest.holdings() for guest in guests] == before[:1]
-    with cluster.without("valkey-app-billing"):
-        assert any("service valkey-app-billing" in problem for problem in cluster.status()["problems"])

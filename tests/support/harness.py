@@ -127,7 +127,7 @@ class LocalCluster:
     def remove_leftovers(self) -> None:
         """Destroy what an interrupted run may have left of a cluster with this name."""
         if self.home.exists():
-            self.make("cluster-destroy", "YES=1", "WITH_APPS=1")
+            self.make("cluster-destroy", "YES=1")
 
     def up(self) -> dict[str, Any]:
         """Deploy the inventory, even if its app lacks tasks of the running app."""

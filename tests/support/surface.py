@@ -53,7 +53,6 @@ _INTERNAL: Final = {
 }
 _PROVISIONAL: Final = re.compile(
     r"stalled_after"
-    r"|^(command|json) app |^key apps\b|--with-apps|\.apps\b"
     r"|executor|Executor|NotCallable|clusterkit_callables"
     r"|clusterkit_db_connections|clusterkit_run_returns|loop_blocked"  # async tasks
     r"|^task option clusterkit_(concurrency|debounce|rate_limit|unique)|tasks_(deferred|deduplicated)"  # keys

@@ -27,7 +27,3 @@
   args: "{{ valkey_data.server }}"
   # A server with a pending restart may still have old passwords or certificates.
   when: __valkey_pending | default([]) | length == 0 and not ansible_check_mode
-
-- name: Run the stores of further apps
-  ansible.builtin.include_tasks: app.yml
-  loop: "{{ valkey_data.apps | list }}"

@@ -13,7 +13,6 @@ import typer
 
 from clusterkit.ops.build.images import RELEASES, Release
 from clusterkit.ops.cli import (
-    apps,
     broker,
     check,
     compose,
@@ -119,7 +118,6 @@ app.add_typer(queue.commands, name="queue")
 app.add_typer(schedule.commands, name="schedule")
 app.add_typer(secrets.commands, name="secrets")
 app.add_typer(producer.commands, name="producer")
-app.add_typer(apps.commands, name="app")
 app.add_typer(worker.commands, name="worker")
 app.add_typer(tls_commands, name="tls")
 app.add_typer(compose.commands, name="compose")
@@ -428,7 +426,7 @@ def renew(
     views.show_certificates(certs.expires(), stdout)
     if new_ca or finish:
         print_rotation(
-            "export each producer, external node and app again",
+            "export each producer and external node again",
             loaded.command("tls renew --finish") if certs.step == "trust" else "",
             finish=finish,
         )
@@ -464,9 +462,6 @@ def destroy(
         bool,
         typer.Option("--keep-servers", help="Delete nothing on the servers of broker_url and result_url."),
     ] = False,
-    with_apps: Annotated[
-        bool, typer.Option("--with-apps", help="Also delete the queues and tasks of further `apps`.")
-    ] = False,
 ) -> None:
     """Stop all services and delete the cluster's data.
 
@@ -489,7 +484,7 @@ def destroy(
         question = f"Remove cluster {loaded.name!r} with its messages, results and secrets in {loaded.home}?"
         confirm(question, refusal, "nothing was removed")
     had_vault = keystore.belongs_in_git(loaded) and keystore.path_of(loaded).exists()
-    down.destroy(loaded, stderr, keep_servers=keep_servers, with_apps=with_apps)
+    down.destroy(loaded, stderr, keep_servers=keep_servers)
     print_line(f"cluster {loaded.name} was destroyed")
     if had_vault:
         print_line(f"commit the deletion of {keystore.path_of(loaded)}")

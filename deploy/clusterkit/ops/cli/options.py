@@ -41,7 +41,6 @@ _GROUPS_WITH_CLUSTER = (
     "producer",
     "worker",
     "tls",
-    "app",
 )
 
 

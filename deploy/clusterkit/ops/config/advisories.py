@@ -99,8 +99,7 @@ def exposure(cluster: Cluster) -> str:
     """Return who can reach the servers besides the cluster's hosts and operators, or "" if nobody can."""
     if not cluster.on_hosts:
         return "" if ipaddress.ip_address(cluster.bind_address).is_loopback else "other machines"
-    of_apps = (network for app in cluster.apps for network in app.networks)
-    networks = (*cluster.client_networks, *cluster.worker_networks, *of_apps)
+    networks = (*cluster.client_networks, *cluster.worker_networks)
     return ", ".join(networks) if cluster.firewall else "every network"
 
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 #: Paths in the cluster's home that Ansible roles write to.
 _MANAGED: Final = (
     *("alertmanager", "bin", "ca.pem", "cluster", "flower", "prometheus", "proxy", "rabbitmq"),
-    *("releases", "scheduler", "stores", "supervisor", "valkey", "worker"),
+    *("releases", "scheduler", "supervisor", "valkey", "worker"),
 )
 #: Excluded names: files that the services write themselves, and the many files of a release.
 _EXCLUDED: Final = (

@@ -6,7 +6,7 @@ from dataclasses import asdict, dataclass, field, fields
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.config import apps, network
+from clusterkit.ops.config import network
 from clusterkit.ops.state.records import servers
 
 if TYPE_CHECKING:
@@ -101,15 +101,6 @@ def ports(cluster: Cluster) -> dict[str, list[dict[str, Any]]]:
                 "variable": f"ports.{listener.name}",
             }
             for listener in network.listeners(cluster, host)
-        ]
-        + [
-            {
-                "port": app.results_port,
-                "address": cluster.listen_address(name),
-                "service": f"the result store of app {app.name}",
-                "variable": f"apps[{cluster.apps.index(app)}].results_port",
-            }
-            for app in apps.stores_on(cluster, name)
         ]
         for name, host in cluster.hosts.items()
     }

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Literal
 from urllib.parse import urlsplit
 
-from clusterkit.ops.config import apps
 from clusterkit.ops.inventory.model import GROUPS, Group
 from clusterkit.ops.state.credentials import existing
 
@@ -16,9 +15,8 @@ if TYPE_CHECKING:
 
     from clusterkit.ops.inventory.model import Cluster, Host
 
-#: Origin of connections: a group's hosts, `client_networks`, `worker_networks`, the networks of `apps`, or
-#: the operators' machines.
-Source = Group | Literal["clients", "external", "apps", "control"]
+#: Origin of connections: a group's hosts, `client_networks`, `worker_networks` or the operators' machines.
+Source = Group | Literal["clients", "external", "control"]
 
 
 @dataclass(frozen=True)
@@ -38,8 +36,8 @@ _RESULT_USERS: Final[tuple[Source, ...]] = ("results", *_USERS)
 PORTS: Final[dict[str, Port]] = {
     "epmd": Port("brokers", "Erlang's port mapper", ("brokers",)),
     "distribution": Port("brokers", "RabbitMQ between nodes", ("brokers",)),
-    "amqp": Port("brokers", "RabbitMQ (AMQP)", (*_USERS, "apps")),
-    "management": Port("brokers", "RabbitMQ's HTTP API", ("monitors", "external", "control", "apps")),
+    "amqp": Port("brokers", "RabbitMQ (AMQP)", _USERS),
+    "management": Port("brokers", "RabbitMQ's HTTP API", ("monitors", "external", "control")),
     "results": Port("results", "the result store", _RESULT_USERS),
     "sentinel": Port("results", "Sentinel", _RESULT_USERS, "sentinel"),
     "flower": Port("monitors", "Flower", ("clients", "control")),
@@ -96,7 +94,7 @@ def gateways(cluster: Cluster) -> dict[tuple[str, int], tuple[str, ...]]:
             dict.fromkeys(cluster.group("monitors") + cluster.state_hosts)
         )
     for name, host in cluster.hosts.items():
-        ports = [app.results_port for app in apps.stores_on(cluster, name)] + [
+        ports = [
             getattr(cluster.ports, listener.name)
             for listener in listeners(cluster, host)
             if "control" in PORTS[listener.name].sources
@@ -122,8 +120,6 @@ def openings(cluster: Cluster, host: Host) -> Iterator[dict[str, Any]]:
                 "sources": list(_addresses(cluster, host, sources)),
                 "control": "control" in sources,
             }
-    for app in apps.stores_on(cluster, host.name):
-        yield {"name": app.user, "port": app.results_port, "sources": list(app.networks), "control": True}
 
 
 def _addresses(cluster: Cluster, host: Host, sources: tuple[Source, ...]) -> tuple[str, ...]:
@@ -133,7 +129,6 @@ def _addresses(cluster: Cluster, host: Host, sources: tuple[Source, ...]) -> tup
         *(other.address for name, other in cluster.hosts.items() if name in allowed),
         *(cluster.client_networks if "clients" in sources else ()),
         *(cluster.worker_networks if "external" in sources else ()),
-        *(network for app in cluster.apps if "apps" in sources for network in app.networks),
     )
 
 

@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
-from clusterkit.ops.inventory.model.apps import APP
 from clusterkit.ops.state.credentials.secrets import NUMBERED
 from clusterkit.runtime.contract.cluster_file import NODE, OWN_PRODUCERS, PRODUCER, SCALER
 
@@ -69,7 +68,7 @@ class Servers:
         """A regular expression for the broker users that a deployment may delete if they are obsolete."""
         prefix = self.secrets.scope.user_prefix
         rotated = f"({'|'.join(OWN_PRODUCERS.values())})({NUMBERED}[0-9]+)?"
-        return f"{re.escape(prefix)}.+" if prefix else f"({PRODUCER}|{NODE}|{SCALER}|{APP})[^.]+|{rotated}"
+        return f"{re.escape(prefix)}.+" if prefix else f"({PRODUCER}|{NODE}|{SCALER})[^.]+|{rotated}"
 
     @property
     def shared_login(self) -> bool:

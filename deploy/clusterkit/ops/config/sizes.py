@@ -5,14 +5,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.config import apps
 from clusterkit.ops.inventory.model.fields import mebibytes
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from clusterkit.ops.config.host_requirements import HostFacts
-    from clusterkit.ops.inventory.model import Cluster, Group, GuestApp
+    from clusterkit.ops.inventory.model import Cluster, Group
 
 MIB: Final = 1024 * 1024
 #: Percent of a host's memory that remains after the system, the scheduler and the monitoring services.
@@ -73,36 +72,35 @@ def replica_buffer(cluster: Cluster, memory: Mapping[str, int]) -> int:
     return max(_rounded(smallest) // 16, _MIN_REPLICA_BUFFER)
 
 
-def result_memory(cluster: Cluster, memory: Mapping[str, int], app: GuestApp | None = None) -> int:
-    """Return the size of the cluster's result store, or that of a further ``app``. ``memory`` is by host.
+def result_memory(cluster: Cluster, memory: Mapping[str, int]) -> int:
+    """Return the size of the cluster's result store. ``memory`` is by host.
 
     All replicas get the same size, because any of them can become the master.
     """
-    if declared := (app or cluster).result_memory:
-        return mebibytes(declared)
-    hosts = [apps.store_host(cluster, app)] if app else cluster.group("results")
+    if cluster.result_memory:
+        return mebibytes(cluster.result_memory)
+    hosts = cluster.group("results")
     shares = [_store_share(cluster, host, memory[host]) for host in hosts if memory.get(host)]
     return min(shares, default=_UNINSPECTED)
 
 
 def _store_share(cluster: Cluster, host: str, memory: int) -> int:
-    """Return the size of each store on ``host`` for which the inventory has none."""
+    """Return the default size of the store on ``host``."""
     # All containers of a Compose project share one machine.
     groups = _RESERVED if cluster.service_backend == "compose" else cluster.hosts[host].groups
     percent = _USABLE - sum(_RESERVED.get(group, 0) for group in groups)
-    declared = [cluster.result_memory, *(app.result_memory for app in apps.stores_on(cluster, host))]
-    remaining = memory * percent // 100 // _FORK_FACTOR - sum(mebibytes(size) for size in declared if size)
-    share = remaining // declared.count(None)
+    share = memory * percent // 100 // _FORK_FACTOR
     return max(share - share % _STEP, _STEP)
 
 
-def refuse_oversized_stores(cluster: Cluster, memory: Mapping[str, int]) -> None:
-    """Raise `PreflightError` if a host would run out of ``memory`` before its result stores are full."""
-    problems = []
-    for host in cluster.group("results"):
-        total = sum(result_memory(cluster, memory, app) for app in (None, *apps.stores_on(cluster, host)))
-        if memory.get(host) and total > memory[host] * _USABLE // 100:
-            problems.append(f"{host}: {total}M for results, of {memory[host]}M")
+def refuse_oversized_store(cluster: Cluster, memory: Mapping[str, int]) -> None:
+    """Raise `PreflightError` if a host would run out of ``memory`` before its result store is full."""
+    size = result_memory(cluster, memory)
+    problems = [
+        f"{host}: {size}M for results, of {memory[host]}M"
+        for host in cluster.group("results")
+        if memory.get(host) and size > memory[host] * _USABLE // 100
+    ]
     if problems:
         raise PreflightError(
             f"nothing was changed; `result_memory` exceeds {_USABLE} % of a host's memory:",

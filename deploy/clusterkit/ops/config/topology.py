@@ -249,7 +249,7 @@ def definitions(cluster: Cluster, secrets: Secrets) -> dict[str, Any]:
     return {
         "vhosts": [{"name": vhost}],
         "users": [
-            user_definition(user, servers.users(definition.role)[user], definition.tags)
+            _user_definition(user, servers.users(definition.role)[user], definition.tags)
             for user, definition in users.items()
         ],
         "permissions": [
@@ -358,7 +358,7 @@ def consumer_timeout_ms(cluster: Cluster, queue: str = "") -> int:
     return max((longest + CONSUMER_TIMEOUT_MARGIN) * 1_000, DEFAULT_CONSUMER_TIMEOUT)
 
 
-def user_definition(name: str, password: str, tags: Iterable[str]) -> dict[str, Any]:
+def _user_definition(name: str, password: str, tags: Iterable[str]) -> dict[str, Any]:
     """Return a broker user in RabbitMQ's definitions format."""
     return {
         "name": name,

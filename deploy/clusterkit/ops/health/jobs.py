@@ -27,7 +27,6 @@ from clusterkit.runtime._queues.health import replicas_in_sync
 from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.schedule_keys import CRASH, LOCK
-from clusterkit.runtime.contract.store_keys import WRITE_TEST
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -87,7 +86,6 @@ class _Jobs:
         self._cluster, self._secrets = cluster, secrets.of(cluster)
         self._file = ClusterFile.load(cluster.operator_file)
         self._pages = {instance.name: instance.path for instance in flower.instances(cluster)}
-        self._apps = {f"valkey-{app.user}": app for app in cluster.apps}
         self._checks: dict[str, Callable[[str, str], str]] = {
             "scheduler": self._scheduler,
             "metrics": self._exporter,
@@ -95,7 +93,6 @@ class _Jobs:
             "prometheus": self._scraped,
             "alertmanager": self._scraped,
             **dict.fromkeys(self._pages, self._flower),
-            **dict.fromkeys(self._apps, self._app_store),
         }
         if self._file.result_master:
             self._checks |= {"valkey": self._replica, "valkey-sentinel": self._sentinel}
@@ -128,8 +125,8 @@ class _Jobs:
     def _master(self) -> Any:
         return store_client(self._file, retry_for=0, timeout=_TIMEOUT)
 
-    def _server(self, host: str, port: int, role: str = "operator") -> Any:
-        login = Servers(self._cluster, self._secrets).store(role)
+    def _server(self, host: str, port: int) -> Any:
+        login = Servers(self._cluster, self._secrets).store("operator")
         url = replace(login, scheme="redis", addresses=(f"{self._address(host)}:{port}",), path="0").url
         return store_client(
             replace(self._file, result_url=url, result_master=""), retry_for=0, timeout=_TIMEOUT
@@ -154,12 +151,6 @@ class _Jobs:
         if master["is_sdown"]:
             return f"it cannot reach the master {master['ip']}"
         return "it reaches no replica to promote" if all(replica["is_sdown"] for replica in replicas) else ""
-
-    def _app_store(self, host: str, name: str) -> str:
-        app = self._apps[name]
-        with self._server(host, app.results_port, app.user) as store:
-            store.set(WRITE_TEST, "", px=1)
-        return ""
 
     def _scheduler(self, *_: str) -> str:
         with self._master() as store:

@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 def owners(cluster: Cluster) -> dict[str, tuple[str, str]]:
     """Return, for each account that can be exported, its commands' noun and its name: ("worker", "gpu")."""
     found = {producer.user: ("producer", producer.name) for producer in cluster.all_producers}
-    found |= {app.user: ("app", app.name) for app in cluster.apps}
     for role in cluster.external_users:
         found[role] = "worker", role.removeprefix(NODE if role.startswith(NODE) else SCALER)
     return found

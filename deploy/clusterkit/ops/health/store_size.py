@@ -26,7 +26,7 @@ def check(cluster: Cluster, memory: Mapping[str, int]) -> list[str]:
     Raises:
         PreflightError: the size exceeds a host's memory, or leaves less room than the data needs.
     """
-    sizes.refuse_oversized_stores(cluster, memory)
+    sizes.refuse_oversized_store(cluster, memory)
     if not (cluster.own_store and cluster.operator_file.exists()):
         return []
     try:

@@ -8,7 +8,6 @@ from clusterkit.ops.inventory.app_variables import AppSecret, SecretSource
 from clusterkit.ops.inventory.hooks import Hooks
 from clusterkit.ops.inventory.model import (
     Alerts,
-    GuestApp,
     Ports,
     Producer,
     QueueSettings,
@@ -43,6 +42,10 @@ _REMOVED: dict[KeyPath, str] = {
     ("outbox",): (
         "nothing would publish the tasks that wait in the table clusterkit_outbox. Let the running cluster"
         " empty it before you delete this key (docs/howto/upgrade.md#replace-the-outbox)"
+    ),
+    ("apps",): (
+        "give each further app its own cluster, or a broker_url and result_url. Move them before you delete"
+        " this key (docs/howto/existing-servers.md#several-apps)"
     ),
     ("keep_db_connections",): "delete it, and use PgBouncer (docs/howto/django.md#make-connections-cheap)",
 }
@@ -93,8 +96,6 @@ def _model_at(path: KeyPath) -> type[BaseModel]:
             model = WorkerNode
         case ("producers", *_):
             model = Producer
-        case ("apps", *_):
-            model = GuestApp
         case ("queues", _):
             model = QueueSettings
         case (str(key),):

@@ -73,10 +73,6 @@ class RawSettings:
         """Yield (key path, settings) for each entry of `producers`, skipping malformed entries."""
         return self._entries("producers")
 
-    def apps(self) -> Iterator[tuple[KeyPath, dict[str, Any]]]:
-        """Yield (key path, settings) for each entry of `apps`, skipping malformed entries."""
-        return self._entries("apps")
-
     def _entries(self, key: str) -> Iterator[tuple[KeyPath, dict[str, Any]]]:
         for index, entry in enumerate(self.get(key, list) or []):
             if isinstance(entry, dict):
@@ -386,6 +382,16 @@ def _existing_servers_replace_own(written: RawSettings) -> Iterator[Finding]:
             yield (key,), "configures clusterkit's own broker, so it does not work with broker_url"
 
 
+def _is_no_further_app(written: RawSettings) -> Iterator[Finding]:
+    message = (
+        "names the servers of another cluster, whose key `apps` has been removed: move this app to other"
+        " servers first (docs/howto/existing-servers.md#several-apps)"
+    )
+    for key in URL_KEYS.values():
+        if written.raw.get(key) == {"file": "servers-secrets.cfg"}:  # as `app export` of 1.0.0rc2 advised
+            yield (key,), message
+
+
 #: Keys that configure one of the cluster's own servers -> the key that replaces that server.
 _SERVER_SETTINGS: Final = {
     "rabbitmq_settings": "broker_url",
@@ -431,38 +437,6 @@ def _app_settings_have_a_host(written: RawSettings) -> Iterator[Finding]:
     if absent == {"workers", "schedulers"}:
         for key in raw.keys() & _OF_RELEASES:
             yield (key,), "has no effect, because no host runs the app: remove it"
-
-
-def _apps_have_servers(written: RawSettings) -> Iterator[Finding]:
-    raw = written.raw
-    obstacles = {
-        "broker_url or result_url: the servers must be this cluster's": raw.get("broker_url")
-        or raw.get("result_url"),
-        "service_backend: compose": raw.get("service_backend") == "compose",
-        "client_certificates: required, because an app gets no certificate": raw.get("client_certificates")
-        == "required",
-    }
-    for what, is_set in obstacles.items():
-        if is_set and raw.get("apps"):
-            yield ("apps",), f"does not work with {what}"
-    yield from _taken_names(written.apps(), {})
-
-
-def _apps_have_stores(written: RawSettings) -> Iterator[Finding]:
-    ports = default_ports(written.raw) | (written.get("ports", dict) or {})
-    taken = {port: f"ports.{name}" for name, port in ports.items() if isinstance(port, int)}
-    hosts = written.members.get("results", ())
-    for path, app in written.apps():
-        port, host = app.get("results_port"), app.get("results_host")
-        if isinstance(port, int) and taken.setdefault(port, format_path(path)) != format_path(path):
-            yield (*path, "results_port"), f"port {port} is also used by {taken[port]}"
-        if host and isinstance(host, str) and host not in hosts:
-            yield (*path, "results_host"), f"{host!r} is not in the group results"
-        elif not host and len(hosts) > 1:
-            advice = f"to accept that, set `results_host` to one of {', '.join(hosts)}"
-            yield path, f"an app's store has no replica and no failover, unlike this cluster's: {advice}"
-        if app.get("networks") and written.raw.get("service_backend") == "supervisor":
-            yield (*path, "networks"), "only works with service_backend: systemd"
 
 
 def _one_host_without_systemd(written: RawSettings) -> Iterator[Finding]:
@@ -533,11 +507,10 @@ _RULES: Final[tuple[Callable[[RawSettings], Iterator[Finding]], ...]] = (
     _ports_differ,
     _settings_suit_the_backend,
     _existing_servers_replace_own,
+    _is_no_further_app,
     _server_settings_have_a_server,
     _external_nodes_are_valid,
     _app_settings_have_a_host,
-    _apps_have_servers,
-    _apps_have_stores,
     _one_host_without_systemd,
     _result_memory_has_a_store,
     _alerts_have_a_prometheus,

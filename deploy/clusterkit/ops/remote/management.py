@@ -209,10 +209,6 @@ class Broker:
         """Delete an existing user and close that user's connections. Requires an administrator."""
         self.request("DELETE", f"users/{quote(name)}")
 
-    def remove_vhost(self, name: str) -> None:
-        """Delete an existing virtual host with its messages. Requires an administrator."""
-        self.request("DELETE", f"vhosts/{quote(name, safe='')}")
-
     def get(self, path: str) -> Any:
         """GET ``path`` from the first node that answers."""
         return self.request("GET", path)

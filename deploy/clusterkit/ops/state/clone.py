@@ -171,7 +171,7 @@ def _summary(cluster: Cluster) -> dict[str, str]:
     for key, value in loader.settings(cluster).items():
         if isinstance(value, dict):
             values |= {f"{key}.{name}": item for name, item in value.items()}
-        elif key in {"worker_nodes", "producers", "apps"} and value:
+        elif key in {"worker_nodes", "producers"} and value:
             values |= {f"{key}.{item['name']}": item for item in value}
         else:
             # The hosts get the digest, from which a weak password could be guessed.

@@ -9,9 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.inventory import loader
+from clusterkit.ops.inventory.model import GROUPS, Cluster
 from clusterkit.ops.state import lock
-from clusterkit.ops.state.records import releases
+from clusterkit.ops.state.records import deployed, releases
 from clusterkit.ops.state.sharing import shared, snapshot
 from clusterkit.ops.state.sharing.old_cluster import OldClusterError
 from tests.unit.ops.conftest import Inventory
@@ -20,11 +22,16 @@ ROOT = Path(__file__).parents[4]
 OLD_FILE = '{"format": 1, "cluster": "test", "role": "operator", "result_url": "redis://127.0.0.1:1/0"}'
 
 
-@pytest.mark.parametrize("command", ["up", "status"])
-def test_commands_refuse_old_files_and_change_nothing(command: str, tmp_path: Path) -> None:
+@pytest.fixture
+def local(tmp_path: Path) -> Cluster:
     shutil.copytree(ROOT / "deploy/clusters/local", tmp_path / "deploy/clusters/local")
     (tmp_path / "tasks").mkdir()
-    state = loader.load("local", tmp_path).state_dir
+    return loader.load("local", tmp_path)
+
+
+@pytest.mark.parametrize("command", ["up", "status"])
+def test_commands_refuse_old_files_and_change_nothing(command: str, local: Cluster, tmp_path: Path) -> None:
+    state = local.state_dir
     state.mkdir(parents=True)
     (state / "operator.json").write_text(OLD_FILE)
     done = subprocess.run(
@@ -79,3 +86,28 @@ def test_accepts_the_hosts_once_the_old_version_has_destroyed_the_cluster(
         releases.Record.load(cluster).deployed("r2", "up", ".", {})
     shared.pull(cluster)
     assert [entry.id for entry in releases.Record.load(cluster).entries] == ["r2"]
+
+
+def test_refuses_hosts_that_still_serve_a_further_app(inventory: Inventory) -> None:
+    cluster = inventory.load()
+    version = deployed.Version(content={"host h1": "", "apps.billing": ""}, revision=None)
+    with lock.cluster_lock(cluster):
+        deployed.update(cluster, versions={"inventory": version})
+    with pytest.raises(PreflightError, match=r"further apps.*\s+billing\n"), lock.cluster_lock(cluster):
+        pass
+
+
+def test_refuses_a_local_cluster_that_still_has_the_store_of_a_further_app(local: Cluster) -> None:
+    (local.home / "stores/app-billing").mkdir(parents=True)
+    with pytest.raises(PreflightError, match=r"further apps.*\s+billing\n"), lock.cluster_lock(local):
+        pass
+    (local.home / "stores/app-billing").rmdir()  # as `app remove` did
+    with lock.cluster_lock(local):
+        pass
+
+
+def test_refuses_the_inventory_of_a_further_app(inventory: Inventory) -> None:
+    inventory.hosts("\n".join(f"{group}: {{hosts: {{h1: }}}}" for group in GROUPS if group != "brokers"))
+    inventory.settings(broker_url="broker_url: {file: servers-secrets.cfg}")
+    (problem,) = inventory.problems
+    assert problem.endswith("(docs/howto/existing-servers.md#several-apps)")

@@ -134,15 +134,6 @@ def test_the_default_follows_the_store_host_with_the_least_room(inventory: Inven
     assert by_small_host == {"h1": 2048, "h2": 2816, "h3": 3584}
 
 
-def test_the_stores_of_further_apps_share_the_host(inventory: Inventory) -> None:
-    inventory.settings(
-        apps="apps: [{name: a, results_port: 6380, result_memory: 1G}, {name: b, results_port: 6381}]"
-    )
-    cluster = inventory.load()
-    shares = [sizes.result_memory(cluster, {"h1": 24_576}, app) for app in (None, *cluster.apps)]
-    assert shares == [1280, 1024, 1280]
-
-
 def test_refuses_a_size_that_a_host_cannot_hold(inventory: Inventory) -> None:
     inventory.settings(result_memory="result_memory: 8G")
     with pytest.raises(PreflightError, match="exceeds 90 %"):

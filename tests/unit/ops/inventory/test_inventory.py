@@ -360,11 +360,11 @@ def invalid_date_message() -> str:
 
 
 MISTAKES = {
-    "kept connections": (
-        {"x": "keep_db_connections: true"},
+    "further apps": (
+        {"x": "apps: [{name: billing, results_port: 6380}]"},
         (
-            "7: keep_db_connections: has been removed: delete it, and use PgBouncer"
-            " (docs/howto/django.md#make-connections-cheap)"
+            "7: apps: has been removed: give each further app its own cluster, or a broker_url and"
+            " result_url. Move them before you delete this key (docs/howto/existing-servers.md#several-apps)"
         ),
     ),
     "a removed key": (
@@ -387,7 +387,7 @@ MISTAKES = {
             " writable, umask, working_directory,"
             " hooks, canary, service_backend, home, bind_address, port_base, ports,"
             " broker_url, broker_api_url, broker_ca_file, result_url, result_ca_file, max_message_size,"
-            " default_queue, queues, worker_nodes, external_scheduler, producers, apps,"
+            " default_queue, queues, worker_nodes, external_scheduler, producers,"
             " app_queues, app_exchanges, stop_timeout,"
             " serializers, result_backend,"
             " beat_scheduler, schedule_from_tasks, result_expires, result_memory, unknown_task_timeout,"

@@ -41,6 +41,4 @@ def takeover(cluster: ClusterName = DEFAULT_CLUSTER, yes: Yes = False, as_json: 
         print_line(f"next      {export}, then copy the files and restart the producer")
     for name in loaded.exported:
         print_line(f"next      {loaded.export_command(name)}, then deploy it")
-    for app in loaded.apps:
-        print_line(f"next      {loaded.command('app export', app.name, 'OUT')}, then deploy that app")
     print_line(f"next      {loaded.command('cluster backup')}; for other clients, see {GUIDE}")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.ops.config import apps, host_requirements
+from clusterkit.ops.config import host_requirements
 from clusterkit.ops.config.roles import worker
 
 if TYPE_CHECKING:
@@ -30,9 +30,7 @@ def entries(cluster: Cluster) -> dict[str, dict[str, Any]]:
             "devices": sorted({path for node in cluster.nodes_on(host) for path in node.needed_devices}),
             "clock_tolerance": _CLOCK_TOLERANCE if cluster.on_hosts else 0,
             "firewall": cluster.on_hosts and cluster.firewall,
-            "apps": [app.name for app in apps.stores_on(cluster, host)],
             # For the messages.
-            "remove_app_command": cluster.command("app remove {app}"),
             "variables_file": cluster.ports_place,
             "address_variable": "cluster_address" if cluster.on_hosts else "bind_address",
             "stop_command": cluster.command("cluster down"),

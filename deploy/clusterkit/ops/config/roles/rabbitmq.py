@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.ops.config import apps, client_certificates, sizes, topology
+from clusterkit.ops.config import client_certificates, sizes, topology
 from clusterkit.ops.config.roles import shapes
 from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.inventory.model import server_settings
@@ -56,11 +56,9 @@ def entries(  # noqa: PLR0913 - options by name
     shapes.check_secret("erlang_cookie", secrets.erlang_cookie)
     definitions = topology.definitions(cluster, secrets)
     users = {key: definitions[key] for key in ("vhosts", "users", "permissions")}
-    # A node imports users.json at boot, which would bring back an app that `app remove` has deleted.
-    everything = apps.added(definitions, cluster, secrets)
     documents = {
         name: json.dumps(document, indent=4, sort_keys=True)
-        for name, document in (("users.json", users), ("definitions.json", everything))
+        for name, document in (("users.json", users), ("definitions.json", definitions))
     }
     members = _members(cluster)
     return {

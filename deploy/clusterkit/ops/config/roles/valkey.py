@@ -6,11 +6,10 @@ The role elects the first master among the hosts, so it runs on all of them or o
 from __future__ import annotations
 
 import hashlib
-import hmac
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.ops.config import apps, result_acl, sizes
+from clusterkit.ops.config import result_acl, sizes
 from clusterkit.ops.config.roles import shapes
 from clusterkit.ops.inventory.model import server_settings
 from clusterkit.ops.state.records import servers
@@ -19,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from clusterkit.ops.config.roles.shapes import Directory, File, Service, ServiceSet
-    from clusterkit.ops.inventory.model import Cluster, GuestApp
+    from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.state.credentials.pki import Pki
     from clusterkit.ops.state.credentials.secrets import Secrets
 
@@ -44,7 +43,6 @@ def entries(
         shapes.check_secret(f"results.{user}", password)
     hosts = {host: shapes.listen_address(cluster, host) for host in cluster.group("results")}
     addresses = list(hosts.values())
-    size_of = partial(sizes.result_memory, cluster, memory or {})
     return {
         host: {
             "service_set": _service_set(
@@ -69,10 +67,6 @@ def entries(
                 "ca": pki.ca if pki else "",
                 "directory": f"{cluster.home}/valkey",
                 "log_directory": f"{cluster.home}/log",
-            },
-            "apps": {
-                app.name: _app(cluster, secrets, pki, app, size_of(app))
-                for app in apps.stores_on(cluster, host)
             },
         }
         for host, address in hosts.items()
@@ -100,12 +94,13 @@ def _service_set(
         replica_buffer=sizes.replica_buffer(cluster, memory),
         master_name=_MASTER_NAME,
         passwords=passwords,
-        hashes=_hashes(logins),
+        hashes={user: hashlib.sha256(password.encode()).hexdigest() for user, password in logins.items()},
         programs=_programs(cluster),
     )
     settings = shapes.with_settings(render("valkey.conf.j2"), _own_settings(cluster))
     start = render("start.sh.j2")
-    texts = {"settings.conf": settings, "memory.conf": _memory_file(size), "start.sh": start}
+    # The size has its own file, which the module `valkey_cluster` applies without a restart.
+    texts = {"settings.conf": settings, "memory.conf": f"maxmemory {size}mb\n", "start.sh": start}
     texts["users.acl"] = render("users.acl.j2", users={user: acl.rules for user, acl in acls.items()})
     directories: list[Directory] = [
         {"path": f"{cluster.home}/bin", "owner": "root", "mode": "0755"},
@@ -152,68 +147,6 @@ def _service_set(
         {"path": f"{cluster.home}/bin/valkey-cli", "content": client, "mode": "0700", "owner": "root"}
     )
     return shapes.service_set(cluster, "valkey", services, user=_USER, directories=directories, files=files)
-
-
-def _app(cluster: Cluster, secrets: Secrets, pki: Pki | None, app: GuestApp, size: int) -> dict[str, Any]:
-    """Return the service set and the module's arguments for the store of a further ``app``."""
-    host = apps.store_host(cluster, app)
-    parent, address = f"{cluster.home}/{apps.STORES}", cluster.listen_address(host)
-    directory = f"{parent}/{app.user}"
-    # The app's server sees this password, so it must not open any other.
-    operator = hmac.new(secrets.results["operator"].encode(), app.user.encode(), "sha256").hexdigest()
-    logins = secrets.accepted("results", app.user)
-    render = partial(
-        _render,
-        directory=directory,
-        address=address,
-        ports={"results": app.results_port},
-        tls=bool(pki),
-        replicated=False,
-        users={"operator": "~* &* +@all", **dict.fromkeys(logins, apps.STORE_RULES)},
-        hashes=_hashes({"operator": operator, **logins}),
-        programs=_programs(cluster),
-    )
-    settings, start = render("valkey.conf.j2"), render("start.sh.j2")
-    texts = {"settings.conf": settings, "start.sh": start, "users.acl": render("users.acl.j2")}
-    texts["memory.conf"] = _memory_file(size)
-    service: Service = {
-        "name": f"valkey-{app.user}",
-        "command": f"/bin/sh {directory}/start.sh server",
-        "working_directory": directory,
-        "priority": 100,
-        "stop_timeout": 30,
-        "fingerprint": shapes.fingerprint(settings, start, operator),
-        "reads": [f"{directory}/{name}" for name in texts],
-    }
-    directories: list[Directory] = [{"path": parent, "owner": "root", "mode": "0755"}, {"path": directory}]
-    if pki:
-        directories.append({"path": f"{directory}/tls"})
-        texts |= {f"tls/{name}": text for name, text in shapes.certificates(pki, host).items()}
-    files = shapes.files_in(directory, texts)
-    return {
-        "service_set": shapes.service_set(
-            cluster, app.user, [service], user=f"clusterkit-{app.user}", directories=directories, files=files
-        ),
-        "size": size,
-        "server": {
-            "address": address,
-            "port": app.results_port,
-            "addresses": [address],
-            "password": operator,
-            "ca": pki.ca if pki else "",
-            "directory": directory,
-            "log_directory": f"{cluster.home}/log",
-        },
-    }
-
-
-def _memory_file(size: int) -> str:
-    """Return the settings of a store of ``size`` MiB, which the module `valkey_cluster` applies live."""
-    return f"maxmemory {size}mb\n"
-
-
-def _hashes(logins: dict[str, str]) -> dict[str, str]:
-    return {user: hashlib.sha256(password.encode()).hexdigest() for user, password in logins.items()}
 
 
 def _own_settings(cluster: Cluster) -> list[str]:

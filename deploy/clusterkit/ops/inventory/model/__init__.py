@@ -5,7 +5,6 @@
 
 from clusterkit.ops.inventory.model.alerts import Alerts
 from clusterkit.ops.inventory.model.app import AppSource, app_source
-from clusterkit.ops.inventory.model.apps import GuestApp
 from clusterkit.ops.inventory.model.cluster import GROUPS, STOP_MARGIN, Cluster, Group, Host
 from clusterkit.ops.inventory.model.ports import PORT_OFFSETS, STANDARD_PORTS, Ports
 from clusterkit.ops.inventory.model.producers import Producer
@@ -32,7 +31,6 @@ __all__ = [
     "AutoConcurrency",
     "Cluster",
     "Group",
-    "GuestApp",
     "Host",
     "Pool",
     "Ports",

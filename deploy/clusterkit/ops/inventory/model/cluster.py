@@ -135,7 +135,6 @@ class Cluster(Settings):
         return [
             *(producer.user for producer in self.producers),
             *self.external_users,
-            *(app.user for app in self.apps),
         ]
 
     @property

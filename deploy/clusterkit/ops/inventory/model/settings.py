@@ -17,7 +17,6 @@ from clusterkit.ops.inventory.app_variables import (
 from clusterkit.ops.inventory.hooks import Hooks
 from clusterkit.ops.inventory.model.alerts import Alerts
 from clusterkit.ops.inventory.model.app import AppLocation, Requirements
-from clusterkit.ops.inventory.model.apps import GuestApp
 from clusterkit.ops.inventory.model.canary import Canary
 from clusterkit.ops.inventory.model.existing import ServerUrl
 from clusterkit.ops.inventory.model.fields import (
@@ -192,10 +191,6 @@ class Settings(Model):
 
     producers: tuple[Producer, ...] = Field(default=(), strict=False)
     """Applications on other machines that submit tasks, such as web applications."""
-
-    apps: tuple[GuestApp, ...] = Field(default=(), strict=False)
-    """[Further apps](../howto/existing-servers.md#several-apps) that use this cluster's servers. Each has an
-    inventory of its own."""
 
     app_queues: AppQueues = ()
     """Queues that the app [declares and consumes itself](../howto/app-settings.md#the-apps-own-queues), with

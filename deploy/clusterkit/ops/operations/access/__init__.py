@@ -1,1 +1,1 @@
-"""Export and rotate the credentials of producers, further apps and external nodes."""
+"""Export and rotate the credentials of producers and external nodes."""

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from clusterkit.ops.build import release
 from clusterkit.ops.common import resources
-from clusterkit.ops.config import apps, footprint, topology
+from clusterkit.ops.config import footprint, topology
 from clusterkit.ops.config.host_requirements import HostFacts
 from clusterkit.ops.health import services
 from clusterkit.ops.health.models import RETIRING, Hosts
@@ -280,10 +280,6 @@ def _broker_state(cluster: Cluster) -> list[str]:
         section: [item for item in actual[section] if item.get("vhost") == broker.vhost]
         for section in (*_SECTIONS, "bindings")
     }
-    of_apps = {apps.vhost(cluster, app.name) for app in cluster.apps}
-    definitions["permissions"] += [
-        permission for permission in actual["permissions"] if permission["vhost"] in of_apps
-    ]
     users = {permission["user"] for permission in definitions["permissions"]}
     definitions["users"] = [user for user in actual["users"] if user["name"] in users]
     nodes = broker.items("nodes", "name", "being_drained")

@@ -20,23 +20,14 @@ def down(cluster: Cluster, console: Console) -> None:
     _run(cluster, "down", console)
 
 
-def destroy(
-    cluster: Cluster, console: Console, *, keep_servers: bool = False, with_apps: bool = False
-) -> None:
+def destroy(cluster: Cluster, console: Console, *, keep_servers: bool = False) -> None:
     """Stop all services and delete the cluster's files, including its messages and secrets.
 
     Unless ``keep_servers`` is set, also delete what the cluster has created on existing servers.
-
-    Raises:
-        PreflightError: further apps may have tasks on the servers, and ``with_apps`` is false.
     """
     if cluster.on_hosts or cluster.state_dir.exists() or cluster.home.exists():
         with cluster_lock(cluster, erase=True), playbook.preloading():
             playbook.preload(cluster, "destroy")
-            from clusterkit.ops.operations.access import apps  # noqa: PLC0415 - while Ansible loads
-
-            if not with_apps:
-                apps.refuse_destroy(cluster)
             _run(cluster, "destroy", console, cleans_servers=not keep_servers)
             shared.clear(cluster)
     else:
@@ -44,7 +35,7 @@ def destroy(
 
 
 def _run(cluster: Cluster, name: str, console: Console, *, cleans_servers: bool = False) -> None:
-    from clusterkit.ops.operations.deploy import existing_servers  # noqa: PLC0415 - as above
+    from clusterkit.ops.operations.deploy import existing_servers  # noqa: PLC0415 - while Ansible loads
 
     with locked_progress(cluster, name, playbook.phases(cluster, name), console, "brief") as progress:
         playbook.run(cluster, name, session.base_variables(cluster), progress)

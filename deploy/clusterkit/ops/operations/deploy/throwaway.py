@@ -96,7 +96,7 @@ def copy_of(source: Cluster) -> Iterator[Cluster]:
         changes = {
             **dict.fromkeys(("root", "directory", "home"), Path(folder)),
             **dict.fromkeys(("broker_url", "result_url", "traces"), ""),
-            **dict.fromkeys(("apps", "skipped", "writable"), ()),
+            **dict.fromkeys(("skipped", "writable"), ()),
             # These suit the cluster's hosts, not this machine.
             "rabbitmq_settings": {},
             "valkey_settings": {},

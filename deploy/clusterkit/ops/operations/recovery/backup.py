@@ -24,7 +24,7 @@ import redis.exceptions
 from clusterkit.ops.build import release
 from clusterkit.ops.common.errors import PreflightError, ReleaseError
 from clusterkit.ops.common.progress import Progress
-from clusterkit.ops.config import apps, topology
+from clusterkit.ops.config import topology
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.operations import schedule
 from clusterkit.ops.operations.deploy import up
@@ -172,8 +172,6 @@ def create(cluster: Cluster, path: Path, vault: Vault, console: Console) -> Back
         progress.start("Definitions")
         # An existing broker's definitions belong to its operator, and include other tenants' passwords.
         exported = session.administrator(cluster).definitions() if cluster.own_broker else {}
-        # A restore must not put back queues and policies that a further app has changed since.
-        exported = apps.removed(exported, cluster, secrets.of(cluster))
         progress.start("Schedule")
         with _result_store(cluster) as store:
             entries = tuple(schedule.read(store))
@@ -536,8 +534,6 @@ def _losses(backup: Backup, cluster: Cluster, present: Secrets, deployed: str) -
             yield f"the drain of {mark.host}: the inventory has no such worker host"
     if not cluster.own_broker:
         yield "queues and exchanges that others have added to the virtual host of broker_url"
-    for app in cluster.apps:
-        yield f"the queues and store of app {app.name}: restore that app from its own backup"
     if cluster.app_scheduler:
         yield "last runs that the app's own scheduler class keeps outside the result store"
     made = backup.made.isoformat(timespec="seconds")

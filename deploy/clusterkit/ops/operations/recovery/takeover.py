@@ -83,7 +83,7 @@ Replace the CA and all passwords of cluster {cluster.name} on {", ".join(cluster
   3. Delete the broker users that are not in the inventory, also those of other virtual hosts.
   4. Deploy the inventory with the new secrets and the current release.
 No task runs during steps 2 to 4, which take minutes (6 on an overloaded three-host lab).
-Producers, external nodes and further apps are refused from step 2 until you give them a new export.
+Producers and external nodes are refused from step 2 until you give them a new export.
 The vault password that is set encrypts the new secrets; with none set, a new one is generated.
 If the vault password was stolen, change or unset it first."""
 

@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.common.errors import PreflightError
-from clusterkit.ops.config import addresses, apps
+from clusterkit.ops.config import addresses
 from clusterkit.ops.health import checks, problems
 from clusterkit.ops.operations.deploy import extra_vars
 from clusterkit.ops.operations.scaling import drain
@@ -111,8 +111,7 @@ def _check_name(cluster: Cluster, host: str) -> None:
 
 
 def _only_servers(cluster: Cluster, host: str) -> list[str]:
-    servers = [server for group, server in _SERVERS.items() if list(cluster.group(group)) == [host]]
-    return servers + [f"result store of the app {app.name}" for app in apps.stores_on(cluster, host)]
+    return [server for group, server in _SERVERS.items() if list(cluster.group(group)) == [host]]
 
 
 def _refuse_outage(host: str, services: list[str]) -> None:

@@ -13,7 +13,6 @@ import string
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final, Literal, get_args
 
-from clusterkit.ops.inventory.model.apps import APP
 from clusterkit.ops.inventory.model.existing import Existing
 from clusterkit.ops.state.credentials import existing, keystore
 from clusterkit.runtime.contract.cluster_file import NODE, PRODUCER, SCALER
@@ -179,18 +178,6 @@ def forget(cluster: Cluster) -> None:
     """
     current = cluster.own_users
     _update(cluster, lambda user: role_of(user) in current or not user.startswith((PRODUCER, NODE, SCALER)))
-
-
-def apps(cluster: Cluster) -> set[str]:
-    """Return the names of the apps that have passwords. An app keeps them until `forget_app`."""
-    with keystore.Section(cluster, "passwords").opened() as file:
-        roles = {role_of(str(user)) for user in file.content.get("broker") or ()}
-    return {role.removeprefix(APP) for role in roles if role.startswith(APP)}
-
-
-def forget_app(cluster: Cluster, name: str) -> None:
-    """Delete the passwords of the app ``name``."""
-    _update(cluster, lambda user: role_of(user) != APP + name)
 
 
 def _update(cluster: Cluster, is_kept: Callable[[str], bool], new: Collection[str] = ()) -> None:
