@@ -261,8 +261,8 @@ class Cluster:
     def _deployed_size(self) -> int:
         """Return the MiB with which the server starts, or 0 if it has not been deployed."""
         file = self.directory / "memory.conf"
-        if not file.exists():  # the size was fixed in 1.0.0rc1
-            return 1024 if (self.directory / "settings.conf").exists() else 0
+        if not file.exists():
+            return 0
         size = re.search(r"^maxmemory (\d+)mb$", file.read_text(), re.MULTILINE)
         return int(size[1]) if size else 0
 

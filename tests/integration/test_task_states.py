@@ -166,7 +166,7 @@ def test_no_fault_of_the_announcements_fails_a_send(
     app = live.producer()
     with faults.of(live) as broker, contextlib.ExitStack() as stack:
         broker.channel.queue_purge("cpu")
-        if fault == "no permission":  # as on a cluster that 1.0.0rc1 deployed
+        if fault == "no permission":
             stack.callback(live.declare)
             path = f"permissions/{live.name}/{app.connection_for_write().userid}"
             live.shared.api.request("PUT", path, {"configure": "^$", "write": "^celery$", "read": "^$"})

@@ -30,22 +30,20 @@ def parser() -> Any:
     return typer.main.get_command(app)
 
 
-#: Removed commands and options. Each fails with the name of its successor.
+#: Removed commands. Each fails with the name of its successor.
 _REPLACED = {
-    "host autoscale": "external nodes, which your platform scales (docs/howto/external-workers.md)",
-    "host upgrade": "clusterkit host drain, and reinstall one host at a time (docs/howto/upgrade.md)",
-    "broker upgrade --to": "clusterkit broker upgrade, with `rabbitmq_packages` (docs/howto/brokers.md)",
-    "cluster status --deadline": "clusterkit cluster status --timeout SECONDS",
+    **dict.fromkeys(
+        ("app export", "app rotate", "app remove"),
+        "each app on its own cluster or servers (docs/howto/existing-servers.md#several-apps)",
+    ),
     "task costs": "clusterkit task search, or open Flower's Overview (docs/howto/debug.md)",
-    "worker export --out": "clusterkit worker export NODE DIR",
 }
 
 
 def _refuse_replaced(arguments: list[str]) -> None:
-    for old, new in _REPLACED.items():
-        words = old.split()
-        if arguments[:2] == words[:2] and {*words} <= {word.partition("=")[0] for word in arguments}:
-            raise BadInputError(f"the command `{old}` has been replaced", next_step=f"run {new}")
+    old = " ".join(arguments[:2])
+    if old in _REPLACED:
+        raise BadInputError(f"the command `{old}` has been replaced", next_step=f"run {_REPLACED[old]}")
 
 
 def main() -> NoReturn:

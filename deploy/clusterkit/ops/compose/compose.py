@@ -6,7 +6,6 @@ import datetime as dt
 import functools
 import json
 import os
-import shutil
 import subprocess
 from dataclasses import dataclass, replace
 from operator import itemgetter
@@ -361,8 +360,6 @@ class _Compose:
         """
         project = self._project
         has = folder.debian_of(project.folder)
-        if not has and project.environment_file.exists():  # 1.0.0rc1 had the images' tags there
-            has = compose_images.release_in(project.environment_file.read_text(encoding="utf-8"))
         if not has:  # if `.cluster` was deleted, the containers still record their image
             tags = (container["Config"]["Image"] for container in _containers(project))
             has = compose_images.release_in(" ".join(tags))
@@ -428,8 +425,6 @@ class _Compose:
         """Remove the containers of services that are no longer defined. Call this after `up`."""
         if self._starts().keys() - set(self._project.services):
             self.run("up", "--detach", "--no-recreate", "--remove-orphans")
-        # No container mounts the files of 1.0.0rc1 any more.
-        shutil.rmtree(self._project.cluster.state_dir / "files", ignore_errors=True)
 
     def run(self, *arguments: str) -> None:
         """Run a Compose command. On failure, raise DeployError with the logs of unhealthy services."""

@@ -178,7 +178,7 @@ class _Jobs:
     def _flower(self, host: str, name: str) -> str:
         self._get(host, f"{self._pages[name]}workers?json=1").raise_for_status()
         reply = self._get(host, f"{self._pages[name]}recorder")
-        if reply.status_code == httpx.codes.NOT_FOUND:  # the read-only Flower, or that of 1.0.0rc1
+        if reply.status_code == httpx.codes.NOT_FOUND:  # the read-only Flower has no recorder
             return ""
         return str(reply.raise_for_status().json()["problem"])
 

@@ -47,7 +47,6 @@ _REMOVED: dict[KeyPath, str] = {
         "give each further app its own cluster, or a broker_url and result_url. Move them before you delete"
         " this key (docs/howto/existing-servers.md#several-apps)"
     ),
-    ("keep_db_connections",): "delete it, and use PgBouncer (docs/howto/django.md#make-connections-cheap)",
 }
 _KINDS: dict[str, str] = {
     "int": "an integer",

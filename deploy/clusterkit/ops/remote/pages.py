@@ -56,10 +56,8 @@ def read(cluster: Cluster, path: str, **query: str | int) -> dict[str, Any]:
                 trust_env=False,
             )
             values = response.json() if response.is_success else {"unavailable": response.reason_phrase}
-        except (httpx.HTTPError, OSError) as error:
+        except (httpx.HTTPError, OSError, ValueError) as error:
             values = {"unavailable": str(error) or type(error).__name__}
-        except ValueError:
-            values = {"unavailable": "it runs an older version of clusterkit"}
         reason = values.get("unavailable") or values.get("history_error")
         if not reason:
             return dict(values)

@@ -35,7 +35,7 @@ class Signatures(TypedDict):
     parameters: dict[str, str]  # task name -> as in Python, without annotations or defaults: "(a, *, b=...)"
     wrapped: list[str]  # the tasks whose decorator or class can change the arguments of a call
     schedule: dict[str, Call]  # by beat entry
-    runtime: NotRequired[str]  # the version of clusterkit in the release; 1.0.0rc1 did not record it
+    runtime: NotRequired[str]  # the version of clusterkit in the release; only one that is too old lacks it
 
 
 class Source(TypedDict, total=False):

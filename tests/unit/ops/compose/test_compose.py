@@ -304,9 +304,6 @@ def project_with_data(
         monkeypatch.setattr(compose, "_containers", lambda _: containers if "containers" in data else [])
         if data in {"", "trixie", "forky"}:
             folder.write_own(moved, {}, data or "forky")
-        if "1.0.0rc1" in data:
-            moved.cluster.state_dir.mkdir(parents=True)
-            moved.environment_file.write_text("BROKER_IMAGE='clusterkit-broker:forky-0123456789ab'\n")
         monkeypatch.setattr(compose, "_with_data", lambda _: {"store"} if data else set())
         return compose._Compose(moved, [], Progress("", [], Console(quiet=True)))
 
@@ -319,7 +316,6 @@ def project_with_data(
         ("", None, "trixie"),
         ("", "forky", "forky"),
         ("forky", None, "forky"),
-        ("forky, by 1.0.0rc1", None, "forky"),
         ("forky", "forky", "forky"),
         ("forky, by its containers", None, "forky"),
         ("of nobody knows which", None, "trixie"),

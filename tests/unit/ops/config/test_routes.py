@@ -17,7 +17,7 @@ CLUSTER = loader.load("local", Path(__file__).resolve().parents[4])
 @pytest.mark.parametrize(
     "manifest",
     [{"tasks": {"a": None, "b": "cpu"}}, {"tasks": {"a": "io"}, "schedule": {"nightly": "default"}}],
-    ids=["of an older kit", "with a schedule"],
+    ids=["without a schedule", "with a schedule"],
 )
 def test_accepts_release_whose_queues_exist(manifest: Manifest) -> None:
     assert subjects("missing-queue", CLUSTER, manifest) == []

@@ -367,13 +367,6 @@ MISTAKES = {
             " result_url. Move them before you delete this key (docs/howto/existing-servers.md#several-apps)"
         ),
     ),
-    "a removed key": (
-        {"x": "keep_db_connections: true"},
-        (
-            "7: keep_db_connections: has been removed: delete it, and use PgBouncer"
-            " (docs/howto/django.md#make-connections-cheap)"
-        ),
-    ),
     "a misspelt key at the top": (
         {"stop_timeout": "stop_timout: 5"},
         "7: stop_timout: unknown key. Did you mean 'stop_timeout'?",

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.common.errors import ReleaseError
-from clusterkit.ops.remote import session
 from clusterkit.runtime._checks import review, signatures
 from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime.contract.failure_record import FAILED
@@ -24,8 +22,6 @@ if TYPE_CHECKING:
     from clusterkit.runtime.contract.calls import Call
     from clusterkit.runtime.contract.manifest import Signatures
 
-#: 1.0.0rc1 stores "RUN POSITION" under this prefix plus "TASK_ID:TIME". The position is JSON, or empty.
-_CHECKPOINTS: Final = "clusterkit:executions:checkpoint:"
 _CHANGES: Final = "these changes can break calls that were sent for the running release:"
 _OUTCOME: Final = (
     "a call that no longer fits fails or is dead-lettered, and one with shifted arguments may run with them"
@@ -38,11 +34,6 @@ class Interface:
 
     tasks: Collection[str]
     signatures: Signatures | None = None
-
-    @property
-    def has_checkpoints(self) -> bool:
-        """Whether the release has the runtime library of 1.0.0rc1."""
-        return self.signatures is not None and "runtime" not in self.signatures
 
 
 def running(record: Record) -> list[Interface]:
@@ -66,8 +57,6 @@ def check(
         ReleaseError: names each change, and where its calls may be waiting.
     """
     notes: list[str] = []
-    if new.signatures and not new.has_checkpoints and any(release.has_checkpoints for release in old):
-        notes += _check_checkpoints(cluster, accept=accept)
     compared = [
         release for release in old if review.required_tasks(release.tasks) and (is_back or release != new)
     ]
@@ -96,34 +85,6 @@ def check(
         f"nothing was changed: {described}",
         next_step=f"make each change in two releases ({signatures.GUIDE}). Once no such call is sent or"
         f" waiting, pass --allow-missing: {_OUTCOME}",
-    )
-
-
-def _check_checkpoints(cluster: Cluster, *, accept: bool) -> list[str]:
-    """Raise `ReleaseError` if an unfinished task has a checkpoint. With ``accept``, return a warning."""
-    task_ids = set()
-    try:
-        with session.store(cluster) as store:
-            for key in store.scan_iter(f"{_CHECKPOINTS}*", count=10_000):
-                record: Any = store.get(key) or b""
-                position = record.partition(b" ")[2]
-                if position and not json.loads(position).get("succeeded"):
-                    task_ids.add(key.decode().removeprefix(_CHECKPOINTS).rpartition(":")[0])
-    except ClusterkitError as error:  # `up` also runs on a stopped cluster
-        return [f"cannot look for tasks with a checkpoint of 1.0.0rc1, which would start again: {error}"]
-    if not task_ids:
-        return []
-    described = _section(
-        f"this version cannot resume from checkpoints, so {counted(len(task_ids), 'unfinished task')} would"
-        " start again from the beginning:",
-        sorted(task_ids),
-    )
-    if accept:
-        return [described]
-    raise ReleaseError(
-        f"nothing was changed: {described}",
-        next_step="let these tasks finish, and retry those that have failed. If they may start again, or were"
-        " revoked or deleted, pass --allow-missing. See docs/howto/long-tasks.md#replace-checkpoints",
     )
 
 

@@ -35,7 +35,7 @@ from clusterkit.ops.state.clone import Clone
 from clusterkit.ops.state.credentials import app_environment
 from clusterkit.ops.state.lock import add_to_audit, cluster_lock
 from clusterkit.ops.state.records import deployed, releases
-from clusterkit.ops.state.sharing import snapshot
+from clusterkit.ops.state.sharing import old_cluster, snapshot
 from clusterkit.runtime._checks import review
 from clusterkit.runtime._queues.dead_message import readable
 from clusterkit.runtime._util.plurals import counted
@@ -156,7 +156,7 @@ def rollback(
     """Roll back to ``release_id`` (default: the previous release) without building it again.
 
     Raises:
-        BadInputError: the release is unknown.
+        BadInputError: the release is unknown or too old.
         ReleaseError, ClusterUnhealthyError: as for `release`, except that a change to a task is refused
             only if a call that it breaks was seen.
     """
@@ -169,6 +169,11 @@ def rollback(
         raise BadInputError(
             f"{what} on cluster {cluster.name!r}; known releases: {known}",
             next_step=f"name one that {cluster.command('cluster releases')} lists and that was not withdrawn",
+        )
+    if old_cluster.is_old_release(entry.signatures):
+        raise BadInputError(
+            f"release {entry.id} was built by a clusterkit older than {old_cluster.OLDEST}",
+            next_step=f"build that version of the app again with {cluster.command('cluster release')}",
         )
     built_from = cluster.model_copy(update={"app_source": entry.source})
     return _roll(built_from, console, options, "rollback", entry.id, pinned=True)

@@ -89,7 +89,7 @@ def install(
     settings["template_loader"] = template.DictLoader(templates)
     site = Site(retry_file, broker_api, broker_ca) if retry_file else None
     if site:
-        # Not an argument, because a rollback gives the same call to the Flower of 1.0.0rc1.
+        # Not an argument, because a rollback gives the same call to the Flower of an older release.
         site.recorder = recording.start(Path(retry_file).with_name("history.json"))
         site.recorder.empty_queues = site.empty_queues
         flower.urls.handlers.insert(

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from unittest import mock
 
 from clusterkit.ops.config import urls
 from clusterkit.ops.config.roles import flower
-from clusterkit.runtime._history import schema
 from tests.unit.ops.config.roles.example import SECRETS
 from tests.unit.ops.inventory.test_inventory import ONE_HOST, PRIVATE
 
@@ -64,16 +62,3 @@ def test_only_the_administrators_instance_gets_the_credentials_for_the_queues(in
 def test_passwords_may_contain_special_characters(inventory: Inventory) -> None:
     viewer, _ = options(inventory.load(), replace(SECRETS, flower={"viewer": 'a,b"c', "admin": "d:e\\f<"}))
     assert viewer["basic_auth"] == ["admin:d:e\\f<", 'viewer:a,b"c']
-
-
-def test_deletes_the_saved_tasks_of_the_previous_version(inventory: Inventory) -> None:
-    inventory.hosts(ONE_HOST)
-    inventory.settings(**PRIVATE)
-    cluster = inventory.load()
-    state = Path(cluster.home, "flower/state")
-    state.mkdir(parents=True)
-    for name in ("flower.db", "flower-admin", schema.FILE):
-        (state / name).touch()
-    (admin,) = options(cluster)
-    assert "persistent" not in admin
-    assert [path.name for path in state.iterdir()] == [schema.FILE]
