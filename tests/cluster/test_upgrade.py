@@ -22,9 +22,9 @@ from labcluster import LAB, MEASUREMENTS, LabCluster, needs_docker
 from clusterkit.runtime import __version__
 
 pytestmark = [pytest.mark.long, pytest.mark.alone, pytest.mark.release]
-#: The latest release (CONTRIBUTING.md). Earlier commits have the same version, but were not released.
-PREVIOUS_VERSION = "1.0.0rc1"
-PREVIOUS_COMMIT = "86e4d13a"
+#: The latest release (CONTRIBUTING.md), and the last commit that has its version.
+PREVIOUS_VERSION = "1.0.0rc2"
+PREVIOUS_COMMIT = "ff3ad10d"
 #: Only the clone that created a lab may remove it, so the leftovers of another run must have another name.
 NAME = f"{LAB}-{os.getpid()}"
 #: Paused from before the upgrade until after it, so that its tasks must be run by the new version.
