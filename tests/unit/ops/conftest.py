@@ -6,11 +6,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import pytest
+from ports import free_ports
 from statehosts import StateHosts
 
 from clusterkit.ops.common.errors import InventoryError
+from clusterkit.ops.config import cluster_files
 from clusterkit.ops.inventory.loader import load
 from clusterkit.ops.remote import reachability
+from clusterkit.ops.state.credentials import secrets
 from clusterkit.ops.state.sharing import host_ssh, shared
 
 if TYPE_CHECKING:
@@ -112,3 +115,15 @@ def inventory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Inventory:
     inventory.write(SETTINGS)
     monkeypatch.chdir(tmp_path)
     return inventory
+
+
+@pytest.fixture
+def stopped_cluster(inventory: Inventory) -> Cluster:
+    """A local cluster with the files of a deployment. Nothing listens on the ports of its servers."""
+    groups = ("brokers", "results", "workers", "schedulers", "monitors")
+    inventory.hosts("".join(f"{group}: {{hosts: {{localhost: }}}}\n" for group in groups))
+    ports = dict(zip(("amqp", "management", "results"), free_ports(3), strict=True))
+    inventory.settings(service_backend="service_backend: supervisor", ports=f"ports: {ports}")
+    cluster = inventory.load()
+    cluster_files.write_here(cluster, secrets.of(cluster), {})
+    return cluster

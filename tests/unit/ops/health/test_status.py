@@ -569,6 +569,15 @@ def test_reports_unreachable_components_and_marks_their_data_unknown() -> None:
     assert "unknown   brokers, worker nodes, queues\n" in output.getvalue()
 
 
+def test_replicas_that_could_not_be_checked_are_a_problem(monkeypatch: pytest.MonkeyPatch) -> None:
+    def time_out(_: FakeBroker) -> None:
+        raise ClusterUnreachableError("timed out")
+
+    monkeypatch.setattr(FakeBroker, "members_down", time_out)
+    (problem,) = collect().problems
+    assert problem.startswith("the queues' replicas could not be checked: timed out")
+
+
 def test_reports_full_result_store() -> None:
     app: Any = App(Control())
     broker: Any = FakeBroker(QUEUES, (NODE,), DECLARED)

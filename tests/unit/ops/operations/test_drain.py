@@ -1,4 +1,4 @@
-"""Returning a drained host to service."""
+"""When a host counts as drained, and returning it to service."""
 
 from __future__ import annotations
 
@@ -6,13 +6,18 @@ import io
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from livecluster import LiveCluster
 from rich.console import Console
 
 from clusterkit.ops.common.errors import PreflightError
+from clusterkit.ops.common.progress import Progress
+from clusterkit.ops.health import checks
+from clusterkit.ops.health.models import NO_ANSWER, ServiceStatus
 from clusterkit.ops.operations.deploy import up
 from clusterkit.ops.operations.scaling import drain
+from clusterkit.ops.remote import session
 from clusterkit.ops.state.records import drain_marks
-from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.errors import BadInputError, WaitTimeoutError
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
@@ -64,3 +69,33 @@ def test_undrain_rejects_a_host_that_is_not_drained(cluster: Cluster) -> None:
     with pytest.raises(BadInputError, match="'h2' of cluster 'test' is not drained") as refused:
         drain.undrain(cluster, "h2", CONSOLE)
     assert "clusterkit cluster up" in refused.value.next_step
+
+
+@pytest.fixture
+def nodes(live: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> drain.Nodes:
+    """The worker nodes of a real broker. None is connected, although the host lists `io` as running."""
+    monkeypatch.setattr(drain, "_DISCOVERY_TIMEOUT", 0.05)
+    monkeypatch.setattr(drain, "_REPLY_TIMEOUT", 0.05)
+    monkeypatch.setattr(
+        checks, "services", lambda _: [ServiceStatus("localhost", "worker-io", "running", 1, 1)]
+    )
+    return drain.Nodes(session.operator_app(live.model), live.model, "localhost")
+
+
+def finish_tasks(live: LiveCluster, nodes: drain.Nodes) -> None:
+    with Progress("drain", drain.PHASES, CONSOLE) as progress:
+        drain.finish_tasks(live.model, "localhost", nodes, progress, timeout=0)
+
+
+def test_a_node_that_does_not_answer_may_still_run_tasks(live: LiveCluster, nodes: drain.Nodes) -> None:
+    with pytest.raises(WaitTimeoutError, match="io@localhost is not responding"):
+        finish_tasks(live, nodes)
+
+
+@pytest.mark.parametrize("state", NO_ANSWER)
+def test_a_host_that_does_not_answer_is_not_drained(
+    live: LiveCluster, nodes: drain.Nodes, monkeypatch: pytest.MonkeyPatch, state: str
+) -> None:
+    monkeypatch.setattr(checks, "services", lambda _: [ServiceStatus("localhost", "host", state, 0, 0)])
+    with pytest.raises(PreflightError, match="Its worker nodes may still be running"):
+        finish_tasks(live, nodes)

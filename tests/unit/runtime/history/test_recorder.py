@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import re
+import sqlite3
 import time
 import uuid
 from collections.abc import Iterator
@@ -117,6 +119,35 @@ def test_a_slow_recorder_leaves_a_gap(monitor: Monitor, monkeypatch: pytest.Monk
         patch.setattr(Writer, "record", stall)
         monitor.run_tasks(900)
     assert [gap.reason for gap in monitor.history.gaps()] == ["the recorder's queue was full"]
+
+
+def test_keeps_the_events_that_a_full_disk_refused(monitor: Monitor, monkeypatch: pytest.MonkeyPatch) -> None:
+    record = Writer.record
+    errors: list[str] = []
+
+    def record_until_full(writer: Writer, *arguments: Any) -> None:
+        if not errors:
+            writer.database.execute("PRAGMA max_page_count = 1")  # this connection cannot enlarge the file
+        try:
+            record(writer, *arguments)
+        except sqlite3.Error as error:
+            errors.append(str(error))
+            raise
+
+    monkeypatch.setattr(Writer, "record", record_until_full)
+    monitor.run_tasks(250)
+    with monitor.recording():
+        assert errors == ["database or disk is full"]
+        assert (monitor.history.count(Filter()), len(monitor.history.gaps())) == (255, 0)
+
+
+def test_a_history_that_is_far_behind_is_a_problem(tmp_path: Path) -> None:
+    thread = recorder.Recorder(
+        kombu.Connection(), tmp_path / "history.sqlite3", days=7, max_mib=32, reserve_mib=0, arguments=True
+    )
+    assert thread.problem() == ""
+    thread._until -= 7_200
+    assert re.fullmatch(r"the task history is 12\d minutes behind", thread.problem())
 
 
 def test_a_lost_queue_is_declared_again_and_leaves_a_gap(monitor: Monitor) -> None:

@@ -1,20 +1,27 @@
-"""Parsing of dead-lettered messages, including malformed ones."""
+"""Parsing and settling of dead-lettered messages, including malformed ones."""
 
 from __future__ import annotations
 
 import json
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import amqp
+import faults
 import pytest
+from celery import Celery
 from celery.app.task import Context
+from harness import eventually
+from livecluster import LiveCluster
 from redis.exceptions import RedisError
 from resultstore import running
 
 from clusterkit.runtime._builtin.calls import CALL
-from clusterkit.runtime._worker.notifier import Notification, channel_of, is_repairable
+from clusterkit.runtime._worker.notifier import Consumer, Notification, Notifier, channel_of, is_repairable
 from clusterkit.runtime.contract.headers import DEATHS
+from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
 
 ERRBACK: dict[str, Any] = {
     "task": "on_error",
@@ -109,3 +116,35 @@ def test_tries_again_after_an_error_of_the_store_but_not_of_the_message(tmp_path
         assert is_repairable(error_of("damaged", 0))
         admin.execute_command("ACL", "SETUSER", "worker", "-eval", "-evalsha")
         assert is_repairable(error_of("denied", 0))
+
+
+class NoCallers(Notifier):
+    """Notifies nobody, and so needs no result store."""
+
+    def notify(self, message: amqp.Message) -> None:
+        pass
+
+
+def test_does_not_acknowledge_the_only_copy_of_a_dead_letter(live: LiveCluster) -> None:
+    stop = threading.Event()
+    with (
+        faults.of(live) as broker,
+        Celery(broker=broker.tapped(live.file("worker").broker_url), set_as_current=False) as app,
+        ThreadPoolExecutor() as threads,
+    ):
+
+        def settle_a_copy() -> str:
+            broker.tap.events.clear()
+            broker.channel.basic_publish(dead([[], {}, {}], id="a"), routing_key=NOTIFICATIONS)
+            eventually(lambda: broker.tap.settled, what="the notifier has settled the copy", every=0.01)
+            return broker.tap.settled[0]
+
+        serving = threads.submit(Consumer(app, NoCallers(app, "io@localhost"), stop).run)
+        try:
+            assert settle_a_copy() == "ack"
+            broker.channel.queue_delete(DEAD_LETTERS)
+            assert settle_a_copy() == "reject"  # the broker keeps it for the dead-letter queue
+        finally:
+            stop.set()
+            serving.result()
+            live.declare()
