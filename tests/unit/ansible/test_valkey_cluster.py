@@ -366,6 +366,17 @@ def test_master_fails_over_after_replicas_catch_up(run_module: Call, server: Fak
     assert sentinel.received.count("SENTINEL FAILOVER results") == 1
 
 
+def test_master_does_not_move_while_a_replica_is_missing(
+    run_module: Call, server: Fake, sentinel: Fake
+) -> None:
+    replication = f"master_repl_offset:9\r\nslave0:ip={THERE},offset=9,lag=0\r\n"
+    server.answers = {"INFO replication": replication, **server.answers}
+    server.answers["ROLE"] = ["master"]
+    sentinel.answers["SENTINEL GET-MASTER-ADDR-BY-NAME"] = [HERE, 1]
+    assert f"a replica is not in sync: {ELSEWHERE}." in run_module(sentinel, state="replica")["msg"]
+    assert "SENTINEL FAILOVER results" not in sentinel.received
+
+
 def test_replica_needs_no_failover(run_module: Call, server: Fake, sentinel: Fake) -> None:
     sentinel.answers["SENTINEL GET-MASTER-ADDR-BY-NAME"] = [THERE, 1]
     server.answers["ROLE"] = ["slave", THERE, "1", "connected"]

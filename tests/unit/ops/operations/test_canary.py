@@ -10,9 +10,12 @@ from typing import Any
 
 import pytest
 from canarysim import APP, scripted
+from celery import Celery
+from ports import free_ports
 
 from clusterkit.ops.inventory.model.canary import Canary
 from clusterkit.ops.inventory.model.workers import WorkerNode
+from clusterkit.ops.operations.release import canary
 from clusterkit.ops.operations.release.canary import MIN_LOOKS, Watch
 from clusterkit.ops.operations.release.canary_runs import Releases, Replies
 from clusterkit.ops.remote.handover import Pair
@@ -290,3 +293,12 @@ def test_names_a_node_that_it_cannot_compare(nodes: Nodes, old: str, replies: An
     assert (found, seconds < MIN_LOOKS, nodes.watch.verdict) == ("", True, "not enough evidence")
     assert f"left out {NEW}" in nodes.watch.remarks()[1]
     assert why in nodes.watch.remarks()[1]
+
+
+def test_an_unreachable_broker_gives_no_evidence(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(canary, "_MAX_MISSED", 1)  # kombu waits 2 s in each attempt to connect
+    (port,) = free_ports(1)
+    app = Celery(broker=f"amqp://127.0.0.1:{port}", set_as_current=False)
+    watch = Watch(Canary(require_evidence=True), RELEASES, print)
+    assert "not enough evidence" in watch(app, [Pair(NEW, OLD, ("cpu",))], lambda: False)
+    assert f"the canary check left out {NEW}: {NEW} does not answer" in watch.remarks()

@@ -275,3 +275,8 @@ def test_json_list_prints_nothing_when_the_broker_is_unreachable(
     with pytest.raises(ClusterUnreachableError):
         failed.list_failed(dead=True, as_json=True)
     assert capsys.readouterr().out == ""
+
+
+def test_a_release_does_not_report_zero_failures_if_it_cannot_count_them(stopped_cluster: Cluster) -> None:
+    warnings = dead_letters.describe_since(stopped_cluster, datetime.now(UTC), as_warnings=True)
+    assert ["meanwhile: not counted" in warning for warning in warnings] == [True, True]

@@ -8,9 +8,10 @@ import pytest
 
 from clusterkit.ops.config.topology import EXCHANGE
 from clusterkit.ops.queues import removal
-from clusterkit.runtime.errors import BadInputError
+from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 
 if TYPE_CHECKING:
+    from clusterkit.ops.inventory.model import Cluster
     from tests.unit.ops.conftest import Inventory
 
 
@@ -58,3 +59,11 @@ def test_redirects_the_routes_of_earlier_removals(inventory: Inventory) -> None:
         ]
     ]
     assert removal._names(inventory.load(), "old", bindings) == {"old", "older"}
+
+
+def test_removes_no_queue_that_may_be_paused(
+    stopped_cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(removal, "RETRY_TIMEOUT", 0)
+    with pytest.raises(ClusterUnreachableError, match="cannot check whether queue old is paused"):
+        removal.remove(stopped_cluster, "old", "default", print)

@@ -1,13 +1,18 @@
-"""Pairing of new worker nodes with the nodes that they replace."""
+"""Pairing of new worker nodes with the nodes that they replace, and the wait for them."""
 
 from __future__ import annotations
 
 import json
 
-from clusterkit.ops.remote import handover
+from celery import Celery
+from livecluster import LiveCluster
+from ports import free_ports
+
+from clusterkit.ops.remote import handover, session
 from clusterkit.ops.remote.handover import Pair
 
 QUEUES = '{"cpu": ["cpu", "default"], "io": ["io"]}'
+NEW_IO = Pair("io.b@h4", "io@h4", ("io",))
 
 
 def test_pairs_nodes_and_their_queues_in_either_slot() -> None:
@@ -19,3 +24,14 @@ def test_pairs_nodes_and_their_queues_in_either_slot() -> None:
         Pair("cpu.b@h4", "cpu@h4", ("cpu", "default")),
         Pair("io@h4", "io.b@h4", ("io",)),
     ]
+
+
+def test_a_new_node_that_does_not_answer_is_not_ready(live: LiveCluster) -> None:
+    app = session.operator_app(live.model)
+    assert handover.wait(app, [NEW_IO], deadline=0.2) == {"io.b@h4": "does not answer"}
+
+
+def test_a_new_node_is_not_ready_while_the_broker_is_unreachable() -> None:
+    (port,) = free_ports(1)
+    app = Celery(broker=f"amqp://127.0.0.1:{port}", set_as_current=False)
+    assert list(handover.wait(app, [NEW_IO], deadline=0.2)) == ["io.b@h4"]

@@ -16,7 +16,7 @@ import pytest
 
 from clusterkit.ops.config import advisories
 from clusterkit.ops.config.host_requirements import HostFacts
-from clusterkit.ops.health.doctor import retention, workers
+from clusterkit.ops.health.doctor import doctor, retention, workers
 from clusterkit.ops.health.doctor.doctor import RULES, judge
 from clusterkit.ops.health.facts import Facts
 from clusterkit.ops.health.findings import Finding, Severity
@@ -24,6 +24,7 @@ from clusterkit.ops.health.models import Hosts
 from clusterkit.ops.health.preflight.broker import of_policies
 from clusterkit.ops.remote.management import Node, Queue
 from clusterkit.runtime.contract.pauses import Pause
+from clusterkit.runtime.errors import ClusterUnreachableError
 
 if TYPE_CHECKING:
     from clusterkit.ops.health.doctor.rules import Rule
@@ -53,6 +54,7 @@ DEPLOYED: dict[str, Any] = {
 }
 #: The inventory of the faulty cluster, as edited after the last `cluster-up`.
 CHANGED: dict[str, Any] = {**DEPLOYED, "stop_timeout": 10, "prefetch": 2, "io": "web", "time_limit": 8}
+TIMED_OUT = ClusterUnreachableError("timed out")
 
 #: Rule -> expected fragments of `what` and `seen` for the faulty cluster.
 FOUND = {
@@ -196,6 +198,19 @@ def test_notes_a_paused_queue(healthy: Facts) -> None:
     )
     assert (found.severity, found.seen) == ("note", str(pause))
     assert found.fix.startswith("clusterkit queue resume io")
+
+
+@pytest.mark.parametrize(
+    "missing",
+    [{"errors": {"brokers": TIMED_OUT}}, {"errors": {"results": TIMED_OUT}}, {"unchecked": TIMED_OUT}],
+    ids=["broker", "result store", "replicas"],
+)
+def test_gives_no_verdict_if_a_server_did_not_answer(
+    healthy: Facts, monkeypatch: pytest.MonkeyPatch, missing: dict[str, Any]
+) -> None:
+    monkeypatch.setattr("clusterkit.ops.health.facts.query", lambda *_, **__: replace(healthy, **missing))
+    with pytest.raises(ClusterUnreachableError, match="timed out"):
+        doctor.collect(healthy.cluster, dict, dict)
 
 
 def test_a_broker_without_statistics_is_skipped(healthy: Facts) -> None:
