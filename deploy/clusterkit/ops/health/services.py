@@ -205,7 +205,7 @@ def of_supervisor(cluster: Cluster) -> Hosts:
     except httpx.ConnectError:  # supervisord is not running, so no service is
         known = {}
     except httpx.HTTPError:
-        return Hosts((ServiceStatus(host, "supervisord", "does not answer", 0, 0),))
+        return Hosts((ServiceStatus(host, "supervisord", TIMED_OUT, 0, 0),))
     disk = shutil.disk_usage(cluster.home)
     found = [replace(service, **known.get(service.name, {})) for service in installed]
     session = dev_session.load(cluster)

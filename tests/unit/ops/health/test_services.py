@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import subprocess
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -10,7 +11,7 @@ import pytest
 import yaml
 
 from clusterkit.ops.health import problems, services, unit_states
-from clusterkit.ops.health.models import ServiceStatus
+from clusterkit.ops.health.models import NO_ANSWER, ServiceStatus
 from clusterkit.ops.inventory.loader import load
 from clusterkit.ops.remote.playbook import Failure, Outcome, Task
 from clusterkit.ops.remote.timings import TaskRun
@@ -147,15 +148,24 @@ def test_status_command_is_one_line_because_the_login_shell_may_be_csh() -> None
     assert done.stdout.startswith("now=")
 
 
-def test_services_are_stopped_if_supervisord_is_not_running(tmp_path: Path) -> None:
+def test_services_are_stopped_without_supervisord_and_unknown_if_it_hangs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     cluster = load("local", ROOT).model_copy(update={"home": tmp_path})
     assert services.of_supervisor(cluster).services == ()
     place = tmp_path / "supervisor"
     (place / "sets").mkdir(parents=True)
-    (place / "supervisord.conf").write_text(f"[supervisorctl]\nserverurl = unix://{place}/supervisor.sock\n")
+    (place / "supervisord.conf").write_text("[supervisorctl]\nserverurl = unix://supervisor.sock\n")
+    monkeypatch.chdir(place)  # the path of a socket has at most 107 bytes
     (place / "sets" / "flower.conf").write_text("[program:flower]\ncommand = flower\n")
     (found,) = services.of_supervisor(cluster).services
     assert (found.name, found.state) == ("flower", "stopped")
+    monkeypatch.setattr(services, "TIMEOUT", 0.05)
+    with socket.socket(socket.AF_UNIX) as hanging:
+        hanging.bind("supervisor.sock")
+        hanging.listen()
+        (found,) = services.of_supervisor(cluster).services
+    assert found.state in NO_ANSWER
 
 
 def test_ansible_modules_share_the_unit_state_names() -> None:
