@@ -92,6 +92,17 @@ def test_a_node_that_does_not_answer_may_still_run_tasks(live: LiveCluster, node
         finish_tasks(live, nodes)
 
 
+@pytest.mark.parametrize("missed", ["active_queues", "active", "reserved"])
+def test_an_idle_node_is_drained_only_once_it_has_answered_every_query(
+    live: LiveCluster, nodes: drain.Nodes, monkeypatch: pytest.MonkeyPatch, missed: str
+) -> None:
+    monkeypatch.setattr(nodes, "_inspect", lambda query: {} if query == missed else {"io@localhost": []})
+    with pytest.raises(WaitTimeoutError, match="io@localhost is not responding"):
+        finish_tasks(live, nodes)
+    monkeypatch.setattr(nodes, "_inspect", lambda _: {"io@localhost": []})
+    finish_tasks(live, nodes)
+
+
 @pytest.mark.parametrize("state", NO_ANSWER)
 def test_a_host_that_does_not_answer_is_not_drained(
     live: LiveCluster, nodes: drain.Nodes, monkeypatch: pytest.MonkeyPatch, state: str

@@ -104,6 +104,8 @@ class Nodes:
     def __init__(self, app: Celery, cluster: Cluster, host: str) -> None:
         self._control = app.control
         self.requeued = 0
+        #: The nodes that the last `stop_consuming` has reached. Any other node may still take tasks.
+        self._cancelled: set[str] = set()
         # Expect replies from the full inventory: nodes on partly drained hosts reply too.
         inventory = loader.load(cluster.directory, cluster.root)
         inspect = partial(self._control.inspect, timeout=_DISCOVERY_TIMEOUT)
@@ -128,7 +130,9 @@ class Nodes:
         """
         if not self.names:
             return  # an empty destination would address all nodes
-        for node, queues in self._inspect("active_queues").items():
+        consumed = self._inspect("active_queues")
+        self._cancelled = set(consumed)
+        for node, queues in consumed.items():
             for queue in queues or ():
                 self._control.cancel_consumer(
                     queue["name"], destination=[node], reply=True, timeout=_REPLY_TIMEOUT, limit=1
@@ -141,7 +145,8 @@ class Nodes:
     def running(self) -> tuple[list[RunningTask], list[str]]:
         """Return the running and prefetched tasks, oldest first, and the worker nodes that did not reply."""
         answers = [self._inspect("active"), self._inspect("reserved")]
-        unresponsive = [node for node in self.names if not all(node in answer for answer in answers)]
+        responsive = self._cancelled.intersection(*answers)
+        unresponsive = [node for node in self.names if node not in responsive]
         now = time.time()
         running = [
             RunningTask(node, task["name"], task["id"], max(now - (task.get("time_start") or now), 0))
