@@ -79,9 +79,8 @@ def limit(app: Celery, seconds: int | None) -> None:
 
 def findings(cluster: LocalCluster, code: int = 0) -> list[dict[str, Any]]:
     report = json.loads(cluster.make("cluster-doctor", "JSON=1", code=code).stdout)
-    return [
-        finding for finding in report["findings"] if finding["rule"] != "advisories-outdated"
-    ]  # depends on the date
+    varying = {"advisories-outdated", "node-not-checked"}  # with the date, and with the machine's load
+    return [finding for finding in report["findings"] if finding["rule"] not in varying]
 
 
 @pytest.mark.gate

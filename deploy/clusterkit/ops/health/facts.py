@@ -272,7 +272,7 @@ def collect(  # noqa: PLR0913 - one client for each component
         queues = submit(_query_queues, cluster, broker, brokers, doctor=doctor)
         stored = submit(_query_store, cluster, store, doctor=doctor)
         if doctor:
-            workers, served = submit(_query_all_workers, app, brokers, queues), None
+            workers, served = submit(_query_all_workers, app, expected, brokers, queues), None
         else:
             # Without a limit, the query would wait out its timeout.
             workers = submit(query_workers, app, max(expected, 1), seconds)
@@ -427,10 +427,13 @@ def _query_store(cluster: Cluster, store: Any, *, doctor: bool) -> Response:
     return found
 
 
-def _query_all_workers(app: Celery, brokers: Future[Any], queues: Future[Any]) -> Replies:
+def _query_all_workers(app: Celery, expected: int, brokers: Future[Any], queues: Future[Any]) -> Replies:
     """Query every worker node that has a control queue, including nodes that are not in the inventory."""
     count = len(listening(queues.result()["queues"]))
-    return query_workers(app, count, doctor=True) if count and not _alarmed(brokers.result()) else {}
+    if not count or _alarmed(brokers.result()):
+        return {}
+    # The broker's statistics may lack a node that has just started.
+    return query_workers(app, max(count, expected), doctor=True)
 
 
 def query_workers(app: Celery, count: int, seconds: float | None = None, *, doctor: bool = False) -> Replies:

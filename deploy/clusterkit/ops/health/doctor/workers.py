@@ -11,8 +11,11 @@ from clusterkit.ops.health.doctor.rules import NEARLY, rule
 from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.ops.health.problems import stop_stray
 from clusterkit.ops.inventory.model import STOP_MARGIN, Sizes
+from clusterkit.ops.remote.replies import listening
+from clusterkit.ops.state.records import drain_marks
 from clusterkit.runtime._config import capabilities
 from clusterkit.runtime._config.profiles import PROFILES
+from clusterkit.runtime.contract.node_name import logical
 from clusterkit.runtime.contract.queues import DELAY
 
 if TYPE_CHECKING:
@@ -166,6 +169,25 @@ def unknown_node(facts: Facts) -> Iterator[Finding]:
             f"worker node {worker.name} is not in the inventory, so it receives no new releases",
             seen=f"it consumes from {', '.join(worker.queues)}",
             fix=stop_stray(facts.cluster, worker.name),
+        )
+
+
+@rule(Severity.NOTE, "docs/howto/operate.md#check-for-risks")
+def node_not_checked(facts: Facts) -> Iterator[Finding]:
+    """Report worker nodes that did not answer. The other rules cannot see their tasks and settings."""
+    workers = facts.workers
+    answered = set(workers.get("stats", ())).intersection(
+        workers.get("active_queues", ()),
+        workers.get("active", ()),
+        workers.get("reserved", ()),
+        workers.get("registered", ()),
+    )
+    expected = drain_marks.without(facts.cluster).expected_nodes(listening(facts.queues))
+    if silent := sorted(dict(expected).keys() - set(map(logical, answered))):
+        yield Finding(
+            "the tasks and settings of some worker nodes were not checked",
+            seen=f"no reply from {', '.join(silent)}",
+            fix=f"run {facts.cluster.command('cluster status')}; a solo node replies only between tasks",
         )
 
 

@@ -23,6 +23,7 @@ from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.ops.health.models import Hosts
 from clusterkit.ops.health.preflight.broker import of_policies
 from clusterkit.ops.remote.management import Node, Queue
+from clusterkit.ops.state.records import drain_marks
 from clusterkit.runtime.contract.pauses import Pause
 from clusterkit.runtime.errors import ClusterUnreachableError
 
@@ -81,6 +82,7 @@ FOUND = {
     "store-nearly-full": ("the result store has used most of its memory", "MiB"),
     "schedule-target-missing": ("schedule entry 'old-report'", "task shop.monthly"),
     "schedule-overdue": ("scheduled tasks are not sent", "overdue by 60 min"),
+    "node-not-checked": ("some worker nodes were not checked", "no reply from web@localhost"),
     "server-vulnerable": ("RabbitMQ 3.10.8 is outdated", "advisories as of"),
     "preflight-fails": ("the next deployment would fail its preflight", "/srv/reports"),
 }
@@ -211,6 +213,23 @@ def test_gives_no_verdict_if_a_server_did_not_answer(
     monkeypatch.setattr("clusterkit.ops.health.facts.query", lambda *_, **__: replace(healthy, **missing))
     with pytest.raises(ClusterUnreachableError, match="timed out"):
         doctor.collect(healthy.cluster, dict, dict)
+
+
+@pytest.mark.parametrize("query", ["stats", "active_queues", "active", "reserved", "registered"])
+def test_notes_a_node_that_missed_a_query(healthy: Facts, query: str) -> None:
+    replies: Any = healthy.workers
+    del replies[query]["io@localhost"]
+    assert [(finding.rule, finding.seen) for finding in judge(healthy)] == [
+        ("node-not-checked", "no reply from io@localhost")
+    ]
+
+
+def test_expects_no_reply_from_a_drained_host(healthy: Facts) -> None:
+    silent = replace(healthy, workers={})
+    assert len(list(workers.node_not_checked.check(silent))) == 1
+    healthy.cluster.state_dir.mkdir(parents=True, exist_ok=True)
+    drain_marks.mark(healthy.cluster, "localhost", "")
+    assert list(workers.node_not_checked.check(silent)) == []
 
 
 def test_a_broker_without_statistics_is_skipped(healthy: Facts) -> None:
