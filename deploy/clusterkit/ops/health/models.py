@@ -24,6 +24,9 @@ STRAY: Final = "is not in the inventory"
 NO_REPLICA: Final = "has no replica"
 _METRICS: Final = ("concurrency", "processes", "running", "done", "uptime")
 
+#: Host -> its manual changes, or None if it did not answer.
+Drift = dict[str, list[str] | None]
+
 
 @dataclass(frozen=True)
 class NodeStatus:
@@ -92,5 +95,5 @@ class Hosts:
     """For the doctor: preflight problems that would stop the next deployment."""
     checked: dict[str, HostFacts] = field(default_factory=dict)
     """For the doctor: the facts of each host, if the preflight checks passed."""
-    drift: dict[str, list[str]] | None = field(default_factory=dict)
+    drift: Drift | None = field(default_factory=dict)
     """For the doctor: manual changes by host. None if there is no baseline to compare with."""

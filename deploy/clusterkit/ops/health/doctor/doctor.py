@@ -10,7 +10,7 @@ from clusterkit.ops.config import topology
 from clusterkit.ops.health import facts
 from clusterkit.ops.health.doctor import broker, retention, rules, workers  # noqa: F401 - they define the rules
 from clusterkit.ops.health.findings import Finding, Severity
-from clusterkit.ops.health.models import Hosts
+from clusterkit.ops.health.models import Drift, Hosts
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.state import audit
 from clusterkit.ops.state.credentials import keystore, secrets
@@ -30,7 +30,7 @@ RULES: Final = tuple(sorted(rules.RULES, key=lambda rule: (list(Severity).index(
 def collect(
     cluster: Cluster,
     preflight: _Preflight,
-    drift: Callable[[], dict[str, list[str]] | None],
+    drift: Callable[[], Drift | None],
     edited: Callable[[], dict[tuple[str, str], list[str]]] = dict,
 ) -> facts.Facts:
     """Return the facts that the rules check, with the full inventory: it includes drained worker nodes.

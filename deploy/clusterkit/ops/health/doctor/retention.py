@@ -130,7 +130,13 @@ def drift(facts: Facts) -> Iterator[Finding]:
             fix=f"{up} applies the inventory and records a new baseline",
         )
     for host, changes in (facts.hosts.drift or {}).items():
-        if changes:
+        if changes is None:
+            yield Finding(
+                f"{host} cannot be compared with its deployed state",
+                seen="the host did not list its files in time",
+                fix=f"check the host with {facts.cluster.command('cluster status')}, and try again",
+            )
+        elif changes:
             yield Finding(
                 f"{host} was changed outside clusterkit",
                 seen=", ".join(changes),

@@ -20,7 +20,7 @@ from clusterkit.ops.common import resources
 from clusterkit.ops.config import footprint, topology
 from clusterkit.ops.config.host_requirements import HostFacts
 from clusterkit.ops.health import services
-from clusterkit.ops.health.models import RETIRING, Hosts
+from clusterkit.ops.health.models import RETIRING, Drift, Hosts
 from clusterkit.ops.operations.release.rollout import APP_ROLES
 from clusterkit.ops.remote import session
 from clusterkit.ops.remote.playbook import Task
@@ -200,7 +200,7 @@ def capture(
         Baseline(known.common, applied, dict(facts), hosts, _broker_state(cluster)).save(cluster)
 
 
-def drift(cluster: Cluster) -> State | None:
+def drift(cluster: Cluster) -> Drift | None:
     """Return, for each host, what was changed by hand since the last successful deployment.
 
     Return None if there is no saved snapshot of that deployment to compare with.
@@ -214,7 +214,8 @@ def drift(cluster: Cluster) -> State | None:
         for entry in audit.entries(cluster, _COMMANDS)
     ]
     later = [(entry, start) for entry, start in commands if start >= int(since)]
-    return {
+    unknown: Drift = {host: None for host in cluster.hosts if host in before.hosts}
+    return unknown | {
         host: footprint.manual_changes(
             before.hosts[host],
             lines,

@@ -22,6 +22,7 @@ from clusterkit.ops.health.facts import Facts
 from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.ops.health.models import Hosts
 from clusterkit.ops.health.preflight.broker import of_policies
+from clusterkit.ops.operations.deploy import baseline
 from clusterkit.ops.remote.management import Node, Queue
 from clusterkit.ops.state.records import drain_marks
 from clusterkit.runtime.contract.pauses import Pause
@@ -243,6 +244,17 @@ def test_drift_reports_changed_hosts_and_a_missing_baseline(healthy: Facts) -> N
     assert (found.what.split()[0], found.seen) == ("h2", "firewall (changed)")
     (found,) = retention.drift.check(replace(healthy, hosts=Hosts((), drift=None)))
     assert "cannot be compared" in found.what
+
+
+def test_a_host_that_does_not_answer_may_have_drifted(
+    inventory: Inventory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    facts = recorded("healthy", inventory)
+    facts.cluster.state_dir.mkdir(parents=True)
+    baseline.Baseline(hosts={"localhost": ["cores: 2"]}).save(facts.cluster)
+    monkeypatch.setattr(baseline, "query_hosts", lambda _: (Hosts(()), {}))
+    (found,) = judge(replace(facts, hosts=Hosts((), drift=baseline.drift(facts.cluster))))
+    assert found.what == "localhost cannot be compared with its deployed state"
 
 
 def test_reports_a_service_that_was_started_with_an_edited_file(healthy: Facts) -> None:
