@@ -5,6 +5,8 @@ from __future__ import annotations
 import ipaddress
 import socket
 
+# The length of the longest URL that the crawler accepts, in characters.
+MAX_URL = 1000
 # Global unicast (RFC 4291). Excludes ranges that could embed a private IPv4 address: ::ffff:0:0/96, NAT64.
 PUBLIC_IPV6 = ipaddress.IPv6Network("2000::/3")
 # 6to4 (deprecated by RFC 7526) lies inside 2000::/3 but also embeds an IPv4 address.

@@ -6,12 +6,12 @@ from typing import Annotated, Any
 
 from pydantic import Field
 
+from tasks.addresses import MAX_URL
 from tasks.app import app
 from tasks.checks import checked
 
-# These keep the result to about 1 MB.
+# With `MAX_URL`, this keeps the result to about 1 MB.
 MAX_PAGES = 300
-MAX_URL = 1000
 
 
 @app.task

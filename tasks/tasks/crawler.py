@@ -11,8 +11,7 @@ from urllib.robotparser import RobotFileParser
 
 import httpx
 
-from tasks.addresses import AddressRefusedError
-from tasks.crawl import MAX_URL
+from tasks.addresses import MAX_URL, AddressRefusedError
 from tasks.fetch import AGENT, FAILURES, Fetcher, OutOfTimeError, Response, SkipError
 
 # RFC 9309: a crawler reads at least 500 KiB of robots.txt and follows at least five redirects.
