@@ -22,6 +22,7 @@ PAGES = [
     ROOT / "README.md",
     ROOT / "CONTRIBUTING.md",
     ROOT / "ansible/README.md",
+    ROOT / "tasks/README.md",
     *sorted(DOCS.glob("**/*.md")),
 ]
 
