@@ -21,6 +21,7 @@ from pathlib import Path
 
 import labapp
 import labimage
+import powercut
 import pytest
 from celery import Celery
 from celery.result import AsyncResult
@@ -261,6 +262,10 @@ def test_killed_broker_restarts_and_rejoins(cluster: LabCluster, ledger: Ledger)
     assert [
         broker_host for broker_host, pid in cluster.broker_pids().items() if pid != before[broker_host]
     ] == [host]
+
+
+def test_returns_from_a_power_cut_with_all_that_it_had_confirmed(cluster: LabCluster) -> None:
+    powercut.cut(cluster)
 
 
 def test_expiring_certificate_fails_the_status_and_is_renewed_when_due(

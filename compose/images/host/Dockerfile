@@ -5,7 +5,7 @@ FROM debian:${DEBIAN}-slim
 # Restore Debian's defaults, which Docker's image changes: start services on installation and keep documentation.
 RUN apt-get update \
  && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends \
-      ca-certificates dbus iproute2 openssh-server python3 sudo systemd systemd-sysv \
+      ca-certificates dbus e2fsprogs iproute2 openssh-server python3 sudo systemd systemd-sysv \
  && apt-get clean \
  && rm -rf /var/lib/apt/lists/* /usr/sbin/policy-rc.d /etc/apt/apt.conf.d/docker-* /etc/dpkg/dpkg.cfg.d/docker*
 

@@ -9,7 +9,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.extras.drills.executions import Store
-from clusterkit.extras.lab import machines
+from clusterkit.extras.lab import machines, power
 from clusterkit.extras.lab.machines import Lab
 from clusterkit.ops.build import images
 from clusterkit.ops.build.images import docker
@@ -107,14 +107,11 @@ class FaultContext:
         return self.chance.choice([host for host in workers if host not in servers] or list(workers))
 
     def switch_off(self, host: str, *, politely: bool) -> None:
-        """Stop the container of a test host: cleanly if ``politely``, otherwise as in a power loss."""
-        name = self.lab.container(host)
+        """Stop the container of a test host: cleanly if ``politely``, otherwise as in a power cut."""
         if politely:
-            docker("stop", "--time", str(_SHUTDOWN), name, deadline=_SHUTDOWN + 30)
+            docker("stop", "--time", str(_SHUTDOWN), self.lab.container(host), deadline=_SHUTDOWN + 30)
         else:
-            # Disconnect first, or the shared kernel would close the host's connections cleanly.
-            docker("network", "disconnect", "--force", self.lab.network, name)
-            docker("kill", name)
+            power.cut(self.lab, [host])
 
     def switch_on(self, host: str) -> None:
         """Start the container of a test host again after `switch_off`."""

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final, Literal
 from rich.console import Console
 
 from clusterkit.extras.drills import disks, scheduler_checks
+from clusterkit.extras.lab import power
 from clusterkit.ops.build import release
 from clusterkit.ops.common.errors import DeployError
 from clusterkit.ops.health import facts
@@ -81,7 +82,7 @@ def _host_away(context: FaultContext, host: str, *, politely: bool) -> Iterator[
     if politely:
         context.log(f"host {host} shut down (docker stop), and started again later")
     else:
-        context.log(f"host {host} powered off (network disconnect, docker kill), and started again later")
+        context.log(f"host {host} loses power, and is started again later")
     context.mark_start()
     with shared.outage(context.cluster):  # on a small lab, this host alone has the cluster's lock
         try:
@@ -100,6 +101,24 @@ def worker_host_stopped(context: FaultContext) -> AbstractContextManager[None]:
 def worker_host_off(context: FaultContext) -> AbstractContextManager[None]:
     """Inject a fault: simulate a power loss on a worker host, and start the host when the block exits."""
     return _host_away(context, context.worker_host(), politely=False)
+
+
+@contextlib.contextmanager
+def power_cut(context: FaultContext) -> Iterator[None]:
+    """Cut the power of all hosts at once, which discards their unflushed data, and boot them again."""
+    hosts = list(context.cluster.hosts)
+    context.log(f"{', '.join(hosts)} lose power at once, and boot again")
+    context.mark_start()
+    with shared.outage(context.cluster):
+        is_real = power.cycle(context.lab, hosts)
+    context.mark_end()
+    if not is_real:
+        raise DeployError(
+            "the power cut proves nothing: a file that was written just before it has survived, so another"
+            " program has flushed all disks of this machine",
+            next_step="rerun the drill",
+        )
+    yield
 
 
 def broker_host_stopped(context: FaultContext) -> AbstractContextManager[None]:

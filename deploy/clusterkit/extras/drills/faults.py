@@ -15,6 +15,8 @@ from clusterkit.extras.drills import (
     paused_queues,
     scheduler_checks,
 )
+from clusterkit.extras.lab import power
+from clusterkit.extras.lab.machines import Lab
 from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.errors import BadInputError
 
@@ -32,6 +34,14 @@ _MAJORITY: Final = 3
 
 def _on_lab(cluster: Cluster) -> str:
     return "" if context.is_lab(cluster) else "only a lab's hosts can be stopped and started from here"
+
+
+def _disks_on_lab(cluster: Cluster) -> str:
+    if obstacle := _on_lab(cluster):
+        return obstacle
+    if all(power.has_disk(Lab(cluster.name, cluster.root), host) for host in cluster.hosts):
+        return ""
+    return "needs running hosts with their own disks, which a new lab gets on a machine with loop devices"
 
 
 def _schedulers_on_lab(cluster: Cluster) -> str:
@@ -149,6 +159,13 @@ class Fault(Enum):
         fault_actions.worker_host_off,
         lasts=20,
         obstacle=lambda cluster: _on_lab(cluster) or _worker_hosts(cluster),
+    )
+    POWER_CUT = Spec(
+        "power-cut",
+        "all hosts lose power at once, and with it the data that they have not flushed",
+        "the cluster returns without a command; confirmed tasks and stored results survive",
+        fault_actions.power_cut,
+        obstacle=_disks_on_lab,
     )
     BROKER_NODE = Spec(
         "broker-killed",

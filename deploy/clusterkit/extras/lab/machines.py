@@ -42,6 +42,8 @@ _BOOTS_SYSTEMD: Final = (
     "--cap-add=SYS_PTRACE",
     *("--security-opt=seccomp=unconfined", "--security-opt=apparmor=unconfined"),
     *("--tmpfs=/run", "--tmpfs=/run/lock", "--tmpfs=/tmp:exec"),
+    # Loop devices and their control device, for the host's disk (labinit).
+    *("--device-cgroup-rule=b 7:* rwm", "--device-cgroup-rule=c 10:237 rwm"),
 )
 
 
