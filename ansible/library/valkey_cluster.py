@@ -292,6 +292,8 @@ class Cluster:
             raise NotReadyError(f"the server's master is {master}, and Sentinel's is {state['ip']}")
         if info["role"] != "master" and info["master_link_status"] != "up":
             raise NotReadyError(f"the server has not synchronized with its master {master} yet")
+        if info.get("slave_priority") == "0":  # start.sh raises it
+            raise NotReadyError("the server has not saved its master's data yet, so it cannot be promoted")
         known = self._known("a Sentinel", sentinels, self.others)
         known |= self._known("a replica", replicas, set(self.options["addresses"]) - {master})
         if known - set(self.options["addresses"]):
@@ -372,6 +374,7 @@ class Cluster:
         if self._master() == self.address:
             if "master" not in self.updated:  # do not pause writes for a replica that cannot catch up
                 self._require_replicas(caught_up=False)
+                self._require_candidate()
             self.server.execute(("CLIENT", "PAUSE", _WRITE_PAUSE_MS, "WRITE"))
             self._require_replicas(caught_up=True)
             try:
@@ -417,6 +420,12 @@ class Cluster:
                 f"the master cannot move while a replica is not in sync: {', '.join(behind)}."
                 " Check the log of that replica"
             )
+
+    def _require_candidate(self) -> None:
+        """Raise NotReadyError until Sentinel may promote a replica. It reads their priorities every 10 s."""
+        [replicas] = self.sentinel.execute(("SENTINEL", "REPLICAS", self.name))
+        if all(pairs(replica).get("slave-priority") == "0" for replica in replicas):
+            raise NotReadyError("the local Sentinel knows no replica that it may promote yet")
 
     def _master(self) -> str:
         [(master, _)] = self.sentinel.execute(("SENTINEL", "GET-MASTER-ADDR-BY-NAME", self.name))

@@ -1,7 +1,7 @@
 ---
 # Reads the service logs of each host. They are registered as service_read_logs.
 - name: Logs
-  hosts: all
+  hosts: "{{ log_hosts | default('all') }}"
   gather_facts: false
   tasks:
     - name: Query the host

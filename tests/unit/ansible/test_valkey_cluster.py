@@ -301,6 +301,26 @@ def test_waits_for_replica_to_synchronize(
     assert run_module(sentinel)["master"] == THERE
 
 
+def test_waits_until_a_replica_can_be_promoted(
+    run_module: Call, server: Fake, sentinel: Fake, directory: Path
+) -> None:
+    sentinel.answers["SENTINEL MASTER results"] = state(THERE)
+    replica = {"role": "slave", "master_host": THERE, "master_link_status": "up", "slave_priority": "0"}
+    server.answers["INFO"] = info(directory, **replica)
+    assert "it cannot be promoted" in run_module(sentinel)["msg"]
+
+
+def test_pauses_no_writes_until_sentinel_may_promote_a_replica(
+    run_module: Call, server: Fake, sentinel: Fake
+) -> None:
+    replicas = "".join(f"slave{n}:ip={ip},offset=9,lag=0\r\n" for n, ip in enumerate((THERE, ELSEWHERE)))
+    server.answers = {"INFO replication": f"master_repl_offset:9\r\n{replicas}", **server.answers}
+    sentinel.answers["SENTINEL GET-MASTER-ADDR-BY-NAME"] = [HERE, 1]
+    sentinel.answers["SENTINEL REPLICAS"] = [state(ip) | {"slave-priority": "0"} for ip in (THERE, ELSEWHERE)]
+    assert "no replica that it may promote" in run_module(sentinel, state="replica")["msg"]
+    assert not [command for command in server.received if command.startswith("CLIENT PAUSE")]
+
+
 def test_resets_sentinel_to_forget_removed_host(run_module: Call, sentinel: Fake) -> None:
     three = [state(THERE), state(ELSEWHERE), state("127.0.0.9", flags="s_down")]
     sentinel.answers["SENTINEL SENTINELS"] = Turns([three, three[:2]])

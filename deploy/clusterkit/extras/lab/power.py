@@ -73,7 +73,7 @@ def boot(lab: Lab, hosts: Sequence[str]) -> None:
 
 
 def has_lost(lab: Lab, hosts: Sequence[str], text: str) -> bool:
-    """Return whether all ``hosts`` have lost the ``text`` that `cut` returned. If not, the cut proves nothing."""
+    """Return whether all ``hosts`` have lost the ``text`` from `cut`. If not, the cut proves nothing."""
     command = f"touch {_UNFLUSHED} && cat {_UNFLUSHED} && rm {_UNFLUSHED}"
     return not any(text in docker("exec", lab.container(host), "sh", "-c", command) for host in hosts)
 

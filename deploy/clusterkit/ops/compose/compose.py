@@ -177,7 +177,7 @@ def status_of(cluster: Cluster) -> Status:
         NoClusterError: The project has never been started.
     """
     project = current(cluster)
-    return checks.status_of(project.cluster, lambda: Hosts(services(project)))
+    return checks.status_of(project.cluster, lambda: Hosts(services(project)), read_logs=read_logs)
 
 
 def current(cluster: Cluster) -> Project:

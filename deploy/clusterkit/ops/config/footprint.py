@@ -24,7 +24,7 @@ _MANAGED: Final = (
 )
 #: Excluded names: files that the services write themselves, and the many files of a release.
 _EXCLUDED: Final = (
-    *("data*", "log", "state", "run", "tmp", "appendonlydir", "*.rdb", "*.aof", "valkey.conf"),
+    *("data*", "log", "state", "run", "tmp", "appendonlydir*", "*.rdb", "*.aof", "valkey.conf"),
     *("sentinel.conf", "supervisord.pid", "supervisord.sock*", "wheels", "venv", "python-3.*"),
 )
 #: The installed files of the current release, of Flower and of a shipped interpreter. They share one line.

@@ -123,8 +123,8 @@ _ROLES: Final = (
     ),
     ResultAcl(
         "replication",
-        "A replica connecting to its master",
-        "+ping +psync +replconf",
+        "A replica connecting to its master, and a restarted server allowing its own promotion",
+        "+ping +psync +replconf +info +config|set",
     ),
     ResultAcl(
         "sentinel",

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import time
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from clusterkit.ops.health import probes, status
     from clusterkit.ops.health.models import Hosts, ServiceStatus
     from clusterkit.ops.inventory.model import Cluster
+    from clusterkit.ops.remote import logs
     from clusterkit.runtime.contract.manifest import Manifest
 
 #: Name of the last phase of a deployment.
@@ -88,18 +90,20 @@ def status_of(
     *,
     deadline: float = STATUS_DEADLINE,
     report: Callable[[str], None] = lambda _: None,
+    read_logs: logs.Fetch | None = None,
 ) -> status.Status:
     """Return the status of ``cluster``. Components that time out are tried again for ``deadline`` seconds.
 
-    ``query_hosts``, if given, is called instead of Ansible to list the services. Docker Compose needs this.
+    ``query_hosts`` and ``read_logs``, if given, are called instead of Ansible. Docker Compose needs this.
 
     Raises:
         NoClusterError: the cluster was never deployed.
     """
-    from clusterkit.ops.health import facts, status
+    from clusterkit.ops.health import facts, status, store_problems
 
     hosts = query_hosts or partial(_hosts, cluster, TIMEOUT)
-    return status.judge(facts.query(cluster, hosts, deadline=deadline, report=report))
+    state = facts.query(cluster, hosts, deadline=deadline, report=report)
+    return status.judge(replace(state, store_damage=store_problems.find_damage(state, read_logs)))
 
 
 def of_servers(cluster: Cluster, *, own: bool, probe: bool = False) -> Report:

@@ -121,6 +121,8 @@ class Facts:
     """The `INFO` of the result store's master."""
     store_forecast: forecast.Forecast = field(default_factory=forecast.Forecast)
     store_master: str = ""
+    store_damage: dict[str, str] = field(default_factory=dict)
+    """Store host -> the log line with which its server last refused its files. Only for the status."""
     schedule_problems: tuple[Finding, ...] = ()
     scheduler_export: str = ""
     """The `NodeFile.digest` of the external scheduler that was last active."""
@@ -395,7 +397,7 @@ def _query_store(cluster: Cluster, store: Any, *, doctor: bool) -> Response:
             "store_master": session.master_of(cluster, store) if cluster.sentinel else "",
             "schedule_problems": tuple(schedule_problems.check(cluster, store)),
             "store_checks": store_checks.check(
-                cluster, store, existing.recorded(cluster).store_replicas
+                cluster, store, existing.recorded(cluster).store_replicas, doctor=doctor
             ).checks,
             "recent_hangs": hangs.read(store),
             "failed_runs": timetable.failures(store),

@@ -138,6 +138,8 @@ class _Jobs:
         faults = []
         if own["run_id"] != of_master["run_id"] and self._address(host) not in replicas_in_sync(of_master):
             faults.append("it is not in sync with the master, so a failover to it would lose results")
+        elif own.get("slave_priority") == 0:
+            faults.append("it has `replica-priority` 0, so Sentinel cannot promote it")
         program, masters = ("Valkey" if "valkey_version" in info else "Redis" for info in (own, of_master))
         if program != masters:
             faults.append(f"it is {program} and the master is {masters} (first read {MIXED_STORES_GUIDE})")

@@ -117,6 +117,7 @@ def judge(facts: Facts) -> Status:
         name: stats.get("clusterkit_export", "") for name, stats in facts.workers.get("stats", {}).items()
     }
     findings = [
+        *store_problems.of_damage(facts),  # before its effects, whose advice would not help
         *problems.of_unreachable(cluster, hosts.services, facts.errors),
         *store_problems.for_status(facts),  # before the stalls that a full store causes
         *(() if "brokers" in facts.unknown else problems.of_brokers(cluster, facts.brokers, hosts.services)),

@@ -1,13 +1,15 @@
-"""Report a result store that is full or will be, in the same words for the status and the doctor."""
+"""Report a result store that is damaged, full or filling, in the same words for status and doctor."""
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.config.sizes import MIB
 from clusterkit.ops.health import problems
 from clusterkit.ops.health.findings import Finding, Severity
+from clusterkit.ops.remote import logs
 from clusterkit.runtime._util.durations import duration
 
 if TYPE_CHECKING:
@@ -16,6 +18,73 @@ if TYPE_CHECKING:
 #: A full store's usage hovers just below its limit, as results expire and clients disconnect.
 _FULL: Final = 0.99
 _NEARLY_FULL: Final = 0.8
+#: How Valkey 8 and 9 and Redis 7 and 8 refuse a damaged file (aof.c, rdb.c), and how they end a start.
+_REFUSAL: Final = re.compile(
+    r"(?:Bad file format|Unknown command .*|Unexpected end of file) reading the append only file [\w.-]*\w"
+    r"|Error reading the RDB base file [\w.-]*\w|The append log file \S+ doesn't exist"
+    r"|FATAL AOF MANIFEST FILE ERROR|Internal error in RDB reading.*|Duplicated key found in RDB file"
+)
+_READY: Final = "Ready to accept connections"
+#: Log lines to search. A damaged snapshot can end the server with a crash report of about 400.
+_LOG_LINES: Final = 1_000
+
+
+def find_damage(facts: Facts, read_logs: logs.Fetch | None = None) -> dict[str, str]:
+    """Return host -> log line, for each store that has refused its files since it last served.
+
+    Logs are read only if a store is failing. A log that cannot be read adds nothing to that store's problem.
+    """
+    cluster = facts.cluster
+    # A large store runs for a long time before it reaches the damage.
+    is_failing = "results" in facts.errors or any("service valkey " in job.what for job in facts.failed_jobs)
+    healthy_states = {"stopped", "missing"} if is_failing else {"stopped", "missing", "running"}
+    suspects = {
+        service.host: service.name
+        for service in facts.hosts.services
+        if service.host in cluster.group("results")
+        and service.name in {"valkey", service.host}  # with Compose, a server has its host's name
+        and service.state not in healthy_states
+    }
+    damage = {}
+    for host, lines in logs.last_lines(cluster, suspects, _LOG_LINES, read_logs).items():
+        if refusal := _REFUSAL.search("\n".join(lines).rpartition(_READY)[2]):
+            damage[host] = refusal[0]
+    return damage
+
+
+def of_damage(facts: Facts) -> list[Finding]:
+    """Return a problem for each store that cannot start, with the remedy that loses the least data."""
+    return [
+        Finding(
+            f"the result store on {host} cannot start, because a file is damaged ({line})",
+            f"{_damage_remedy(facts, host)} (docs/troubleshooting.md#a-damaged-result-store)",
+        )
+        for host, line in facts.store_damage.items()
+    ]
+
+
+def _damage_remedy(facts: Facts, host: str) -> str:
+    cluster = facts.cluster
+    folder = f"{cluster.home}/valkey/appendonlydir"
+    move = f"mv {folder} {folder}.{int(facts.now)}"
+    if cluster.service_backend == "compose":
+        move = f"docker compose --env-file {cluster.state_dir}/compose.env run --rm {host} {move}"
+    move = f"run `sudo {move}` on {host}" if cluster.on_hosts else f"run `{move}`"
+    if facts.store_master not in {"", host}:
+        return f"{move}; it then copies the data of the master {facts.store_master}"
+    intact = [other for other in cluster.group("results") if other not in facts.store_damage]
+    if intact:
+        # As an empty master, it would erase the replicas.
+        return (
+            "do not move its files while there is no master. If this lasts more than a minute, run"
+            f" `sudo {cluster.home}/bin/valkey-cli config set replica-priority 100` on {' and '.join(intact)}"
+            " to promote a replica, then check the status again"
+        )
+    return (
+        f"there is no intact replica. If 1.0.0rc2 deployed this store, `{problems.up(cluster)}` repairs the"
+        f" effect of a power cut. Otherwise, salvage the data before the damage as the guide shows, or {move}"
+        f" to start without results, revokes and the schedule's changes; then run `{problems.up(cluster)}`"
+    )
 
 
 def _usage(facts: Facts) -> float:

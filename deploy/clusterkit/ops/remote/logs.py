@@ -6,6 +6,7 @@ import itertools
 import json
 import time
 from datetime import datetime
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from celery import states
@@ -17,7 +18,7 @@ from clusterkit.runtime._util.suggest import did_you_mean
 from clusterkit.runtime.errors import BadInputError, ClusterUnreachableError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from rich.console import Console
 
@@ -95,6 +96,22 @@ def show_task(  # noqa: PLR0913 - options by name
     _raise_if_incomplete(cluster, outcome)
 
 
+def last_lines(
+    cluster: Cluster, services: Mapping[str, str], count: int, fetch: Fetch | None = None
+) -> dict[str, list[str]]:
+    """Return the last ``count`` log lines by host. ``services`` maps each host to the same service's name.
+
+    A host that does not answer is left out.
+    """
+    if not services:
+        return {}
+    read = fetch or partial(_fetch, hosts=list(services))
+    results = read(cluster, next(iter(services.values())), count, {}, "").of(playbook.Task.READ_LOGS)
+    return {
+        host: [line for log in result["logs"] for line in log["lines"]] for host, result in results.items()
+    }
+
+
 def _raise_if_incomplete(cluster: Cluster, outcome: playbook.Outcome) -> None:
     if hosts := sorted({failure.host for failure in outcome.failures}):
         raise ClusterUnreachableError(
@@ -105,10 +122,17 @@ def _raise_if_incomplete(cluster: Cluster, outcome: playbook.Outcome) -> None:
         )
 
 
-def _fetch(
-    cluster: Cluster, service: str, lines: int, cursors: dict[str, dict[str, str]], task_id: str
+def _fetch(  # noqa: PLR0913 - `Fetch`, and an option
+    cluster: Cluster,
+    service: str,
+    lines: int,
+    cursors: dict[str, dict[str, str]],
+    task_id: str,
+    *,
+    hosts: Sequence[str] = ("all",),
 ) -> playbook.Outcome:
     variables = {
+        "log_hosts": list(hosts),
         "service_names": [service] if service else [],
         "service_log_lines": lines,
         "service_log_cursors": cursors,

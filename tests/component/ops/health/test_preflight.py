@@ -21,6 +21,7 @@ from clusterkit.ops.config import topology
 from clusterkit.ops.health import checks, facts
 from clusterkit.ops.health.models import Hosts
 from clusterkit.ops.health.preflight import broker, probes
+from clusterkit.ops.health.preflight import store as store_checks
 from clusterkit.ops.health.preflight.report import Check
 from clusterkit.ops.remote import session
 from clusterkit.ops.remote.management import Broker
@@ -180,6 +181,34 @@ def test_status_reports_what_is_set_later(live: LiveCluster) -> None:
             found.problems,
         )
         assert what not in str(found.blockers)
+
+
+def test_reports_a_store_that_confirms_writes_before_they_are_on_disk(live: LiveCluster) -> None:
+    existing = live.model.model_copy(update={"result_url": "redis://store"})
+    opted_out = live.model.model_copy(update={"valkey_settings": {"appendfsync": "everysec"}})
+    with session.store(live.model) as store:
+
+        def verdicts() -> list[str]:
+            reports = (
+                store_checks.check(model, store, 0, doctor=True)
+                for model in (existing, live.model, opted_out)
+            )
+            return [
+                check.verdict
+                for report in reports
+                for check in report.checks
+                if check.name == "store-restart"
+            ]
+
+        assert verdicts() == ["holds"] * 3
+        store.config_set("appendfsync", "everysec")
+        try:
+            assert verdicts() == ["weaker", "weaker", "holds"]
+            store.acl_setuser("operator", enabled=True, commands=["-config"])
+            assert verdicts() == ["unknown"] * 3
+        finally:
+            store.acl_setuser("operator", enabled=True, categories=["+@all"])
+            store.config_set("appendfsync", "always")
 
 
 def test_refuses_lavinmq() -> None:

@@ -98,7 +98,7 @@ class Pipeline(contextlib.AbstractContextManager["Pipeline"], list[object]):
         pass
 
     def execute_command(self, *_: object) -> None:
-        self.append({"maxmemory_policy": "noeviction", "aof_enabled": 1})
+        self.append({"maxmemory_policy": "noeviction", "aof_enabled": 1, "appendfsync": "always"})
 
     def execute(self, **_: object) -> list[object]:
         return self

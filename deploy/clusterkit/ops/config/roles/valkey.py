@@ -6,7 +6,9 @@ The role elects the first master among the hosts, so it runs on all of them or o
 from __future__ import annotations
 
 import hashlib
+import sys
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.config import result_acl, sizes
@@ -96,11 +98,16 @@ def _service_set(
         passwords=passwords,
         hashes={user: hashlib.sha256(password.encode()).hexdigest() for user, password in logins.items()},
         programs=_programs(cluster),
+        # Like supervisord, on this machine. Hosts and the image have the distribution's.
+        python=Path(sys.executable).with_name("python3")
+        if cluster.service_backend == "supervisor"
+        else "/usr/bin/python3",
     )
     settings = shapes.with_settings(render("valkey.conf.j2"), _own_settings(cluster))
     start = render("start.sh.j2")
     # The size has its own file, which the module `valkey_cluster` applies without a restart.
     texts = {"settings.conf": settings, "memory.conf": f"maxmemory {size}mb\n", "start.sh": start}
+    texts["trim_aof.py"] = shapes.static_file("valkey", "trim_aof.py")
     texts["users.acl"] = render("users.acl.j2", users={user: acl.rules for user, acl in acls.items()})
     directories: list[Directory] = [
         {"path": f"{cluster.home}/bin", "owner": "root", "mode": "0755"},

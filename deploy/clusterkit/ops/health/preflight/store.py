@@ -1,4 +1,4 @@
-"""Check the result store with `INFO` and ordinary commands, because providers deny `CONFIG` and `ACL`."""
+"""Check the result store with `INFO` and ordinary commands where possible: providers deny `CONFIG`."""
 
 from __future__ import annotations
 
@@ -59,11 +59,11 @@ def is_sharded(error: BaseException | None) -> bool:
     )
 
 
-def check(cluster: Cluster, store: Redis, replicas: int | None) -> Report:
+def check(cluster: Cluster, store: Redis, replicas: int | None, *, doctor: bool = False) -> Report:
     """Check the settings that can change while the cluster runs.
 
     ``replicas`` is the number that the cluster's processes wait for. If it is None, find that number, and
-    also report what the store cannot promise.
+    also report what the store cannot promise. For the ``doctor``, always check that its writes are durable.
 
     Raises:
         redis.exceptions.RedisError: the store does not answer.
@@ -82,12 +82,13 @@ def check(cluster: Cluster, store: Redis, replicas: int | None) -> Report:
         ),
     )
     if cluster.own_store:  # `jobs` checks its replicas
-        return Report((*checks, _persistence(cluster, info)))
+        return Report((*checks, _persistence(cluster, store, info)))
     if replicas is not None:
-        return Report((*checks, *_changed_replicas(cluster, info, replicas)))
+        persistence = [_persistence(cluster, store, info)] if doctor else []
+        return Report((*checks, *persistence, *_changed_replicas(cluster, info, replicas)))
     replicas, failover = _failover(store, info)
     return Report(
-        (*checks, _persistence(cluster, info), failover, _own_database(store)), store_replicas=replicas
+        (*checks, _persistence(cluster, store, info), failover, _own_database(store)), store_replicas=replicas
     )
 
 
@@ -140,10 +141,10 @@ def _of_replies(name: str, commands: tuple[tuple[Any, ...], ...], replies: list[
     return Check(name, Verdict.HOLDS, f"the result store {ability}")
 
 
-def _persistence(cluster: Cluster, info: dict[str, Any]) -> Check:
+def _persistence(cluster: Cluster, store: Redis, info: dict[str, Any]) -> Check:
     enabled, fix = info.get("aof_enabled"), _setting(cluster, "appendonly", "yes")
     if enabled:
-        return Check("store-restart", Verdict.HOLDS, "the result store has an append-only file")
+        return _flushes(cluster, store)
     if enabled is None:
         return Check(
             "store-restart", Verdict.UNKNOWN, "INFO does not say whether results are saved to disk", fix
@@ -153,6 +154,25 @@ def _persistence(cluster: Cluster, info: dict[str, Any]) -> Check:
     )
     # Some providers offer only replicas and snapshots.
     return Check("store-restart", Verdict.REFUSED if cluster.own_store else Verdict.WEAKER, what, fix)
+
+
+def _flushes(cluster: Cluster, store: Redis) -> Check:
+    """Check that a store with an append-only file flushes it before it confirms a write."""
+    name, fix = "store-restart", _setting(cluster, "appendfsync", "always")
+    (reply,) = _replies(store, ("CONFIG GET", "appendfsync"))
+    policy = reply.get("appendfsync") if isinstance(reply, dict) else None
+    if policy == "always":
+        return Check(name, Verdict.HOLDS, "the result store confirms a write only once it is on disk")
+    if not policy:
+        what = "the result store hides `appendfsync`, so a power cut may lose its latest writes"
+        return Check(name, Verdict.UNKNOWN, what, fix)
+    if policy == cluster.valkey_settings.get("appendfsync"):
+        return Check(name, Verdict.HOLDS, f"the result store has the inventory's `appendfsync` {policy}")
+    what = (
+        f"the result store confirms writes before they are on disk (`appendfsync` {policy}), so a power cut"
+        " loses its latest results, revokes and chord counts"
+    )
+    return Check(name, Verdict.WEAKER, what, fix)
 
 
 def _own_database(store: Redis) -> Check:

@@ -46,7 +46,8 @@ def test_start_script_combines_kit_settings_with_saved_replication_state(
     program.write_text('#!/bin/sh\necho "$@"\n')
     program.chmod(0o700)
     programs = [str(tmp_path / "not-installed"), str(program)]
-    script.write_text(render("valkey", "start.sh.j2", directory=str(tmp_path), programs=programs))
+    variables = {"directory": str(tmp_path), "programs": programs, "python": "true", "replicated": False}
+    script.write_text(render("valkey", "start.sh.j2", **variables))
     (file.parent / "settings.conf").write_text("maxmemory 1gb\n")
     if written:
         file.write_text(WRITTEN[file.name])
@@ -65,6 +66,7 @@ def test_scripts_run_the_first_installed_server_and_its_client(tmp_path: Path, i
     variables = {
         "programs": [f"{tmp_path}/valkey-server", f"{tmp_path}/redis-server"],
         "directory": str(tmp_path),
+        "python": "true",
         "address": "127.0.0.1",
         "ports": {"results": 6379},
         "passwords": {"operator": "secret"},

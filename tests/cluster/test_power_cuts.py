@@ -1,0 +1,118 @@
+"""Power cuts at awkward moments, and damaged files of the store. `test_scenario.py` has the gate's cut."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import uuid
+from collections.abc import Iterator
+
+import labapp
+import powercut
+import pytest
+from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, eventually
+from labcluster import LAB, LabCluster, new_lab
+
+from clusterkit.extras.lab import power
+from clusterkit.extras.lab.machines import Lab
+from clusterkit.ops.remote import session
+from clusterkit.runtime import client
+
+FOLDER = "/opt/clusterkit/valkey/appendonlydir"
+
+
+@pytest.fixture(scope="module")
+def single() -> Iterator[LabCluster]:
+    """The example app on one host."""
+    with new_lab(f"{LAB}-single", 1) as lab:
+        lab.up()
+        yield lab
+
+
+@pytest.mark.parametrize("number", range(5))
+def test_three_hosts_return_from_a_cut(cluster: LabCluster, number: int) -> None:
+    powercut.cut(cluster)
+
+
+@pytest.mark.parametrize("command", ["release", "up"])
+@pytest.mark.parametrize("number", range(2))
+def test_a_release_survives_a_cut_just_after_its_command(
+    cluster: LabCluster, command: str, number: int
+) -> None:
+    version = uuid.uuid4().hex
+    labapp.new_version(cluster, version)
+    powercut.cut(cluster, before=lambda: cluster.make(f"cluster-{command}"))
+    assert client.wait(cluster.producer().send_task("ledger.app.spare"), timeout=WAIT_TIMEOUT) == version
+
+
+def test_one_up_finishes_a_release_that_a_cut_has_interrupted(cluster: LabCluster) -> None:
+    version = uuid.uuid4().hex
+    labapp.new_version(cluster, version)
+    command = [str(BIN / "clusterkit"), "cluster", "release", "--cluster", str(cluster.directory)]
+    releases: list[subprocess.Popen[bytes]] = []
+
+    def nodes() -> set[str]:
+        return {cluster.unit(host, "cpu") + host for host in cluster.model.group("workers")}
+
+    def release_to_one_host() -> None:
+        old = nodes()
+        releases.append(subprocess.Popen(command, cwd=ROOT, env=ENVIRONMENT))
+        eventually(lambda: nodes() - old, what="a host has a new node", needs=releases[-1:])
+
+    def finish() -> None:
+        releases[-1].wait(WAIT_TIMEOUT)
+        cluster.up()
+        cluster.healthy()
+
+    powercut.cut(cluster, before=release_to_one_host, then=finish)
+    assert client.wait(cluster.producer().send_task("ledger.app.spare"), timeout=WAIT_TIMEOUT) == version
+
+
+def damage_store(cluster: LabCluster, host: str) -> None:
+    """Overwrite the middle of the store's append-only file with zeros."""
+    size = '$(stat -c %s "$file")'
+    overwrite = f'dd if=/dev/zero of="$file" bs=1 count=2000 seek=$(({size} / 2)) conv=notrunc,fsync'
+    cluster.on(host, f"file=$(ls -t {FOLDER}/*.incr.aof | head -1) && {overwrite}")
+
+
+def advice(cluster: LabCluster, words: str) -> str:
+    """Wait for a problem with a damaged file that has ``words``, and return its command for root."""
+
+    def commands() -> list[str]:
+        damaged = (problem for problem in cluster.status()["problems"] if "a file is damaged" in problem)
+        return [re.findall(r"`sudo (.+?)`", problem)[0] for problem in damaged if words in problem]
+
+    command: str = eventually(commands, what=f"a problem: {words}", cluster=cluster, every=1)[0]
+    return command
+
+
+def test_the_advice_for_a_damaged_master_keeps_the_results(cluster: LabCluster) -> None:
+    ledger, hosts = powercut.Ledger(cluster), list(cluster.model.hosts)
+    with ledger.sending():
+        pass
+    master = session.store_master(cluster.model)
+    damage_store(cluster, master)
+    power.cycle(Lab(cluster.name, ROOT), hosts)
+    promote = advice(cluster, "to promote a replica")
+    for host in set(hosts) - {master}:
+        cluster.on(host, promote)
+    cluster.on(master, advice(cluster, "copies the data of the master"))
+    cluster.healthy()
+    ledger.check()
+
+
+def test_drill_loses_no_task(cluster: LabCluster) -> None:
+    cluster.drill("power-cut")
+
+
+@pytest.mark.parametrize("number", range(3))
+def test_one_host_returns_from_a_cut(single: LabCluster, number: int) -> None:
+    powercut.cut(single)
+
+
+def test_the_advice_for_a_damaged_single_store_restores_the_cluster(single: LabCluster) -> None:
+    damage_store(single, "h1")
+    single.on("h1", "systemctl restart clusterkit-valkey")
+    single.on("h1", advice(single, "there is no intact replica"))
+    single.up()
+    single.healthy()

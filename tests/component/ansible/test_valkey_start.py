@@ -1,0 +1,182 @@
+"""The role's start script, with real servers whose files a power cut or a failing disk has damaged."""
+
+from __future__ import annotations
+
+import contextlib
+import subprocess
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import redis
+import resultstore
+from ports import free_ports
+from resultstore import ADDRESSES, PASSWORD, wait_until
+
+from clusterkit.ops.config import result_acl
+from clusterkit.ops.config.roles import shapes
+from clusterkit.ops.health import store_problems
+from clusterkit.ops.health.facts import Facts
+from clusterkit.ops.health.models import Hosts, ServiceStatus
+from clusterkit.ops.remote.playbook import Outcome, Task
+
+#: More zeros than a block, as after a large write.
+UNWRITTEN = bytes(5_000)
+
+
+@dataclass
+class Server:
+    """A server in ``directory``, with the role's files. ``master`` is None if the store has no replicas."""
+
+    directory: Path
+    address: str = ADDRESSES[0]
+    port: int = field(default_factory=lambda: free_ports(1)[0])
+    master: str | None = None
+
+    def __post_init__(self) -> None:
+        users = {acl.role: acl.rules for acl in result_acl.matrix(resultstore.CLUSTER)}
+        variables = {
+            "directory": str(self.directory),
+            "address": self.address,
+            "ports": {"results": self.port},
+            "tls": False,
+            "replicated": self.master is not None,
+            "replica_buffer": 64,
+            "passwords": dict.fromkeys(users, PASSWORD),
+            "programs": [resultstore.program()],
+            "python": sys.executable,
+        }
+        texts = {
+            "settings.conf": shapes.render("valkey", "valkey.conf.j2", **variables),
+            "start.sh": shapes.render("valkey", "start.sh.j2", **variables),
+            "trim_aof.py": shapes.static_file("valkey", "trim_aof.py"),
+            "memory.conf": "",
+            "users.acl": "\n".join(
+                [resultstore.DEFAULT_USER, *(f"user {name} on >{PASSWORD} {users[name]}" for name in users)]
+            ),
+        }
+        if self.master not in {None, self.address}:
+            texts["valkey.conf"] = f"replicaof {self.master} {self.port}\n"
+        self.directory.mkdir(exist_ok=True)
+        for name, text in texts.items():
+            (self.directory / name).write_text(text)
+
+    @property
+    def command(self) -> list[str]:
+        return ["/bin/sh", str(self.directory / "start.sh"), "server"]
+
+    @property
+    def file(self) -> Path:
+        """The file that the server appends to."""
+        return max(self.directory.glob("appendonlydir/*.incr.aof"))
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[Any]:
+        """Yield a client of the server, and kill the server after the block."""
+        client = redis.Redis(self.address, self.port, username="operator", password=PASSWORD)
+        with (
+            (self.directory / "log").open("w") as log,
+            subprocess.Popen(self.command, stdout=log, stderr=log) as process,
+        ):
+            try:
+                wait_until("the server answers", client.ping, needs=[process])
+                yield client
+            finally:
+                process.kill()
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> Server:
+    """A stopped server with 100 keys, whose values end in zero bytes."""
+    server = Server(tmp_path)
+    with server.running() as client:
+        assert client.config_get("appendfsync") == {"appendfsync": "always"}
+        for number in range(100):
+            client.pipeline().set(number, b"value\r\n\0\0").expire(number, 3_600).execute()
+    return server
+
+
+@pytest.mark.parametrize(
+    "incomplete",
+    [
+        b"",
+        b"*3\r",
+        b"*3\r\n$3\r\nSET\r\n$3\r\nnew\r\n$4",
+        b"*3\r\n$3\r\nSET\r\n$3\r\nnew\r\n$40\r\nhalf of it",
+        b"*1\r\n$5\r\nMULTI\r\n*3\r\n$3\r\nSET\r\n$3\r\nnew\r\n$1\r\n1\r\n",
+    ],
+    ids=["idle", "count", "length", "value", "transaction"],
+)
+def test_starts_after_trimming_an_unwritten_end_and_keeps_that_end(server: Server, incomplete: bytes) -> None:
+    complete = server.file.read_bytes()
+    server.file.write_bytes(complete + incomplete + UNWRITTEN)
+    with server.running() as client:
+        assert (client.dbsize(), client.get(99)) == (100, b"value\r\n\0\0")
+    (kept,) = server.directory.glob("trimmed-*.aof")
+    assert kept.read_bytes() == incomplete + UNWRITTEN
+    assert server.file.read_bytes() == complete
+    assert f"bytes to {kept}" in (server.directory / "log").read_text()
+
+
+def problems_with(log: str) -> list[str]:
+    """Return the status's problems with damaged files, for a restarting store with this ``log``."""
+    cluster = resultstore.CLUSTER
+    (host,) = cluster.hosts
+    facts = Facts(cluster, 0, Hosts((ServiceStatus(host, "valkey", "backoff", 0, 0),)))
+    outcome = Outcome({Task.READ_LOGS: {host: {"logs": [{"lines": log.splitlines()}]}}}, [])
+    damage = store_problems.find_damage(facts, lambda *_: outcome)
+    return [str(problem) for problem in store_problems.of_damage(replace(facts, store_damage=damage))]
+
+
+@pytest.mark.parametrize(
+    ("pattern", "end", "named"),
+    [
+        ("*.incr.aof", b"", "appendonly.aof.1.incr.aof"),
+        ("*.incr.aof", UNWRITTEN, "appendonly.aof.1.incr.aof"),
+        ("*.base.rdb", b"", "RDB CRC error"),
+        ("*.manifest", b"", "MANIFEST"),
+    ],
+    ids=["commands", "commands-and-unwritten-end", "snapshot", "manifest"],
+)
+def test_a_file_with_damage_in_its_middle_is_left_as_it_is_and_named(
+    server: Server, pattern: str, end: bytes, named: str
+) -> None:
+    served = (server.directory / "log").read_text()
+    (file,) = server.directory.glob(f"appendonlydir/{pattern}")
+    intact = file.read_bytes()
+    middle, length = len(intact) // 2, len(intact) // 4
+    damaged = intact[:middle] + bytes(length) + intact[middle + length :] + end
+    if file.suffix == ".rdb":  # only its checksum, which the server refuses in an orderly way
+        damaged = intact[:-8] + b"12345678"
+    file.write_bytes(damaged)
+    done = subprocess.run(
+        server.command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=60, check=False
+    )
+    assert done.returncode == 1
+    assert file.read_bytes() == damaged
+    assert not list(server.directory.glob("trimmed-*"))
+    (problem,) = problems_with(served + done.stdout)
+    assert named in problem
+    assert problems_with(done.stdout + served) == [], "it has been repaired since"
+
+
+def test_a_restarted_replica_cannot_be_promoted_until_it_has_the_masters_data(tmp_path: Path) -> None:
+    master = Server(tmp_path / "master", master=ADDRESSES[0])
+    replica = Server(tmp_path / "replica", ADDRESSES[1], master.port, master.address)
+
+    def priority(client: Any) -> int:
+        return int(client.config_get("replica-priority")["replica-priority"])
+
+    def start_replica_before_master() -> None:
+        with replica.running() as follower:
+            wait_until("start.sh has asked twice", lambda: follower.info()["total_connections_received"] > 2)
+            assert priority(follower) == 0
+            with master.running() as leader:
+                wait_until("both can be promoted", lambda: priority(follower) == priority(leader) == 100)
+                follower.config_rewrite()  # as Sentinel does
+
+    start_replica_before_master()
+    start_replica_before_master()
