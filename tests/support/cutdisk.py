@@ -7,7 +7,7 @@ import fcntl
 import os
 import struct
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -27,13 +27,17 @@ class Disk:
     def mount(self) -> None:
         subprocess.run(["mount", "-o", _OPTIONS, self.image, self.path], check=True)
 
-    def cut(self) -> None:
-        """Discard everything that has not been flushed, and mount the file system again."""
+    def cut(self, then: Callable[[], object] = lambda: None) -> None:
+        """Discard everything that has not been flushed, and mount the file system again.
+
+        ``then`` runs while the power is off. It must close the files that are still open.
+        """
         witness = self.path / "witness"
         witness.write_text("not flushed")
         handle = os.open(self.path, os.O_RDONLY)
         fcntl.ioctl(handle, _SHUTDOWN, struct.pack("I", _NO_LOG_FLUSH))
         os.close(handle)
+        then()
         subprocess.run(["umount", self.path], check=True)
         self.mount()
         assert not witness.exists() or not witness.read_text(), "the cut discarded nothing"
@@ -41,12 +45,12 @@ class Disk:
 
 @contextlib.contextmanager
 def mounted(folder: Path) -> Iterator[Disk]:
-    """Yield an empty file system of 1 GiB in ``folder``. Skip the test if this machine cannot mount one."""
+    """Yield an empty file system of 2 GiB in ``folder``. Skip the test if this machine cannot mount one."""
     if os.geteuid() or not Path("/dev/loop-control").exists():
         pytest.skip("needs root and loop devices")
     disk = Disk(folder)
     disk.path.mkdir()
-    subprocess.run(["mkfs.ext4", "-q", disk.image, "1G"], check=True, capture_output=True)
+    subprocess.run(["mkfs.ext4", "-q", disk.image, "2G"], check=True, capture_output=True)
     disk.mount()
     try:
         yield disk

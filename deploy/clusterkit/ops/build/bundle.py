@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.build import images
+from clusterkit.ops.common import durable
 from clusterkit.ops.common.errors import DeployError, PreflightError
 
 if TYPE_CHECKING:
@@ -106,7 +107,7 @@ def build(
             f"cannot build {what}:\n" + "\n".join(f"  {line}" for line in lines),
             next_step="build the bundle on a machine that can reach Debian's package repositories",
         )
-    return read(unfinished.rename(folder / f"{release}.tar"))
+    return read(durable.move(unfinished, folder / f"{release}.tar"))
 
 
 def read(path: Path) -> Bundle:

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Final
 
 import httpx
 
+from clusterkit.ops.common import durable
 from clusterkit.ops.common.errors import PreflightError
 
 if TYPE_CHECKING:
@@ -127,7 +128,8 @@ def install(packages: Mapping[str, str], prefix: Path, report: Callable[[str], N
             finally:
                 shutil.rmtree(work, ignore_errors=True)
             _remove_unused_plugins(prefix)
-            (prefix / _COMPLETE).touch()
+            durable.flush_tree(prefix)
+            durable.write(prefix / _COMPLETE, b"")
     except OSError as error:
         raise UnavailableError(f"cannot install conda packages into {prefix.parent}: {error}") from error
 

@@ -21,6 +21,7 @@ from typing import Final
 
 from clusterkit.ops.build import conda, relocate
 from clusterkit.ops.build.tools import run
+from clusterkit.ops.common import durable
 from clusterkit.ops.common.errors import ReleaseError
 
 #: Python version -> conda platform -> URL path of a package -> SHA-256.
@@ -59,7 +60,7 @@ class Interpreter:
             with conda.locked(path):
                 if not path.exists():
                     with tempfile.TemporaryDirectory(dir=path.parent) as work:
-                        _pack(self.packages, Path(work)).rename(path)
+                        durable.move(_pack(self.packages, Path(work)), path)
         except (conda.UnavailableError, OSError) as error:
             raise ReleaseError(
                 f"cannot get Python {self.version} from conda-forge: {error}",
@@ -83,6 +84,9 @@ class Interpreter:
                 action = f"installing Python {self.version} into {prefix}"
                 run(["tar", "-xzf", str(archive)], action, folder=prefix)
                 run([sys.executable, "-I", str(prefix / _SCRIPT.name)], action)
+                (prefix / relocate.COMPLETE).unlink()  # written before the other files are on disk
+                durable.flush_tree(prefix)
+                durable.write(prefix / relocate.COMPLETE, b"{}\n")
         return prefix / "bin" / "python3"
 
 

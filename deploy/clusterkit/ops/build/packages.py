@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from clusterkit.ops.build import interpreter, project, wheels
 from clusterkit.ops.build.tools import BACKEND_FAILURE, COMPILER_ADVICE, ToolError, run
+from clusterkit.ops.common import durable
 from clusterkit.ops.common.errors import ReleaseError
 
 if TYPE_CHECKING:
@@ -101,7 +102,7 @@ class Fetcher:
         project.hard_link(wheel, self.folder / wheel.name)
         if package.file:
             self._entry(package.file).mkdir(exist_ok=True)
-            wheel.replace(self._entry(package.file) / wheel.name)
+            durable.move(wheel, self._entry(package.file) / wheel.name)
 
     @contextlib.contextmanager
     def _scratch(self) -> Iterator[Path]:

@@ -23,6 +23,7 @@ from packaging.utils import canonicalize_name
 from clusterkit.ops.build import app_wheel, interpreter, plain_folder, wheels
 from clusterkit.ops.build.tools import run
 from clusterkit.ops.build.wheels import Target
+from clusterkit.ops.common import durable
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory.model.fields import PYTHONS
 
@@ -155,4 +156,5 @@ def _requires_python(cache: Path, requirement: str) -> str:
         except ReleaseError:  # the resolver reports the cause, or knows another index
             return ""
         path.write_text("".join(item["metadata"].get("requires_python", "") for item in installs))
+        durable.flush(path)
     return path.read_text()

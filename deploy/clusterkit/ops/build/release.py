@@ -34,7 +34,7 @@ from clusterkit.ops.build import (
 from clusterkit.ops.build.prune import prune
 from clusterkit.ops.build.resolver import Additions
 from clusterkit.ops.build.wheels import Target, own_target
-from clusterkit.ops.common import resources
+from clusterkit.ops.common import durable, resources
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.inventory import project_root
 from clusterkit.ops.state.records.releases import Record
@@ -80,7 +80,7 @@ def build(cluster: Cluster, targets: Collection[Target], report: Report = lambda
     _check_source(cluster)
     lock = resources.KIT / "requirements" / ("traces.txt" if cluster.traces else "worker.txt")
     builds = cluster.state_dir / "builds"
-    builds.mkdir(parents=True, exist_ok=True)
+    durable.make_directory(builds)
     fingerprint = [_fingerprint(cluster.app), cluster.celery_app, tree_digest(RUNTIME), _file_digest(lock)]
     additions, settings = _additions(cluster), _settings(cluster)
     fingerprint += [cluster.app.extras, *cluster.app.requirements, repr(additions), repr(settings)]
@@ -134,15 +134,21 @@ def build(cluster: Cluster, targets: Collection[Target], report: Report = lambda
             built = _release(builds, _digest([built.id, *sorted(siblings.values())]), targets)
         for target, archive in missing.items():
             wheelhouse.complete(archive, runtime.result(), kit[target].result(), runs_on[target])
-            archive.rename(built.archives[target])
+            durable.move(archive, built.archives[target])
         if missing and pinned:
-            resolved.write_text(json.dumps({"release": built.id, "beside": siblings, "app": str(app.folder)}))
-    # For a git source, the commit already identifies the sibling projects.
-    recorded = siblings if cluster.app.kind == "path" else {}
-    notes = tuple(dict.fromkeys(remarks))
-    known.write_text(json.dumps({"release": built.id, "beside": recorded, "notes": notes}))
+            _save(resolved, {"release": built.id, "beside": siblings, "app": str(app.folder)}, work)
+        # For a git source, the commit already identifies the sibling projects.
+        recorded = siblings if cluster.app.kind == "path" else {}
+        notes = tuple(dict.fromkeys(remarks))
+        _save(known, {"release": built.id, "beside": recorded, "notes": notes}, work)
     prune(builds, [entry.id for entry in Record.load(cluster).entries], built.id)
     return replace(built, remarks=notes, notes=notes)
+
+
+def _save(path: Path, entry: dict[str, object], work: Path) -> None:
+    """Write a cache entry by way of the folder ``work``, because `cluster plan` builds without the lock."""
+    (work / path.name).write_text(json.dumps(entry))
+    durable.move(work / path.name, path)
 
 
 def _pools(cluster: Cluster) -> frozenset[str]:

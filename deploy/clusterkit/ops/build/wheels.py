@@ -27,6 +27,7 @@ from packaging.utils import canonicalize_name, parse_wheel_filename
 
 from clusterkit.ops.build import interpreter
 from clusterkit.ops.build.tools import run
+from clusterkit.ops.common import durable
 from clusterkit.ops.common.errors import ReleaseError
 
 if TYPE_CHECKING:
@@ -216,6 +217,7 @@ def cached_folder(folder: Path, create: Callable[[Path], object]) -> Path:
         with tempfile.TemporaryDirectory(dir=folder.parent) as temporary:
             made = Path(temporary) / "wheels"
             create(made)
+            durable.flush_tree(made)
             try:
                 made.rename(folder)
             except OSError:

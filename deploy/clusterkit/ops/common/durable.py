@@ -58,6 +58,31 @@ def flush_tree(top: Path) -> None:
         list(pool.map(lambda number: flush(*paths[number::_THREADS]), range(_THREADS)))
 
 
+def move(source: Path, target: Path) -> Path:
+    """Flush the file ``source``, rename it to ``target`` and flush the new name. Return ``target``."""
+    flush(source)
+    source.replace(target)
+    flush(target.parent)
+    return target
+
+
+def write(path: Path, content: bytes, mode: int = 0o600) -> None:
+    """Replace ``path`` atomically and durably.
+
+    Two processes must not write one path at once, because the temporary file has a fixed name. With a fixed
+    name, the next write overwrites any temporary file that a killed process left behind.
+    """
+    partial = path.with_name(f".{path.name}.part")
+    try:
+        with os.fdopen(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode), "wb") as file:
+            os.fchmod(file.fileno(), mode)
+            file.write(content)
+        move(partial, path)
+    except BaseException:
+        partial.unlink(missing_ok=True)
+        raise
+
+
 def make_directory(path: Path, mode: int = 0o777) -> None:
     """Create ``path`` and its parents if they are missing, like `mkdir -p`, and flush the new entries."""
     missing = [folder for folder in (path, *path.parents) if not folder.is_dir()]

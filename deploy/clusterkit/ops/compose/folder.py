@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 import jinja2
 
 from clusterkit.ops.build.project import EXPORT_RECORD
-from clusterkit.ops.common import resources
+from clusterkit.ops.common import durable, resources
 from clusterkit.ops.compose import images, plan
 from clusterkit.runtime.errors import BadInputError
 
@@ -109,8 +109,7 @@ def write_own(project: Project, files: Mapping[str, bytes], debian: str) -> list
         plan.FILES_VARIABLE: ":".join(map(str, [project.folder / "compose.yaml", *project.variants])),
         "COMPOSE_PROJECT_NAME": project.name,
     }
-    project.environment_file.touch(mode=0o600)
-    project.environment_file.write_text(_env_file(variables), encoding="utf-8")
+    durable.write(project.environment_file, _env_file(variables).encode())
     return [*edited.kept, *edited.conflicts]
 
 
@@ -128,7 +127,7 @@ def edits(folder: Path, files: Mapping[str, bytes]) -> Edits:
 def write(folder: Path, files: Mapping[str, bytes], debian: str, keep: list[str] | None = None) -> None:
     """Write ``files`` except those in ``keep``, delete those that are obsolete, and record their digests."""
     obsolete = _digests(folder).keys() - files.keys()
-    (folder / SECRETS).mkdir(mode=0o700, parents=True, exist_ok=True)
+    durable.make_directory(folder / SECRETS, 0o700)
     (folder / SECRETS).chmod(0o700)
     (folder / EXPORT_RECORD).touch()  # even an interrupted export must stay out of the app's releases
     images.write_files(folder, {name: files[name] for name in files if name not in (keep or ())})

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.build import images
 from clusterkit.ops.build.wheels import Target
-from clusterkit.ops.common import resources
+from clusterkit.ops.common import durable, resources
 from clusterkit.ops.common.errors import DeployError, PreflightError, ReleaseError
 from clusterkit.ops.common.output import end_of
 from clusterkit.ops.config import routes
@@ -107,15 +107,14 @@ def write_files(folder: Path, files: Mapping[str, bytes]) -> None:
     """Write each of ``files`` atomically, unless it is unchanged. Any user of a container can read them."""
     for name, content in files.items():
         path = folder / name
+        mode = 0o755 if content.startswith(b"#!") else 0o644
         for parent in reversed(path.parents):
             if not parent.exists():
-                parent.mkdir()
+                durable.make_directory(parent)
                 parent.chmod(0o755)
         if not path.exists() or path.read_bytes() != content:
-            temporary = path.with_name(f"{path.name}.part")
-            temporary.write_bytes(content)
-            temporary.rename(path)
-        path.chmod(0o755 if content.startswith(b"#!") else 0o644)
+            durable.write(path, content, mode)
+        path.chmod(mode)
 
 
 def ensure(sources: Sources, report: Report) -> dict[str, str]:
@@ -273,4 +272,4 @@ def _fetch_compose(tool: Path, base: str) -> None:
             next_step="install docker-compose-plugin (Docker's package), or docker-compose-v2 (Ubuntu's)",
         )
     temporary.chmod(0o755)
-    temporary.rename(tool)
+    durable.move(temporary, tool)

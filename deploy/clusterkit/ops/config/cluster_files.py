@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from clusterkit.ops.common import durable
 from clusterkit.ops.config.servers import CA_FILE, RESULT_MASTER, Servers
 from clusterkit.runtime.contract.cluster_file import NODE, OWN_PRODUCERS, ClusterFile
 
@@ -116,7 +117,4 @@ def write_here(cluster: Cluster, secrets: Secrets, tasks: dict[str, str | None])
 
 def write(file: ClusterFile, path: Path) -> None:
     """Write ``file`` to ``path`` atomically, readable only by its owner."""
-    temporary = path.with_suffix(".part")
-    temporary.touch(mode=0o600)
-    temporary.write_text(json.dumps(file.to_json(), indent=1) + "\n", encoding="utf-8")
-    temporary.rename(path)
+    durable.write(path, json.dumps(file.to_json(), indent=1).encode() + b"\n")

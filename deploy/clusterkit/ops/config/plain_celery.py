@@ -9,6 +9,7 @@ from pprint import pformat
 from string import Template
 from typing import TYPE_CHECKING, Any, Final
 
+from clusterkit.ops.common import durable
 from clusterkit.ops.config import cluster_files
 from clusterkit.runtime._config import url_variables
 from clusterkit.runtime._store.connection import store_addresses
@@ -149,7 +150,10 @@ def copy_libraries(producer: Producer, file: ClusterFile, folder: Path) -> list[
     for name, content in libraries(producer, file).items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_bytes(content)
-    return [directory] if directory.exists() else []
+    if not directory.exists():
+        return []
+    durable.flush_tree(directory)
+    return [directory]
 
 
 def _broker(file: ClusterFile) -> dict[str, Any]:

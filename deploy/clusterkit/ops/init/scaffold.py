@@ -19,7 +19,7 @@ import yaml
 from clusterkit.ops.build import app_wheel, plain_folder
 from clusterkit.ops.build.declared.services import Project
 from clusterkit.ops.build.tools import run
-from clusterkit.ops.common import resources
+from clusterkit.ops.common import durable, resources
 from clusterkit.ops.common.errors import ReleaseError
 from clusterkit.ops.init.detect import Detected, detect, of_package
 from clusterkit.ops.init.translate import translate
@@ -109,9 +109,10 @@ def init(
 def _create(path: Path, text: str) -> str:
     if os.path.lexists(path):
         return "kept"
-    path.parent.mkdir(parents=True, exist_ok=True)
+    durable.make_directory(path.parent)
     path.touch(0o600 if path.name == loader.SECRETS_FILE else 0o666)
     path.write_text(text, encoding="utf-8")
+    durable.flush(path, path.parent)  # a later run would keep an empty file
     return "created"
 
 

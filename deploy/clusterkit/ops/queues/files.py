@@ -16,6 +16,7 @@ from datetime import UTC, datetime
 from decimal import Decimal
 from typing import IO, TYPE_CHECKING, Any, Final, Self
 
+from clusterkit.ops.common import durable
 from clusterkit.ops.queues.transport import Message
 from clusterkit.runtime.errors import BadInputError
 
@@ -52,7 +53,7 @@ class Writer:
     def __init__(self, path: Path, cluster: str, queue: str) -> None:
         self._path, self._count = path, 0
         try:
-            path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            durable.make_directory(path.parent, 0o700)
             handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         except FileExistsError:
             raise BadInputError(f"{path} already exists", next_step="choose another file name") from None
@@ -66,6 +67,8 @@ class Writer:
             {"format": FORMAT, "cluster": cluster, "queue": queue, "made": datetime.now(UTC).isoformat()}
         )
         self.sync()
+        with writing(path):
+            durable.flush(path.parent)  # or a power cut could lose the whole file
 
     def __enter__(self) -> Self:
         return self

@@ -22,6 +22,7 @@ from typing import IO, TYPE_CHECKING, Any, Literal, Self
 from pydantic import TypeAdapter
 from rich.markup import escape
 
+from clusterkit.ops.common import durable
 from clusterkit.ops.common.tables import new_table
 from clusterkit.runtime.errors import ClusterkitError, InterruptedByUserError
 
@@ -157,6 +158,7 @@ def _appending(cluster: Cluster) -> Iterator[IO[str]]:
     with os.fdopen(descriptor, "a", encoding="utf-8") as file:
         fcntl.flock(file, fcntl.LOCK_EX)  # several commands may append at once
         yield file
+    durable.flush(path(cluster), path(cluster).parent)
 
 
 def lines(cluster: Cluster) -> list[str]:

@@ -7,6 +7,7 @@ import os
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Final
 
+from clusterkit.ops.common import durable
 from clusterkit.ops.state import lock
 
 if TYPE_CHECKING:
@@ -42,9 +43,7 @@ class DevSession:
 
 def save(cluster: Cluster, session: DevSession) -> None:
     """Write ``session`` atomically. The caller holds the cluster's lock."""
-    partial = cluster.state_dir / f"{_FILE}.part"
-    partial.write_text(json.dumps(asdict(session)), encoding="utf-8")
-    partial.replace(cluster.state_dir / _FILE)
+    durable.write(cluster.state_dir / _FILE, json.dumps(asdict(session)).encode())
 
 
 def load(cluster: Cluster) -> DevSession | None:

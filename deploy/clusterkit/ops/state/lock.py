@@ -23,6 +23,7 @@ from datetime import datetime
 from functools import partial
 from typing import IO, TYPE_CHECKING, Any, Final
 
+from clusterkit.ops.common import durable
 from clusterkit.ops.common.errors import PreflightError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.state import audit, identity, interrupted
@@ -134,7 +135,7 @@ def locked_progress(
 
 @contextlib.contextmanager
 def _locked(cluster: Cluster, *, state_only: bool, local_only: bool, erase: bool) -> Iterator[AuditEntry]:
-    cluster.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+    durable.make_directory(cluster.state_dir, 0o700)
     with (cluster.state_dir / _FILE).open("a+", encoding="utf-8") as file, contextlib.ExitStack() as stack:
         _acquire(cluster, file)
         fcntl.flock(stack.enter_context((cluster.state_dir / _COMMAND_FILE).open("a")), fcntl.LOCK_EX)

@@ -50,8 +50,9 @@ class Writer:
         self._releases: dict[str, str] = {}
         self.database = sqlite3.connect(path)
         try:
+            # FULL flushes each commit, because the recorder then acknowledges the events.
             self.database.executescript(
-                "PRAGMA auto_vacuum = INCREMENTAL; PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL;"
+                "PRAGMA auto_vacuum = INCREMENTAL; PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL;"
                 f"PRAGMA journal_size_limit = {_LOG_BYTES}; PRAGMA temp_store = MEMORY;"
                 f"BEGIN; {schema.TABLES} COMMIT;"
             )

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import json
-import shutil
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from amqp.exceptions import AccessRefused
 
 from clusterkit.ops.build import release
+from clusterkit.ops.common import durable
 from clusterkit.ops.config import cluster_files, plain_celery, producer_guide
 from clusterkit.ops.state.credentials.vault import write_private
 from clusterkit.runtime import client
@@ -68,10 +68,11 @@ def start_export(
             next_step=next_step,
         ) from error
     built = release.runtime_wheel(cluster.root)
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    durable.make_directory(folder, 0o700)
     for old in folder.glob("celery_clusterkit_runtime-*.whl"):
         old.unlink()
-    return ClusterFile.load(path), Path(shutil.copy(built, folder))
+    durable.write(folder / built.name, built.read_bytes(), 0o644)
+    return ClusterFile.load(path), folder / built.name
 
 
 def connection_texts(file: ClusterFile) -> dict[str, str]:
@@ -91,8 +92,9 @@ def write_texts(folder: Path, texts: dict[str, str]) -> list[Path]:
     old = ignore.read_text(encoding="utf-8").splitlines() if ignore.exists() else []
     new = [line for name in texts if (line := f"/{name}") not in old]
     ignore.write_text("".join(f"{line}\n" for line in (*old, *new)), encoding="utf-8")
+    durable.flush(ignore)
     for filename, text in texts.items():
-        (folder / filename).parent.mkdir(parents=True, exist_ok=True)
+        durable.make_directory((folder / filename).parent)
         write_private(folder / filename, text.encode())
         if Path(filename).match("ca*.pem"):
             (folder / filename).chmod(0o644)

@@ -16,7 +16,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from clusterkit.ops.build import release
-from clusterkit.ops.common import resources
+from clusterkit.ops.common import durable, resources
 from clusterkit.ops.config import footprint, topology
 from clusterkit.ops.config.host_requirements import HostFacts
 from clusterkit.ops.health import services
@@ -178,6 +178,7 @@ def forget(cluster: Cluster) -> None:
     Otherwise, if this deployment fails, the next one could skip a role that did not finish.
     """
     _path(cluster).unlink(missing_ok=True)
+    durable.flush(cluster.state_dir)
     shared.push(cluster)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from clusterkit.ops.common import durable
 from clusterkit.ops.config import addresses, cluster_files
 from clusterkit.ops.config.servers import CA_FILE
 from clusterkit.ops.state.credentials import keystore, pki, secrets
@@ -54,4 +55,4 @@ class Credentials:
         """Write the CA certificate to the cluster's state directory. Do nothing if TLS is not used."""
         if self.pki:
             with keystore.publishing(cluster):
-                (cluster.state_dir / CA_FILE).write_text(self.pki.ca, encoding="utf-8")
+                durable.write(cluster.state_dir / CA_FILE, self.pki.ca.encode(), 0o644)

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 import redis.exceptions
 
 from clusterkit.ops.build import release
+from clusterkit.ops.common import durable
 from clusterkit.ops.common.errors import PreflightError, ReleaseError
 from clusterkit.ops.common.progress import Progress
 from clusterkit.ops.config import topology
@@ -202,7 +203,7 @@ def create(cluster: Cluster, path: Path, vault: Vault, console: Console) -> Back
         progress.start("Encrypt")
         encrypted = vault.encrypt(backup.to_bytes())
         try:
-            path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            durable.make_directory(path.parent, 0o700)
             write_private(path, encrypted)
         except OSError as error:
             raise BadInputError(
@@ -558,10 +559,10 @@ def _state_files(state_dir: Path) -> Files:
 
 
 def _write_inventory(backup: Backup, directory: Path) -> None:
-    directory.mkdir(parents=True, exist_ok=True)
+    durable.make_directory(directory)
     for name, content in _settings(backup.inventory).items():
         path = directory / name
-        path.parent.mkdir(parents=True, exist_ok=True)
+        durable.make_directory(path.parent)
         write_private(path, content)
         path.chmod(backup.modes.get(name, _PRIVATE))
     for name, content in backup.shared.items():

@@ -14,7 +14,7 @@ from functools import cache, cached_property, lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from clusterkit.ops.common import resources
+from clusterkit.ops.common import durable, resources
 from clusterkit.ops.common.errors import PreflightError
 
 if TYPE_CHECKING:
@@ -27,7 +27,6 @@ PASSWORD_VARIABLE: Final = "CLUSTERKIT_VAULT_PASSWORD"  # noqa: S105 - a variabl
 COMMAND_VARIABLE: Final = "CLUSTERKIT_VAULT_PASSWORD_COMMAND"
 #: The prefix of every encrypted file.
 ENCRYPTED: Final = b"$ANSIBLE_VAULT;"
-_FILE_MODE = 0o600
 _DIRECTORY_MODE = 0o700
 _read_only: ContextVar[bool] = ContextVar("read_only", default=False)
 
@@ -148,7 +147,7 @@ def from_environment() -> Vault | None:
 @contextlib.contextmanager
 def locked(directory: Path) -> Iterator[None]:
     """Create ``directory`` with mode 0700, and lock it during the block. The lock is not re-entrant."""
-    directory.mkdir(mode=_DIRECTORY_MODE, parents=True, exist_ok=True)
+    durable.make_directory(directory, _DIRECTORY_MODE)
     handle = os.open(directory, os.O_RDONLY)
     try:
         if stat.S_IMODE(os.fstat(handle).st_mode) != _DIRECTORY_MODE:
@@ -175,21 +174,6 @@ def is_read_only() -> bool:
 
 
 def write_private(path: Path, content: bytes) -> None:
-    """Replace ``path`` atomically with ``content``, with mode 0600.
-
-    The caller must hold the directory's lock, because the temporary file has a fixed name. With a fixed name,
-    the next write overwrites any temporary file that a killed process left behind.
-    """
-    if _read_only.get():
-        return
-    partial = path.with_name(f".{path.name}.part")
-    try:
-        with os.fdopen(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, _FILE_MODE), "wb") as file:
-            os.fchmod(file.fileno(), _FILE_MODE)
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        partial.replace(path)
-    except BaseException:
-        partial.unlink(missing_ok=True)
-        raise
+    """Write ``path`` with mode 0600 (`durable.write`), unless `read_only`. Hold the directory's lock."""
+    if not _read_only.get():
+        durable.write(path, content)

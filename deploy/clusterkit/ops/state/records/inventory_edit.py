@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 from ruamel.yaml import YAML
 from ruamel.yaml.comments import CommentedMap
 
+from clusterkit.ops.common import durable
 from clusterkit.ops.common.errors import InventoryError
 from clusterkit.ops.inventory import loader
 from clusterkit.ops.state.records import drain_marks
@@ -33,10 +34,12 @@ def set_of_node(cluster: Cluster, node: str, key: str, value: int) -> Cluster:
         if entry is None:
             continue
         file.write_text(_changed(text, entry, key, value), encoding="utf-8")
+        durable.flush(file)  # in place, to keep the file's owner, mode and links
         try:
             return _reloaded(cluster, node, key, value)
         except ClusterkitError as error:
             file.write_text(text, encoding="utf-8")
+            durable.flush(file)
             raise InventoryError(
                 f"{file}: {key} of worker node {node!r} cannot be changed by this command: {error}",
                 next_step=f"set `{key}: {value}` in that file, then run `{cluster.command('cluster up')}`",

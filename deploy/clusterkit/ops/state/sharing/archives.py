@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final
 
 from pydantic import TypeAdapter
 
+from clusterkit.ops.common import durable
 from clusterkit.ops.state.sharing.host_link import Link, LinkError
 from clusterkit.ops.state.sharing.snapshot import Digest
 
@@ -81,7 +82,7 @@ class Store:
         Raises:
             LinkError: part of the archive is missing or corrupt on every reachable host.
         """
-        archive.parent.mkdir(parents=True, exist_ok=True)
+        durable.make_directory(archive.parent)
         members = TypeAdapter(dict[str, list[Digest]]).validate_json(self._get(index))
         with tempfile.TemporaryDirectory(dir=archive.parent) as folder:
             with tarfile.open(Path(folder, "archive"), "w") as tar:
@@ -92,7 +93,7 @@ class Store:
                         member.size = file.tell()
                         file.seek(0)
                         tar.addfile(member, file)
-            Path(folder, "archive").replace(archive)
+            durable.move(Path(folder, "archive"), archive)
 
     def _complete(self, link: Link, indexes: list[str]) -> None:
         for _ in ("the indexes", "their chunks"):

@@ -104,6 +104,7 @@ class Agent:
             # The newline comes first, to end a line that a full disk has cut short.
             file.write("".join(f"\n{line}" for line in lines).encode())
             os.fsync(file.fileno())
+        _flush(self._folder)
 
     def missing(self, indexes: list[str]) -> list[str]:
         """Return the digests of the chunks that this host needs to complete the given release archives.
@@ -177,9 +178,16 @@ class Agent:
             os.fsync(file.fileno())
         partial.replace(path)
         if path.parent == self._folder:  # once for the state and the chunks before it
-            folder = os.open(self._folder, os.O_RDONLY)
-            os.fsync(folder)
-            os.close(folder)
+            _flush(self._chunks, self._folder, *self._folder.parents[:2])
+
+
+def _flush(*folders: Path) -> None:
+    for folder in filter(Path.exists, folders):
+        handle = os.open(folder, os.O_RDONLY)
+        try:
+            os.fsync(handle)
+        finally:
+            os.close(handle)
 
 
 def _read(path: Path) -> str:
