@@ -48,6 +48,7 @@ def live_state(cluster: LocalCluster) -> dict[str, Any]:
     }
 
 
+@pytest.mark.gate
 def test_up_reinstalls_a_damaged_release_and_restarts_its_services(cluster: LocalCluster) -> None:
     (module,) = cluster.release_bin.parent.glob("lib/*/site-packages/tasks/hello.py")
     command = cluster.release_bin / "clusterkit-worker"
