@@ -85,7 +85,7 @@ GROUPS = {
             "ops/health/jobs": "faults _replica",
             "ops/health/status": "_serving",
             "runtime/_queues/health": "of_broker replicas_in_sync of_queues of_stalls of_retries"
-            " missing_replicas",
+            " missing_replicas _of_length",
             "runtime/_util/quorum_members": "members_down",
         },
         [

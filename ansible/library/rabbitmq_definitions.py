@@ -10,7 +10,7 @@ node's version does not support. `content` replaces `definitions_file`, which ma
 - Keeps unlisted exchanges, queues and bindings. Keeps the policy named after an unlisted queue,
   because the queue would drop its dead-lettered messages without it.
 - Removes a binding that would route the messages of one listed queue to a second listed queue.
-- Removes the start of kombu's chain of delay exchanges, after importing the bindings that replace it.
+- Removes the start and the end of kombu's route for delayed tasks, after importing what replaces them.
 - Never deletes a queue or exchange that exists with different properties. It fails and names it instead.
 
 Returns the broker's `version`, and `changes`: a sentence for each difference that was corrected.

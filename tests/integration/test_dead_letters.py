@@ -16,7 +16,7 @@ import pytest
 from celery import Celery
 from harness import BIN, ENVIRONMENT, ROOT, WAIT_TIMEOUT, LocalCluster, eventually
 
-from clusterkit.ops.config.topology import DELAY_BITS, DELAY_ENTRY, DELAY_EXCHANGE, EXCHANGE
+from clusterkit.ops.config.topology import DELAY_BITS, DELAY_ENTRY, EXCHANGE
 from clusterkit.ops.queues import transport
 from clusterkit.ops.remote.session import operator_app
 from clusterkit.ops.state import audit
@@ -299,7 +299,7 @@ def deleting_queue(cluster: LocalCluster, queue: str) -> Iterator[None]:
 @pytest.mark.gate
 def test_removing_a_queue_moves_its_ready_and_delayed_tasks(cluster: LocalCluster, app: Celery) -> None:
     old, soon = "old", f"{'0.' * (DELAY_BITS - 5)}1.0.0.0.0.old"
-    names = [str(uuid.uuid4()) for _ in range(80)]  # 32 unroutable messages would block the delay queues
+    names = [str(uuid.uuid4()) for _ in range(80)]  # 32 unroutable messages would block their due queue
     with (
         deleting_queue(cluster, old),
         transport.connected(cluster.model) as connection,
@@ -307,7 +307,6 @@ def test_removing_a_queue_moves_its_ready_and_delayed_tasks(cluster: LocalCluste
     ):
         channel.queue_declare(old, durable=True, auto_delete=False, arguments={"x-queue-type": "quorum"})
         channel.queue_bind(old, EXCHANGE, f"#.{old}")
-        channel.exchange_bind(EXCHANGE, DELAY_EXCHANGE, f"#.{old}")
         for number, name in enumerate(names):
             message = transport.Message(
                 b'[["old"],{},{}]',
@@ -321,7 +320,6 @@ def test_removing_a_queue_moves_its_ready_and_delayed_tasks(cluster: LocalCluste
         assert old not in str(cluster.status()["queues"])
         for key in (old, f"#.{old}"):  # otherwise a later backup would include these bindings
             channel.queue_unbind("default", EXCHANGE, key)
-        channel.exchange_unbind(EXCHANGE, DELAY_EXCHANGE, f"#.{old}")
 
 
 def test_refuses_to_remove_a_required_or_unknown_queue(cluster: LocalCluster) -> None:

@@ -147,6 +147,8 @@ def test_a_worker_restores_the_delay_binding_of_its_queue(cluster: LocalCluster,
     cluster.make("cluster-restart", "SERVICE=worker-io")
     cluster.healthy()
     assert app.send_task("tasks.probes.echo", [1], queue="io", countdown=1).get(timeout=WAIT_TIMEOUT) == 1
+    sources = {binding["source"] for binding in cluster.broker().declared()["bindings"]}
+    assert "celery_delayed_delivery" not in sources, "the worker leads no task past the due queues"
 
 
 @pytest.mark.gate

@@ -25,7 +25,7 @@ from celery.result import AsyncResult
 from harness import WAIT_TIMEOUT, LocalCluster
 from ports import free_ports
 
-from clusterkit.ops.config.topology import DELAY_BITS, definitions, matrix
+from clusterkit.ops.config.topology import DELAY_BITS, DELAY_EXCHANGE, definitions, matrix
 from clusterkit.ops.inventory.loader import load
 from clusterkit.ops.state.credentials.secrets import ROLES, generate
 from clusterkit.runtime._config.capabilities import fitted
@@ -339,7 +339,7 @@ def test_importing_the_definitions_again_changes_nothing(broker: Broker) -> None
     broker.ctl("import_definitions", broker.home / "definitions.json")
     assert broker.exported() == before
     assert {user["name"] for user in before["users"]} == {*ROLES, "producer-web", "producer-watch"}
-    assert {policy["name"] for policy in before["policies"]} == WITH_POLICY
+    assert {policy["name"] for policy in before["policies"]} == {*WITH_POLICY, DELAY_EXCHANGE}
 
 
 def test_policies_apply_to_task_queues_and_dead_letters_and_to_no_delay_queue(broker: Broker) -> None:
@@ -347,7 +347,8 @@ def test_policies_apply_to_task_queues_and_dead_letters_and_to_no_delay_queue(br
     assert {queue["name"]: queue["policy"] for queue in queues if queue["policy"]} == {
         name: name for name in WITH_POLICY
     }
-    assert len(queues) == len(WITH_POLICY) + DELAY_BITS
+    due = {"celery_delayed_other", *(f"celery_delayed_due.{name}" for name in ("default", "cpu", "idle"))}
+    assert len({queue["name"] for queue in queues} - due) == len(WITH_POLICY) + DELAY_BITS
     assert {queue["type"] for queue in queues} == {"quorum"}
 
 

@@ -20,7 +20,7 @@ from clusterkit.runtime.contract import app_queues, inspection, notices
 from clusterkit.runtime.contract.cluster_file import NODE
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.node_name import SLOT_PATTERN
-from clusterkit.runtime.contract.queues import COMMANDS_EXCHANGE, REVOKES
+from clusterkit.runtime.contract.queues import COMMANDS_EXCHANGE, DUE_EXCHANGE, OTHER_DUE, REVOKES, due_queue
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS, UNLIMITED_DELIVERIES
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ _NOTHING: Final = "^$"
 #: Matches no routing key. `^$` would not do, because a key can be empty.
 _NO_KEY: Final = "(?!)"
 _UUID = "[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
-_DELAYED = "celery_delayed_([0-9]|1[0-9]|2[0-7]|delivery)"
+_DELAYED = "celery_delayed_([0-9]|1[0-9]|2[0-7]|delivery|due)"
 _NODE, _HOST = "[a-z][a-z0-9_-]*", "[A-Za-z0-9._-]+"
 _PIDBOX, _REPLIES, _EVENTS = r"celery\.pidbox", r"reply\.celery\.pidbox", "celeryev"
 _PRODUCER_REPLIES: Final = re.escape(inspection.REPLIES)
@@ -276,6 +276,8 @@ def declared(cluster: Cluster, vhost: str = "/") -> dict[str, list[dict[str, Any
     sections = {
         "exchanges": [
             *(_exchange(name) for name in (EXCHANGE, DEAD_LETTERS, FAILED, *_delay_exchanges())),
+            _exchange(DUE_EXCHANGE) | {"arguments": {"alternate-exchange": OTHER_DUE}},
+            _exchange(OTHER_DUE),
             _exchange(notices.EXCHANGE),
             _exchange(inspection.REPLIES) | {"type": "direct"},
             *([_exchange(COMMANDS_EXCHANGE)] if cluster.external else ()),
@@ -285,9 +287,18 @@ def declared(cluster: Cluster, vhost: str = "/") -> dict[str, list[dict[str, Any
             _queue(DEAD_LETTERS),
             _queue(NOTIFICATIONS),
             _queue(FAILED),
-            *(_queue(_level(level), _delay_arguments(level)) for level in range(DELAY_BITS)),
+            *(
+                _queue(_level(level), _forwarding(_next_after(level), 2**level))
+                for level in range(DELAY_BITS)
+            ),
+            *_due_queues(cluster),
         ],
-        "bindings": [*_task_bindings(cluster), _binding(FAILED, FAILED, FAILED), *_delay_bindings()],
+        "bindings": [
+            *_task_bindings(cluster),
+            _binding(FAILED, FAILED, FAILED),
+            *_delay_bindings(),
+            _binding(OTHER_DUE, OTHER_DUE, "#"),
+        ],
         "policies": [
             *(() if cluster.stock else (_queue_policy(cluster, name) for name in cluster.queues)),
             _policy(
@@ -320,6 +331,9 @@ def declared(cluster: Cluster, vhost: str = "/") -> dict[str, list[dict[str, Any
                     "overflow": "drop-head",
                 },
             ),
+            # Not a binding: a stock worker binds the task exchange too, and a task would take both routes.
+            _policy(DELAY_EXCHANGE, {})
+            | {"apply-to": "exchanges", "definition": {"alternate-exchange": DUE_EXCHANGE}},
         ],
     }
     return {kind: [{**item, "vhost": vhost} for item in items] for kind, items in sections.items()}
@@ -419,7 +433,7 @@ def pattern_of(queue: str) -> str:
 
 
 def _policy(queue: str, definition: dict[str, Any]) -> dict[str, Any]:
-    # Match exactly one queue: only one policy applies per queue, and none may match celery_delayed_*.
+    # Match exactly one queue: only one policy applies per queue, and none may match a delay queue.
     return {
         "name": queue,
         "pattern": pattern_of(queue),
@@ -456,7 +470,7 @@ def _task_bindings(cluster: Cluster) -> list[dict[str, Any]]:
         bindings += [
             _binding(EXCHANGE, queue, queue),
             _binding(EXCHANGE, queue, delayed),
-            _binding(DELAY_EXCHANGE, EXCHANGE, delayed, "exchange"),
+            _binding(DUE_EXCHANGE, due_queue(queue), delayed),
         ]
     for key in (REVOKES, inspection.ROUTING_KEY) if cluster.external else ():
         bindings.append(_binding(EXCHANGE, COMMANDS_EXCHANGE, key, "exchange"))
@@ -475,13 +489,27 @@ def _next_after(level: int) -> str:
     return _level(level - 1) if level else DELAY_EXCHANGE
 
 
-def _delay_arguments(level: int) -> dict[str, Any]:
+def _forwarding(exchange: str, seconds: int) -> dict[str, Any]:
+    """Return the arguments of a queue that passes each message to ``exchange`` after ``seconds``."""
     return {
         "x-overflow": "reject-publish",
-        "x-message-ttl": 2**level * 1_000,
-        "x-dead-letter-exchange": _next_after(level),
+        "x-message-ttl": seconds * 1_000,
+        "x-dead-letter-exchange": exchange,
         "x-dead-letter-strategy": "at-least-once",
     }
+
+
+def _due_queues(cluster: Cluster) -> list[dict[str, Any]]:
+    """Return the queues between the delay queues, which all tasks share, and the task queues.
+
+    A queue stops forwarding when its targets have refused 32 messages (RabbitMQ's
+    `dead_letter_worker_consumer_prefetch`). So a full or missing task queue stops only its own due queue.
+    """
+    at_once = _forwarding(EXCHANGE, 0)
+    return [
+        *(_queue(due_queue(name), at_once | {"x-dead-letter-routing-key": name}) for name in cluster.queues),
+        _queue(OTHER_DUE, at_once),
+    ]
 
 
 def _delay_bindings() -> list[dict[str, Any]]:

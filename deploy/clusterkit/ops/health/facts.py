@@ -30,6 +30,7 @@ from clusterkit.runtime._store.connection import store_client
 from clusterkit.runtime.contract import counters, hangs, pauses
 from clusterkit.runtime.contract.cluster_file import ClusterFile
 from clusterkit.runtime.contract.node_name import logical
+from clusterkit.runtime.contract.queues import DELAY_PREFIX, OTHER_DUE
 from clusterkit.runtime.contract.replies import ActiveTask, Replies, Stats
 from clusterkit.runtime.contract.schedule_keys import PREFIX
 from clusterkit.runtime.contract.store_keys import SCAN_COUNT, WRITE_TEST
@@ -352,9 +353,14 @@ def _recheck(broker: Broker, queues: dict[str, Queue]) -> Response:
 
 
 def _blocked_dead_letters(broker: Broker, queues: dict[str, Queue]) -> dict[str, int]:
-    """Return how many dead letters each queue cannot forward. Check twice, to ignore messages in transit."""
+    """Return how many dead letters each queue cannot forward. Check twice, to ignore messages in transit.
+
+    The queues that delayed tasks normally pass through may have messages in transit both times.
+    """
     suspects = {
-        name for name, queue in queues.items() if queue.held and not name.startswith("celery_delayed_")
+        name
+        for name, queue in queues.items()
+        if queue.held and (name == OTHER_DUE or not name.startswith(DELAY_PREFIX))
     }
     if not suspects:
         return {}

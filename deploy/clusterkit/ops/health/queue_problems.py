@@ -11,6 +11,7 @@ from clusterkit.ops.config.topology import DELAY_EXCHANGE, EXCHANGE
 from clusterkit.ops.health.findings import Finding, Severity
 from clusterkit.ops.health.problems import restart, restart_broker, up
 from clusterkit.ops.inventory import loader
+from clusterkit.ops.remote.definitions import due_bypasses
 from clusterkit.ops.remote.replies import listening
 from clusterkit.runtime._config.capabilities import fitted
 from clusterkit.runtime._queues import health
@@ -19,7 +20,7 @@ from clusterkit.runtime._util.quorum_members import REDUNDANT, UNKNOWN
 from clusterkit.runtime.contract import app_queues
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.node_name import logical
-from clusterkit.runtime.contract.queues import REVOKES
+from clusterkit.runtime.contract.queues import DUE_EXCHANGE, OTHER_DUE, REVOKES
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
 
 if TYPE_CHECKING:
@@ -69,8 +70,9 @@ def check(facts: Facts, consumed: Collection[str]) -> Iterator[Finding]:
     for problem in health.of_retries(facts.reports.values()):
         advice = f"find the reason for the retries with `{cluster.command('cluster logs')}`"
         yield Finding(problem.what, advice, Severity.REMARK)
+    yield from _of_due_tasks(facts, wanted)
     for name, held in facts.blocked.items():
-        if name in queues and belongs_to_app(cluster, queues[name]):
+        if name == OTHER_DUE or (name in queues and belongs_to_app(cluster, queues[name])):
             continue
         yield Finding(
             f"{counted(held, 'dead letter')} cannot leave queue {name}",
@@ -85,6 +87,26 @@ def check(facts: Facts, consumed: Collection[str]) -> Iterator[Finding]:
         what = f"{counted(dead, 'dead letter')}, which no worker could run"
         yield Finding(what, cluster.command("failed list --dead"), Severity.REMARK)
     yield from _obsolete(cluster, queues, declared["bindings"])
+
+
+def _of_due_tasks(facts: Facts, wanted: Declared) -> Iterator[Finding]:
+    """Report due tasks that have no queue, and routes on which one queue could block the tasks of others."""
+    cluster = facts.cluster
+    for name in cluster.queues:
+        if name not in facts.queues and (due := health.due_tasks(facts.queues, name)):
+            yield Finding(f"the missing queue {name} is holding up {counted(due, 'due task')}", up(cluster))
+    if strays := facts.blocked.get(OTHER_DUE):
+        yield Finding(
+            f"a missing or full queue outside the inventory is holding up {counted(strays, 'due task')}",
+            f"add the queue that the app sent them to, and run `{up(cluster)}`",
+        )
+    if keys := [binding["routing_key"] for binding in due_bypasses(facts.declared, wanted)]:
+        names = health.list_names(sorted(key.removeprefix("#.") for key in keys))
+        what = (
+            f"if queue {names} fills up, the delayed tasks of all queues stop: a stock or older worker has"
+            f" bound it to {DELAY_EXCHANGE}"
+        )
+        yield Finding(what, f"replace that worker, then run `{up(cluster)}`", Severity.REMARK)
 
 
 def _accept_longer_timeouts(wanted: Declared, declared: Declared) -> None:
@@ -233,8 +255,7 @@ def _obsolete(
 ) -> Iterator[Finding]:
     """Report queues that the inventory no longer lists, and deleted queues that delayed tasks are routed to.
 
-    Each is a problem if messages are stuck, and otherwise a remark. On RabbitMQ 3.10, 32 undeliverable
-    messages in a `celery_delayed_*` queue block all other delayed tasks.
+    Each is a problem if messages are stuck, and otherwise a remark.
     """
     for name, queue in sorted(queues.items()):
         own = name in cluster.queues or name == DEAD_LETTERS or INTERNAL_QUEUES.match(name)
@@ -250,22 +271,19 @@ def _obsolete(
     stuck = any(queue.held for name, queue in queues.items() if name.startswith("celery_delayed_"))
     for name in unbound_delay_targets(bindings):
         if name not in cluster.queues:
-            what = (
-                f"queue {name} was deleted, and delayed tasks sent to it would block all other delayed tasks"
-            )
+            what = f"queue {name} was deleted, so delayed tasks that were sent to it cannot be delivered"
             yield Finding(
                 what, _removal_advice(cluster, name), Severity.PROBLEM if stuck else Severity.REMARK
             )
 
 
 def unbound_delay_targets(bindings: Iterable[dict[str, Any]]) -> list[str]:
-    """Return the names of deleted queues that the delayed-delivery exchange still has a binding for."""
+    """Return the names of deleted queues that due tasks are still routed to."""
     keys = defaultdict(set)
     for binding in bindings:
         keys[binding["source"], binding["destination_type"]].add(binding["routing_key"])
-    return sorted(
-        key.removeprefix("#.") for key in keys[DELAY_EXCHANGE, "exchange"] - keys[EXCHANGE, "queue"]
-    )
+    delayed = keys[DUE_EXCHANGE, "queue"] | keys[DELAY_EXCHANGE, "exchange"]
+    return sorted(key.removeprefix("#.") for key in delayed - keys[EXCHANGE, "queue"])
 
 
 def _removal_advice(cluster: Cluster, name: str) -> str:

@@ -26,7 +26,7 @@ from clusterkit.ops.queues.transport import (
 )
 from clusterkit.ops.remote import session
 from clusterkit.runtime.contract.failure_record import FAILED
-from clusterkit.runtime.contract.queues import DELAY
+from clusterkit.runtime.contract.queues import DELAY, DELAY_PREFIX
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError, WaitTimeoutError
 
@@ -125,7 +125,7 @@ def _dump_delayed(cluster: Cluster, path: Path, report: Report) -> int:
                 left = [
                     name
                     for name, queue in broker.queues().items()
-                    if name in shovel.LEVELS and queue.messages
+                    if name.startswith(DELAY_PREFIX) and queue.messages
                 ]
                 if not left or time.monotonic() > deadline:
                     break

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from redis.exceptions import RedisError
 
-from clusterkit.ops.config.topology import DELAY_EXCHANGE, EXCHANGE
+from clusterkit.ops.config.topology import EXCHANGE
 from clusterkit.ops.health import queue_problems
 from clusterkit.ops.queues import shovel
 from clusterkit.ops.queues.transport import connected
@@ -141,15 +141,14 @@ def _names(cluster: Cluster, queue: str, bindings: list[dict[str, Any]]) -> set[
 def _redirect(connection: Connection, name: str, queue: str, to: str) -> None:
     """Route future messages with the routing key ``name``, including delayed tasks, to the queue ``to``.
 
-    A delayed task that cannot be routed stays in the delay queues, and 32 such tasks block all other delayed
-    tasks. The old ``queue`` is unbound first, so that no task reaches both queues.
+    The due queue of ``name`` stays, because a task can be delayed for years. The old ``queue`` is unbound
+    first, so that no task reaches both queues.
     """
     with connection.channel() as channel:
         for key in (name, f"#.{name}"):
             if queue:
                 channel.queue_unbind(queue, EXCHANGE, key)
             channel.queue_bind(to, EXCHANGE, key)
-        channel.exchange_bind(EXCHANGE, DELAY_EXCHANGE, f"#.{name}")
 
 
 def _wait_until_empty(cluster: Cluster, broker: Broker, queue: str) -> None:

@@ -22,7 +22,7 @@ from clusterkit.ops.remote import session
 from clusterkit.ops.remote.management import STATS_DELAY
 from clusterkit.runtime.contract.failure_record import FAILED
 from clusterkit.runtime.contract.headers import TURN
-from clusterkit.runtime.contract.queues import DELAY
+from clusterkit.runtime.contract.queues import DELAY, DELAY_PREFIX
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
 from clusterkit.runtime.errors import BadInputError, InterruptedByUserError, WaitTimeoutError
 
@@ -105,6 +105,8 @@ class Shovel:
         queues = broker.queues()
         wanted = (*LEVELS, *self._new.queues, DEAD_LETTERS, NOTIFICATIONS, FAILED)
         names = [name for name in wanted if name in queues]
+        # The due queues cannot be read. They forward their tasks when the task queues have room.
+        watched = [name for name in queues if name in names or name.startswith(DELAY_PREFIX)]
         self._empty(names)
         moved_at = time.monotonic()
         # A message in transit between two queues shows up only in the broker's counts.
@@ -112,7 +114,7 @@ class Shovel:
             self._report("waiting for the broker to update its message counts")
             time.sleep(STATS_DELAY)
             queues = broker.queues()
-            left = [name for name in names if queues[name].messages or not queues[name].counted]
+            left = [name for name in watched if queues[name].messages or not queues[name].counted]
             if self._empty(names):
                 moved_at = time.monotonic()
             elif not left:

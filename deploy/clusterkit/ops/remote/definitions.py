@@ -32,6 +32,10 @@ _AUTOMATIC: Final = re.compile(r"|amq\..*|celeryev.*|.*celery\.pidbox")
 #: The source, destination and key of the binding with which a stock worker sends a delayed
 #: message down its chain of exchanges. The cluster's own bindings from that source are shortcuts.
 _DELAY_CHAIN: Final = ("celery_delayed_27", "celery_delayed_26", "0.#")
+#: The source and destination of the bindings with which a stock worker, or one of 1.0.0rc2, sends due tasks
+#: straight to the task queues. The cluster's own route begins with a policy that has the source's name.
+_DIRECT_DELIVERY: Final = ("celery_delayed_delivery", "celery")
+_DUE_EXCHANGES: Final = ("celery_delayed_due", "celery_delayed_other")
 
 
 def additions(found: Definitions, own: Definitions) -> tuple[Definitions, list[str]]:
@@ -91,12 +95,43 @@ def obsolete_bindings(actual: Definitions, wanted: Definitions) -> list[dict[str
     A binding with shortcuts is obsolete only once they all exist, so that a message always has a route.
     """
     present = {identity("bindings", binding) for binding in actual["bindings"]}
-    obsolete = _second_bindings(actual, wanted)
+    obsolete = [*_second_bindings(actual, wanted), *due_bypasses(actual, wanted)]
     for binding in actual["bindings"]:
         replacements = {identity("bindings", shortcut) for shortcut in _shortcuts(binding, wanted)}
         if replacements and replacements <= present:
             obsolete.append(binding)
     return obsolete
+
+
+def due_bypasses(actual: Definitions, wanted: Definitions) -> list[dict[str, Any]]:
+    """Return the bindings that lead due tasks past the due queues, once the route through those is complete.
+
+    The binding of a deleted queue stays, because nothing else has the name that its tasks need.
+    """
+    route = _due_route(wanted)
+    if not route or not route <= _due_route(actual):
+        return []
+    _, tasks = _DIRECT_DELIVERY
+    routed = {binding["routing_key"] for binding in actual["bindings"] if binding["source"] == tasks}
+    return [
+        binding
+        for binding in actual["bindings"]
+        if (binding["source"], binding["destination"]) == _DIRECT_DELIVERY
+        and binding["routing_key"] in routed
+    ]
+
+
+def _due_route(definitions: Definitions) -> set[tuple[str, ...]]:
+    """Return the policy and the bindings that lead to the due queues, from those of one virtual host."""
+    return {
+        (binding["source"], binding["destination"], binding["routing_key"])
+        for binding in definitions.get("bindings", [])
+        if binding["source"] in _DUE_EXCHANGES
+    } | {
+        (policy["pattern"], policy["apply-to"], policy["definition"].get("alternate-exchange"))
+        for policy in definitions.get("policies", [])
+        if policy["name"] == _DIRECT_DELIVERY[0]
+    }
 
 
 def binding_path(binding: dict[str, Any]) -> str:

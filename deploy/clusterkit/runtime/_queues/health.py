@@ -5,13 +5,14 @@ The status adds advice to each `Problem`, because only the command has the inven
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from clusterkit.runtime._util.durations import duration
 from clusterkit.runtime._util.plurals import counted
 from clusterkit.runtime._util.quorum_members import REDUNDANT, UNKNOWN
 from clusterkit.runtime.contract.failure_record import FAILED, NEARLY_FULL, capacity
-from clusterkit.runtime.contract.queues import DELAY_PREFIX
+from clusterkit.runtime.contract.queues import DELAY_PREFIX, due_queue
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS, NOTIFICATIONS
 
 if TYPE_CHECKING:
@@ -30,6 +31,8 @@ _MAX_LAG: Final = 10
 #: A task only retries if a node has seen this many retries and no success, in at least this many seconds.
 _RETRIES: Final = 10
 _RETRYING_AFTER: Final = 60
+#: A quorum queue that was full refuses messages until it is down to this fraction of its `max-length`.
+_REOPENS_AT: Final = 0.8
 
 
 class Problem(NamedTuple):
@@ -120,13 +123,31 @@ def of_queues(
         )
         yield Problem("unserved", NOTIFICATIONS, what, is_remark=not served)
     for name in (*names, DEAD_LETTERS):
-        if (queue := queues.get(name)) and queue.ready >= queue.settings.get("max-length", queue.ready + 1):
-            effect = (
-                "publishers are refused" if name in names else "new dead letters stay in their source queues"
-            )
-            yield Problem("full", name, f"queue {name} is full with {queue.ready} messages, and {effect}")
+        if name in queues:
+            yield from _of_length(queues[name], due_tasks(queues, name))
     if FAILED in queues:
         yield from _of_failed_tasks(queues[FAILED])
+
+
+def due_tasks(queues: Mapping[str, Queue], name: str) -> int:
+    """Return the number of tasks whose delay has passed, but which queue ``name`` has not accepted yet."""
+    queue = queues.get(due_queue(name))
+    return queue.messages if queue else 0
+
+
+def _of_length(queue: Queue, due: int) -> Iterator[Problem]:
+    name, limit = queue.name, queue.settings.get("max-length", math.inf)
+    waiting = f"{counted(due, 'due task waits', 'due tasks wait')} for room"
+    if queue.ready >= limit:
+        effect = (
+            "new dead letters stay in their source queues"
+            if name == DEAD_LETTERS
+            else "publishers are refused"
+        )
+        what = f"queue {name} is full with {queue.ready} messages, and {effect}"
+        yield Problem("full", name, f"{what}; {waiting}" if due else what)
+    elif due and queue.ready + queue.held > _REOPENS_AT * limit:  # dead letters count towards the limit
+        yield Problem("full", name, f"queue {name} is nearly full, and {waiting}", is_remark=True)
 
 
 def of_stalls(

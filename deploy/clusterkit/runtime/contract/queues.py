@@ -23,6 +23,10 @@ DELAY_LEVELS: Final = 28
 DELAY_PREFIX: Final = "celery_delayed_"
 #: The exchange to which delayed tasks are published.
 DELAY_EXCHANGE: Final = f"{DELAY_PREFIX}{DELAY_LEVELS - 1}"
+#: Routes a task whose delay has passed to its `due_queue`.
+DUE_EXCHANGE: Final = f"{DELAY_PREFIX}due"
+#: The exchange and the queue for due tasks that have no `due_queue`.
+OTHER_DUE: Final = f"{DELAY_PREFIX}other"
 #: Matches the prefix of a delayed task's routing key: the delay in seconds, in binary.
 DELAY: Final = re.compile(rf"(?:[01]\.){{{DELAY_LEVELS}}}")
 
@@ -46,6 +50,11 @@ def queues(names: Iterable[str], *, declare: bool, kind: str = "quorum") -> list
     ]
 
 
+def due_queue(queue: str) -> str:
+    """Return the name of the queue that keeps due tasks until the task queue ``queue`` accepts them."""
+    return f"{DUE_EXCHANGE}.{queue}"
+
+
 def named(options: Mapping[str, Any] | str) -> str | None:
     """Return the queue name in a route, call options or delivery info, or None.
 
@@ -65,7 +74,5 @@ def hide_delay(delivery_info: dict[str, Any]) -> None:
 
     Tasks read the name of their queue from the routing key.
     """
-    if delivery_info.get("exchange") != EXCHANGE and DELAY.match(
-        key := delivery_info.get("routing_key") or ""
-    ):
+    if DELAY.match(key := delivery_info.get("routing_key") or ""):
         delivery_info.update(exchange=EXCHANGE, routing_key=DELAY.sub("", key))

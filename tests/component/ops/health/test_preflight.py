@@ -90,6 +90,17 @@ def test_judges_a_foreign_policy(  # noqa: PLR0913, PLR0917
     assert [(check.verdict, words in check.what) for check in found] == [(verdict, True)] * bool(verdict)
 
 
+@pytest.mark.parametrize(
+    ("pattern", "priority", "verdicts"), [(".*", 0, ["refused"]), (".*", -1, []), ("^celery$", 1, [])]
+)
+def test_refuses_a_policy_that_replaces_the_route_of_due_tasks(
+    live: LiveCluster, pattern: str, priority: int, verdicts: list[str]
+) -> None:
+    policy = {"pattern": pattern, "priority": priority, "definition": {"alternate-exchange": "lost"}}
+    with having(live, "policies", policy | {"apply-to": "exchanges"}):
+        assert [check.verdict for check in flaws(live)] == verdicts
+
+
 def test_a_policy_that_applies_to_no_quorum_queue_is_harmless(live: LiveCluster) -> None:
     with having(live, "operator-policies", EXPIRES | {"apply-to": "classic_queues"}, "classic"):
         assert flaws(live) == []

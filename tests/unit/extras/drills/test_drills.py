@@ -173,6 +173,7 @@ def test_stock_settings_have_classic_queues_without_dead_letters_and_a_warning(i
         "celery.dead",
         "celery.dead.notices",
         "celery.failed",
+        "celery_delayed_delivery",
     ]
     assert any("LOSES" in warning for warning in cluster.warnings)
 

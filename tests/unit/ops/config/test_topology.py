@@ -23,7 +23,7 @@ from kombu.transport.native_delayed_delivery import (
 from clusterkit.ops.config.servers import Servers
 from clusterkit.ops.config.topology import consumer_timeout_ms, definitions, matrix, password_hash
 from clusterkit.ops.state.credentials.secrets import ROLES, Scope, Secrets
-from clusterkit.runtime.contract.queues import EXCHANGE, REVOKES, queues
+from clusterkit.runtime.contract.queues import DUE_EXCHANGE, EXCHANGE, OTHER_DUE, REVOKES, due_queue, queues
 
 if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
@@ -98,11 +98,16 @@ def test_matches_celery_declarations_plus_dead_lettering(document: dict[str, Any
             for binding in document["bindings"]
         },
     }
-    celery = declared_by_celery(["default", "cpu", "io"])
+    names = ["default", "cpu", "io"]
+    celery = declared_by_celery(names)
+    ours["queues"] = {queue for queue in ours["queues"] if not queue[0].startswith((DUE_EXCHANGE, OTHER_DUE))}
     assert {kind: celery[kind] - ours[kind] for kind in celery} == {
         "exchanges": set(),
         "queues": set(),
-        "bindings": {("exchange", "celery_delayed_27", "celery_delayed_26", "0.#")},
+        "bindings": {
+            ("exchange", "celery_delayed_27", "celery_delayed_26", "0.#"),
+            *(("exchange", "celery_delayed_delivery", "celery", f"#.{name}") for name in names),
+        },
     }
     # Kombu's key for the shortest delay of each level, up to its only 1.
     starts = {level: calculate_routing_key(2**level, "cpu").partition("1")[0] for level in range(27)}
@@ -110,6 +115,8 @@ def test_matches_celery_declarations_plus_dead_lettering(document: dict[str, Any
         "exchanges": {
             ("celery.dead", "topic", True),
             ("celery.failed", "topic", True),
+            (DUE_EXCHANGE, "topic", True),
+            (OTHER_DUE, "topic", True),
             ("clusterkit.sent", "topic", True),
             ("clusterkit.replies", "direct", True),
         },
@@ -125,6 +132,8 @@ def test_matches_celery_declarations_plus_dead_lettering(document: dict[str, Any
                 for level, start in starts.items()
             ),
             ("exchange", "celery_delayed_27", "celery_delayed_delivery", "0." * 28 + "#"),
+            *(("queue", DUE_EXCHANGE, due_queue(name), f"#.{name}") for name in names),
+            ("queue", OTHER_DUE, OTHER_DUE, "#"),
         },
     }
     assert EXCHANGE in {exchange["name"] for exchange in document["exchanges"]}
@@ -141,7 +150,7 @@ def test_definitions_are_deterministic(cluster: Cluster, document: dict[str, Any
 
 
 def test_each_task_queue_has_one_policy_with_its_limits(document: dict[str, Any]) -> None:
-    policies = {policy["name"]: policy for policy in document["policies"]}
+    policies = {policy["name"]: policy for policy in document["policies"] if policy["apply-to"] == "queues"}
     assert set(policies) == {"default", "cpu", "io", "celery.dead", "celery.dead.notices", "celery.failed"}
     assert policies["celery.failed"]["definition"].items() >= {
         ("message-ttl", 14 * 24 * 3600 * 1000),

@@ -414,6 +414,17 @@ def test_reports_deleted_queue_that_delayed_tasks_target() -> None:
     assert "clusterkit queue remove gone" in str(collect(queues=queues, declared=declared).problems)
 
 
+@pytest.mark.parametrize(("ready", "remarks"), [(80, 0), (81, 1)])
+def test_due_tasks_wait_only_for_a_queue_that_may_refuse_them(ready: int, remarks: int) -> None:
+    due = replace(QUEUES["celery_delayed_due.cpu"], held=3)
+    cpu = replace(QUEUES["cpu"], ready=ready, settings={"max-length": 100})
+    found = collect(queues={**QUEUES, due.name: due, cpu.name: cpu})
+    assert not found.problems
+    assert [remark.partition(":")[0] for remark in found.remarks] == remarks * [
+        "queue cpu is nearly full, and 3 due tasks wait for room"
+    ]
+
+
 def without(section: str, name: str) -> Declared:
     """Return the declared topology without one object."""
     return {**DECLARED, section: [item for item in DECLARED[section] if item.get("name") != name]}
@@ -444,7 +455,7 @@ def test_reports_missing_queues_exchanges_bindings_and_policies() -> None:
             {**DECLARED, "policies": [policy | {"apply-to": "exchanges"} for policy in DECLARED["policies"]]},
             "different from the inventory",
         ),
-        ({**DECLARED, "exchanges": []}, "exchange celery.failed and 31 more are not declared"),
+        ({**DECLARED, "exchanges": []}, "exchange celery.failed and 33 more are not declared"),
     ):
         (problem,) = collect(declared=declared).problems
         assert expected in problem

@@ -146,6 +146,13 @@ def of_policies(
                 Check("policies", verdict, f"the {kind} {policy['name']!r} {what}", fix)
                 for verdict, what in _effects(policy, wins, [name for name in wins if name in own], ours)
             )
+            # A policy that outranks clusterkit's for a queue has been refused already.
+            if own and not own.keys() & set(wins) and _takes_delay_exchange(policy, ranks):
+                what = (
+                    f"the policy {policy['name']!r} has priority {policy['priority']} and outranks"
+                    f" clusterkit's for exchange {topology.DELAY_EXCHANGE}, so delayed tasks would not run"
+                )
+                checks.append(Check("policies", Verdict.REFUSED, what, fix))
     what = f"no policy or operator policy removes messages from the {len(names)} queues"
     return checks or [Check("policies", Verdict.HOLDS, what)]
 
@@ -156,11 +163,26 @@ def _matches(policy: Policy, name: str, queue: Queue | None, kind: str) -> bool 
         return False
     if queue and policy["name"] == (queue.policy if kind == "policy" else queue.operator_policy):
         return True
+    if (matches := _search(policy["pattern"], name)) is not None:
+        return matches
+    return False if queue and queue.counted else None
+
+
+def _takes_delay_exchange(policy: Policy, ranks: Mapping[str, int]) -> bool:
+    """Return whether ``policy`` may replace the one that leads due tasks to their queues."""
+    return (
+        policy["apply-to"] in {"all", "exchanges"}
+        and policy["priority"] >= ranks[topology.DELAY_EXCHANGE]
+        and _search(policy["pattern"], topology.DELAY_EXCHANGE) is not False
+    )
+
+
+def _search(pattern: str, name: str) -> bool | None:
     # RabbitMQ's patterns are PCRE. Python rejects most other syntax, but would misread a POSIX class.
     with contextlib.suppress(re.error):
-        if "[:" not in policy["pattern"]:
-            return bool(re.search(policy["pattern"], name))
-    return False if queue and queue.counted else None
+        if "[:" not in pattern:
+            return bool(re.search(pattern, name))
+    return None
 
 
 def _effects(

@@ -18,7 +18,7 @@ from clusterkit.ops.config import topology
 from clusterkit.ops.remote.definitions import identity, obsolete_bindings, title
 from clusterkit.ops.remote.management import ApiError
 from clusterkit.runtime._config.capabilities import fitted
-from clusterkit.runtime.contract.queues import COMMANDS_EXCHANGE
+from clusterkit.runtime.contract.queues import COMMANDS_EXCHANGE, due_queue
 from clusterkit.runtime.contract.x_death import DEAD_LETTERS
 
 if TYPE_CHECKING:
@@ -146,6 +146,9 @@ class VirtualHost:
         own = {section: {item["name"] for item in wanted[section]} for section in ("queues", "exchanges")}
         own["policies"] = old | {policy["name"] for policy in wanted["policies"]}
         own["queues"] |= old
+        own["queues"] |= {
+            queue["name"] for queue in actual["queues"] if queue["name"].startswith(due_queue(""))
+        }
         own["exchanges"].add(COMMANDS_EXCHANGE)
         for user in actual["users"]:  # first, which disconnects them
             if re.fullmatch(self.servers.owned_users, user["name"]):

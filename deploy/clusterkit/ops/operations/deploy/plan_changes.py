@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 from clusterkit.ops.config.topology import DELAY_ENTRY, DELAY_EXCHANGE
+from clusterkit.runtime.contract.queues import DUE_EXCHANGE, OTHER_DUE, due_queue
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -15,6 +16,8 @@ if TYPE_CHECKING:
     from clusterkit.ops.inventory.model import Cluster
     from clusterkit.ops.remote.playbook import Outcome, Step
 
+#: The plan has one line for these, not one for each of their bindings.
+_DELAY_ROUTE: Final = (DELAY_ENTRY, DELAY_EXCHANGE, DUE_EXCHANGE, OTHER_DUE)
 #: The kinds of change, in the order of the output.
 KINDS: Final = (
     *("host", "release", "hook", "variable", "broker", "result store", "worker node", "service", "queue"),
@@ -146,11 +149,11 @@ def _definition(cluster: Cluster, line: str) -> Change:
     subject, how = parts.groups() if parts else (line, "")
     action = {"is missing": "add", "is not in the definitions": "remove"}.get(how, "change")
     words = subject.split()
-    if words[:2] == ["binding", DELAY_ENTRY]:  # one line, not one for each delay queue
-        return Change("change", "broker setting", "routing of delayed tasks")
-    if words[:2] == ["binding", DELAY_EXCHANGE]:  # it leads to the task exchange; its key names the queue
-        words[3] = words[-1].strip("'").removeprefix("#.")
     match words:
+        case ["queue", name] | ["binding", _, "->", name, *_] if name.startswith(due_queue("")):
+            return Change("change", "queue", name.removeprefix(due_queue("")), detail="delayed tasks")
+        case ["binding" | "policy" | "exchange" | "queue", name, *_] if name in _DELAY_ROUTE:
+            action, subject = "change", "routing of delayed tasks"
         case ["queue", name]:
             return Change(action, "queue", name)
         case ["user", name]:
