@@ -6,7 +6,7 @@ FROM debian:${DEBIAN}-slim AS results
 # The package would start a server of its own; 101 forbids it (invoke-rc.d(8)).
 RUN printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d && chmod 0755 /usr/sbin/policy-rc.d \
  && apt-get -qq update \
- && DEBIAN_FRONTEND=noninteractive apt-get install --yes -qq --no-install-recommends python3-minimal valkey-server \
+ && DEBIAN_FRONTEND=noninteractive apt-get install --yes -qq --no-install-recommends python3 valkey-server \
  && rm -rf /var/lib/apt/lists/*
 
 RUN useradd --system --user-group --home-dir /opt/clusterkit/valkey --no-create-home clusterkit-results \
